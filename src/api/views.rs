@@ -185,7 +185,7 @@ pub(super) struct ShortJobView {
     /// The tasks of an array, by state.
     #[serde(skip_serializing_if = "Option::is_none")]
     tasks: Option<TaskCounts>,
-    /// How many tasks each job of the array runs. If this is set, `tasks` counts the jobs.
+    /// How many tasks each job of the array runs. If it is more than 1, `tasks` counts the jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     tasks_per_job: Option<u32>,
     /// ID of the array, if this job is a task of it.

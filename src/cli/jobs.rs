@@ -198,7 +198,7 @@ fn read_page<T: DeserializeOwned>(body: &[u8]) -> Result<JobsPage<T>, Failure> {
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.
 fn entry_of(printer: Printer, job: ListedJob, raw: Value) -> Entry {
-    let what = if job.tasks_per_job.is_some() { "jobs" } else { "tasks" };
+    let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
         _ if job.paused => "paused".to_owned(),
         (_, _, Some(next)) => format!("next in {}", span(next.since(now()))),
