@@ -241,6 +241,10 @@ impl RunningArray {
         let wanted = context.slots.saturating_mul(TASKS_PER_SLOT).saturating_add(self.rate);
         let wanted = wanted.min(self.submission.spec.parallel.unwrap_or(u32::MAX)).max(1);
         let mut created = Vec::new();
+        // New tasks share commits and pushes if they are created only when half of the spare ones have started.
+        if tasks.unfinished() > wanted - wanted.saturating_sub(context.slots) / 2 {
+            return created;
+        }
         while (created.len() as u32) < wanted.saturating_sub(tasks.unfinished()) {
             let next = if context.has_majority { self.missing.next() } else { self.missing.next_back() };
             let Some(at) = next else { break };

@@ -13,6 +13,7 @@ pub mod client_requests;
 pub mod comparison;
 pub mod convergence;
 pub mod dependencies;
+pub mod early_claims;
 pub mod effect;
 pub mod event_follower;
 pub mod event_log;

@@ -154,6 +154,12 @@ impl Reservations {
         self.in_use.values().any(|(of, _)| *of == job)
     }
 
+    /// Whether another task of the same array uses capacity that `task` can get afterwards.
+    pub fn passes_on_to(&self, task: ObjectId) -> bool {
+        let is_of_array = |other: &ObjectId| other.without_task_number() == task.without_task_number();
+        self.growing.is_none() && self.in_use.values().any(|(other, _)| is_of_array(other))
+    }
+
     /// Returns when the next reservation expires, the growing one included.
     pub fn poll_timeout(&self) -> Option<Moment> {
         let reserved = self.reserved.values().map(|(_, until)| *until);

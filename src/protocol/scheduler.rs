@@ -212,6 +212,11 @@ impl Scheduler {
         self.offers.remove(&job).map(|offer| offer.to)
     }
 
+    /// Returns the job that starts next if a node has capacity for it.
+    pub fn first(&self) -> Option<ObjectId> {
+        self.heads.first().map(|position| position.job)
+    }
+
     /// Begins a pass over the classes. It starts with the best job. If the last pass left classes untried, it starts
     /// with those instead.
     pub fn begin_pass(&mut self) {

@@ -204,6 +204,16 @@ impl StorageQueue {
         !carries(&self.next_batch) && !self.in_progress.as_ref().is_some_and(|(_, batch)| carries(batch))
     }
 
+    /// Whether a client, a pod or another node waits for the next commit.
+    pub fn is_awaited(&self) -> bool {
+        self.next_batch.waiting.iter().any(|waiting| {
+            !matches!(
+                waiting,
+                Outgoing::Effect(Effect::LogEvent(_) | Effect::PublishEvent { .. } | Effect::ReleaseLog { .. })
+            )
+        })
+    }
+
     /// Returns the records whose present state is not on disk.
     pub fn unsaved(&self) -> impl Iterator<Item = ObjectId> + '_ {
         let current = self.in_progress.iter().flat_map(|(_, batch)| batch.changed.keys());

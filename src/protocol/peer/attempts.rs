@@ -69,6 +69,7 @@ impl Peer {
                 ExecutorAction::Wait => {
                     if attempt.is_live()
                         && attempt.claim.executor == self.me
+                        && !self.early_claims.contains(*claim)
                         && !self.reservations.take(job, *claim, &record.spec().need())
                         && !self.sabotage.has(Bug::ExceedCapacity)
                         && self.may_decide(job)
@@ -93,7 +94,7 @@ impl Peer {
     }
 
     /// Reports an attempt that did not run here and counts against no limit.
-    fn return_attempt(&mut self, now: Now, job: ObjectId, claim: Dot, reason: &str) {
+    pub(super) fn return_attempt(&mut self, now: Now, job: ObjectId, claim: Dot, reason: &str) {
         self.write(now, job, |record, dot| {
             let (phase, at, reason) = (Phase::Returned, now.wall, reason.to_owned());
             record.advance(claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });
@@ -137,6 +138,9 @@ impl Peer {
             self.return_attempt(now, job, claim, "the node takes no new work");
             return;
         }
+        if self.early_claims.confirm(claim) {
+            return;
+        }
         if !self.reservations.take(job, claim, &record.spec().need()) && !self.sabotage.has(Bug::ExceedCapacity) {
             return self.return_attempt(now, job, claim, NO_FREE_CAPACITY);
         }
@@ -149,14 +153,20 @@ impl Peer {
             && !self.sabotage.has(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
         self.counters.started += 1;
-        self.storage_queue.send_when_stored(Effect::StartPod(PodStart {
+        let start = Effect::StartPod(PodStart {
             key,
             number: attempt.claim.number,
             fence: attempt.claim.queue_fence.map_or_else(|| attempt.fence(), Fence::of_queue),
             submission: Arc::clone(&record.submission),
             checkpoint: saved.filter(|_| has_content).map(|checkpoint| checkpoint.blob),
             gpus: self.gpus_of(claim),
-        }));
+        });
+        // The pod needs only its own claim and checkpoint on disk.
+        if self.storage_queue.is_stored(job) && saved.is_none() {
+            self.storage_queue.send(start);
+        } else {
+            self.storage_queue.send_when_stored(start);
+        }
     }
 
     /// Returns the GPUs that an attempt may use, or `None` if this node does not assign GPUs.
@@ -220,6 +230,10 @@ impl Peer {
                 self.release_start_checkpoint(key);
                 let pod = self.pods.remove(key.claim);
                 let because = pod.as_ref().map_or("", |pod| pod.ended_because);
+                let task = self.records.get(key.job).and_then(|held| held.record().submission.task_of);
+                if let (Some(pod), Some(task)) = (&pod, task) {
+                    self.early_claims.handle_run_time(task.array, now.moment.since(pod.decided));
+                }
                 self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
                 self.scheduler.is_due |= self.reservations.release(key.claim);
                 if self.sabotage.has(Bug::IgnoreLateReports)

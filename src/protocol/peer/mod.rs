@@ -22,6 +22,7 @@
 //! | [`UnlistedHolders`] | which nodes hold records, although gossip does not say so yet |
 //! | [`Handoff`] | which nodes have the same records as this node, while it leaves |
 //! | [`Scheduler`], [`Reservations`] | which jobs wait, and which node has free capacity for them |
+//! | [`EarlyClaims`] | which short tasks are claimed, and wait for a slot of this node |
 //! | [`Pods`] | the attempts that run on this node |
 //! | [`Arrays`] | which tasks of an array exist, and how far it is |
 //! | [`ClientRequests`] | the requests of this node's clients |
@@ -37,6 +38,7 @@ mod comparing;
 mod convergence;
 mod dependencies;
 mod drain;
+mod early_claims;
 mod events;
 mod files;
 mod full_disk;
@@ -82,6 +84,7 @@ use super::client_requests::{ClientRequests, RequestId, Requester};
 use super::comparison::{Comparison, ComparisonAction, ComparisonAnswer};
 use super::convergence::{ConvergenceTimer, Rebalance};
 use super::dependencies::Dependencies;
+use super::early_claims::EarlyClaims;
 use super::effect::Effect;
 use super::event_follower::EventFollower;
 use super::event_log::EventLog;
@@ -149,6 +152,7 @@ pub struct Peer {
     comparison: Comparison,
     scheduler: Scheduler,
     reservations: Reservations,
+    early_claims: EarlyClaims,
     arrays: Arrays,
     /// By how many milliseconds the clock of this node is ahead of the median clock of the members.
     clock_lead_ms: i64,
@@ -294,6 +298,7 @@ impl Peer {
             comparison: Comparison::new(me.generation, timing.resend_after * 4),
             scheduler: Scheduler::default(),
             reservations: Reservations::new(config.capacity.clone()),
+            early_claims: EarlyClaims::new(config.capacity.slots),
             arrays: Arrays::default(),
             clock_lead_ms: 0,
             client_requests: ClientRequests::new(me.generation, timing.resend_after, timing.acknowledge_within),
@@ -506,6 +511,9 @@ impl Peer {
                 self.reconciled = 0;
                 self.quarantine.end_step();
                 self.continue_at = (!self.jobs_to_reconcile.is_empty()).then_some(now.moment);
+                if self.may_delay_commit() {
+                    return None;
+                }
                 return self.storage_queue.poll_commit(now, &self.records, &self.blobs).map(Effect::Commit);
             }
         }
@@ -520,6 +528,7 @@ impl Peer {
             self.comparison.poll_timeout(),
             self.scheduler.poll_timeout(),
             self.reservations.poll_timeout(),
+            self.early_claims.poll_timeout(),
             self.client_requests.poll_timeout(),
             self.ownership.poll_timeout(),
             self.ring.poll_timeout(),
@@ -549,6 +558,7 @@ impl Peer {
             self.jobs_to_reconcile.insert(job);
         }
         self.scheduler.is_due |= self.reservations.handle_timeout(moment);
+        self.return_overdue_early_claims(now);
         self.client_requests.handle_timeout(moment, self.ring.routing(self.membership.view()));
         for partition in self.ownership.handle_timeout(moment) {
             self.begin_takeover(moment, partition, None);
@@ -610,7 +620,9 @@ impl Peer {
         }
         progress |= self.run_changed_arrays(now);
         if self.scheduler.is_due {
+            progress |= self.start_early_claims(now);
             progress |= self.schedule(now);
+            progress |= self.claim_early(now);
         }
         while let Some((to, message)) = self.replication.poll_push(now.moment, &self.records, &mut self.blobs) {
             progress = true;

@@ -113,14 +113,20 @@ impl Peer {
         }
     }
 
-    fn claim(&mut self, now: Now, job: ObjectId, executor: Actor) {
+    /// Writes the claim of the job's next attempt. Returns the ID of the claim.
+    pub(super) fn write_claim(&mut self, now: Now, job: ObjectId, executor: Actor) -> Dot {
         let queue = self.records.get(job).and_then(|held| held.record().spec().queue.clone());
         let queue_fence = queue.map(|queue| self.records.queues().next_fence(&queue.name, now.wall));
         self.scheduler.remove(job);
         self.counters.claimed += 1;
-        let dot = self.write(now, job, |record, dot| {
+        self.write(now, job, |record, dot| {
             record.claim_in_queue(dot, executor, now.wall, queue_fence);
-        });
+        })
+    }
+
+    /// Claims a job for an executor that has capacity for it.
+    fn claim(&mut self, now: Now, job: ObjectId, executor: Actor) {
+        let dot = self.write_claim(now, job, executor);
         if executor == self.me {
             let need = self.records.get(job).map(|held| held.record().spec().need());
             let fits = self.reservations.take(job, dot, &need.unwrap_or_default());

@@ -229,6 +229,7 @@ impl Peer {
             OwnerAction::Nothing => {
                 self.pending_claims.remove(&job);
                 self.arrays.remove(job);
+                self.early_claims.remove_array(job);
             }
             OwnerAction::Wait(at) => {
                 self.pending_claims.remove(&job);
@@ -260,6 +261,10 @@ impl Peer {
                 }
                 self.records.schedule_review(job, review_at);
                 self.arrays.update(now.moment, &record);
+                // No task may start after `halt` has ended the array.
+                if record.spec().halt.is_none() {
+                    self.early_claims.add_array(job);
+                }
                 self.run_array(now, job);
             }
             OwnerAction::Confirm(claim) => self.confirm(now, job, claim),
@@ -347,6 +352,7 @@ impl Peer {
     fn stop_deciding(&mut self, job: ObjectId) {
         self.unqueue(job);
         self.arrays.remove(job);
+        self.early_claims.remove_array(job);
         self.dependencies.remove(job);
         self.records.schedule_review(job, None);
         self.pending_claims.remove(&job);

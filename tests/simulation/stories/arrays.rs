@@ -113,3 +113,52 @@ fn array_expires_after_its_tasks() {
     assert_eq!(left(&world), 0);
     world.assert_recovers();
 }
+
+/// An array of 200 short tasks, then 20 tasks of five seconds.
+fn short_then_long_tasks() -> Spec {
+    let lines = [vec!["1".to_owned(); 200], vec!["5000".to_owned(); 20]].concat();
+    let command = ["work", "{}", "0"].map(str::to_owned).into();
+    Spec { array: Some(Box::new(Array { lines, ..Array::default() })), command, ..Spec::default() }
+}
+
+/// Waits until the node is the executor of more live attempts than it has slots.
+fn wait_for_early_claims(world: &mut World, node: usize) {
+    world.poll_until_some("tasks are claimed early", |world| {
+        let executors = world.peer(node)?.records().iter().flat_map(|(_, held)| held.live_executors());
+        let own = executors.filter(|executor| executor.node == world.nodes[node].id);
+        (own.count() > world.nodes[node].slots as usize + 2).then_some(())
+    });
+}
+
+#[test]
+fn early_claims_behind_long_tasks_are_returned_and_run_once() {
+    let mut world = cluster_of(Options { slots: 2, ..Options::new(1, 2) });
+    let id = world.submit(0, short_then_long_tasks());
+    world.wait_for(id, JobState::Succeeded);
+    assert_eq!(pods_of_tasks(&world, id, 220), [1; 220]);
+    let most_attempts = (1..=220).map(|number| world.merged(id.of_task(number)).unwrap().attempts.len()).max();
+    assert_eq!(most_attempts, Some(2));
+    world.assert_recovers();
+}
+
+#[test]
+fn early_claims_of_a_dead_owner_run_elsewhere() {
+    let mut world = cluster_of(Options { slots: 2, ..Options::new(1, 3) });
+    let id = world.submit(0, array(400, 1));
+    let owner = world.owner(id);
+    wait_for_early_claims(&mut world, owner);
+    world.kill(owner);
+    assert_eq!(world.wait_for(id, JobState::Succeeded).tasks.unwrap().tasks.succeeded, 400);
+    world.assert_recovers();
+}
+
+#[test]
+fn early_claims_do_not_start_after_a_cancel() {
+    let mut world = cluster_of(Options { slots: 2, ..Options::new(1, 1) });
+    let id = world.submit(0, array(400, 1));
+    wait_for_early_claims(&mut world, 0);
+    world.cancel(0, id).unwrap();
+    let started = pods_of_tasks(&world, id, 400);
+    world.wait_for(id, JobState::Cancelled);
+    assert_eq!(pods_of_tasks(&world.assert_recovers(), id, 400), started);
+}
