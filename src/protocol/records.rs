@@ -803,9 +803,10 @@ impl Records {
         if let Some(array) = filter.array {
             let (mut first, mut last) = (array.of_task(0), array.of_task(u32::MAX));
             let begins_with_last = self.get(array).is_some_and(|held| held.record().spec().schedule.is_some());
+            // The client chooses the cursor, so it may lie outside of the array.
             match after.map(|after| after.job.0) {
-                Some(after) if begins_with_last => last = ObjectId(after.saturating_sub(1)),
-                Some(after) => first = ObjectId(after.saturating_add(1)),
+                Some(after) if begins_with_last => last = last.min(ObjectId(after.saturating_sub(1))),
+                Some(after) => first = first.max(ObjectId(after.saturating_add(1))),
                 None => {}
             }
             let tasks = (first <= last).then(|| self.held.range(first..=last)).into_iter().flatten();
@@ -931,6 +932,14 @@ mod tests {
             let found = records.get(expected.id).unwrap();
             assert_eq!((&*found.record(), found.version), (&expected, expected.version()));
         }
+    }
+
+    #[test]
+    fn cursor_does_not_lead_out_of_an_array() {
+        let filter = JobFilter { array: Some(ObjectId(u128::MAX)), ..JobFilter::default() };
+        let cursor = ListCursor { submitted_at: Timestamp(0), job: ObjectId(0) };
+        let page = held((0..10).map(record)).list(&filter, Some(cursor), 10, &PartitionSet::default());
+        assert_eq!(page.records, []);
     }
 
     #[test]
