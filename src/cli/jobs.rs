@@ -17,7 +17,7 @@ use super::answers::{Attempt, Job, JobsPage, ListedJob};
 use super::client::{Client, Request, RetrySafety, unexpected_answer};
 use super::failure::{Failure, Outcome, exit};
 use super::json_tables;
-use super::list::{Entry, List, watch};
+use super::list::{Entry, List, state_hash, watch};
 use super::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
 use super::submit::show_status;
 use super::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
@@ -187,7 +187,7 @@ fn entries_of(
             return Ok(entry_of(printer, ListedJob::from(Job::deserialize(&raw)?), raw));
         }
         let id = raw["id"].as_str().unwrap_or_default().to_owned();
-        Ok(Entry { id, raw, row: Vec::new(), state: String::new() })
+        Ok(Entry { id, raw, row: Vec::new(), state: 0 })
     };
     Ok((page.jobs.into_iter().map(entry).collect::<Result<_, Failure>>()?, page.missing))
 }
@@ -211,7 +211,7 @@ fn entry_of(printer: Printer, job: ListedJob, raw: Value) -> Entry {
     };
     let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then(now));
     let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
-    let state = format!("{:?}", (job.state, job.attempt, tasks, job.paused, job.next_run));
+    let state = state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run));
     let row = vec![
         job.short_id(),
         printer.paint(job.state.as_str(), Tone::of_job(job.state)),

@@ -1,6 +1,7 @@
 //! Lists of jobs and nodes: printed once, or with `--watch` again after each change in the cluster.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -37,7 +38,12 @@ pub(crate) struct Entry {
     /// The cells of the table.
     pub(crate) row: Vec<String>,
     /// Differs after a change that `--watch` shows in a pipe. The ages in `row` do not count.
-    pub(crate) state: String,
+    pub(crate) state: u64,
+}
+
+/// Returns the value of [`Entry::state`] for these properties of a job or node.
+pub(crate) fn state_hash(properties: &impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(properties)
 }
 
 impl List {
@@ -57,12 +63,14 @@ impl List {
 
 /// Prints one line for each entry.
 fn print_entries<'a>(printer: Printer, entries: impl Iterator<Item = &'a Entry>) -> Result<(), Failure> {
-    for entry in entries {
-        match printer.form {
-            OutputForm::Json | OutputForm::Jsonl => Printer::new(OutputForm::Jsonl).json(&entry.raw)?,
-            OutputForm::Id => printer.line(&entry.id)?,
-            OutputForm::Table | OutputForm::Wide => printer.line(&entry.row.join("  "))?,
-        }
+    let line = |entry: &Entry| match printer.form {
+        OutputForm::Json | OutputForm::Jsonl => entry.raw.to_string(),
+        OutputForm::Id => entry.id.clone(),
+        OutputForm::Table | OutputForm::Wide => entry.row.join("  "),
+    };
+    let lines: Vec<String> = entries.map(line).collect();
+    if !lines.is_empty() {
+        printer.line(&lines.join("\n"))?;
     }
     Ok(())
 }
@@ -75,7 +83,7 @@ pub(crate) async fn watch(
     mut read: impl AsyncFnMut() -> Result<List, Failure>,
 ) -> Outcome {
     let is_on_screen = Printer::new(form).is_for_people() && std::io::stdout().is_terminal();
-    let mut shown: HashMap<String, String> = HashMap::new();
+    let mut shown: HashMap<String, u64> = HashMap::new();
     if is_on_screen {
         Term::stdout().clear_screen()?;
     }
@@ -90,8 +98,7 @@ pub(crate) async fn watch(
             if is_on_screen {
                 draw(printer, list)?;
             } else {
-                let is_new =
-                    |entry: &&Entry| shown.insert(entry.id.clone(), entry.state.clone()).as_ref() != Some(&entry.state);
+                let is_new = |entry: &&Entry| shown.insert(entry.id.clone(), entry.state) != Some(entry.state);
                 print_entries(printer, list.entries.iter().filter(is_new))?;
             }
             match timeout(REDRAW_INTERVAL, changes.next()).await {

@@ -19,7 +19,7 @@ use serde_json::Value;
 use super::Session;
 use super::client::{Client, Request, RetrySafety};
 use super::failure::{Failure, Kind, Outcome, exit};
-use super::list::{Entry, List, watch};
+use super::list::{Entry, List, state_hash, watch};
 use super::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened, span};
 
 /// `flockwork nodes`.
@@ -208,7 +208,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
             if printer.form == OutputForm::Wide { printable(&labels).into_owned() } else { shortened(&labels, 40) },
             printable(&node.version).into_owned(),
         ]);
-        Entry { id: node.id, raw, row, state }
+        Entry { id: node.id, raw, row, state: state_hash(&state) }
     };
     let entries = nodes.into_iter().map(entry).collect();
     let mut header = vec!["NAME", "ID", "STATE", "STATUS", "SLOTS", "CPUS", "MEMORY"];

@@ -241,7 +241,7 @@ fn text_width(text: &str) -> usize {
 }
 
 fn format_row(columns: &[Column], row: &[String]) -> String {
-    let mut line = String::new();
+    let mut line = String::with_capacity(columns.iter().map(|column| column.width + GAP).sum());
     for column in columns {
         let cell = row.get(column.at).map_or("", String::as_str);
         let mut width = text_width(cell);
@@ -328,7 +328,7 @@ pub(crate) fn shortened(text: &str, width: usize) -> String {
 
 /// Returns the first 12 digits of an id, which are enough for people.
 pub(crate) fn short_id(id: &str) -> String {
-    id.chars().take(12).collect()
+    id.get(..12).unwrap_or(id).to_owned()
 }
 
 /// Returns a duration as short text: `0.4s`, `12s`, `3m05s`, `2h10m` or `4d`.

@@ -247,7 +247,7 @@ impl Request {
             // The jobs of a page are spread at random over the partitions. In fewer than one of 30,000 pages, a node has
             // four standard deviations more than its share. That page is then shorter.
             let share = u64::from(*limit) * new.iter().count() as u64 / u64::from(all.max(1));
-            let most = share + 4 * share.isqrt() + MIN_LIST_SHARE;
+            let most = (share + 4 * share.isqrt()).max(MIN_LIST_SHARE);
             *limit = u32::try_from(most).unwrap_or(u32::MAX).min(*limit);
         }
         if let Self::List { partitions, .. } | Self::Queues { partitions } = &mut request {
