@@ -51,7 +51,7 @@ struct Arguments {
     /// Number of times that a node is killed, and number of times that a node is frozen
     #[arg(long, default_value_t = 20)]
     deaths: usize,
-    /// Number of stored jobs for the measurements of memory and start time
+    /// Number of stored jobs for the measurements of memory and start time, and of tasks in the very large array
     #[arg(long, default_value_t = 1_000_000)]
     jobs: usize,
     /// Also measure how the cost grows with the number of nodes, of stored jobs, and of jobs in a request
@@ -75,9 +75,10 @@ type Measurement = fn(&Arguments, &mut Table) -> anyhow::Result<()>;
 type Growth = fn(&Arguments) -> anyhow::Result<Chart>;
 
 /// All measurements, by name.
-const MEASUREMENTS: [(&str, Measurement); 12] = [
+const MEASUREMENTS: [(&str, Measurement); 13] = [
     ("throughput", |arguments, table| throughput::processes(arguments.rounds, table)),
     ("arrays", |arguments, table| workloads::arrays(arguments.rounds, table)),
+    ("million", |arguments, table| workloads::large_array(arguments.jobs, table)),
     ("lists", |arguments, table| workloads::lists(arguments.rounds, table)),
     ("handlers", |arguments, table| handlers::throughput(arguments.rounds, table)),
     ("submits", |arguments, table| submits::rates(arguments.rounds, table)),

@@ -2,7 +2,7 @@
 //! lists.
 
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use serde_json::json;
@@ -28,54 +28,53 @@ struct Workload {
     name: &'static str,
     tasks: usize,
     command: &'static [&'static str],
-    /// The tasks in each job for the second measurement.
-    tasks_per_job: usize,
 }
 
 const WORKLOADS: [Workload; 3] = [
-    Workload { name: "no-op tasks", tasks: 10_000, command: &["/bin/true"], tasks_per_job: 100 },
-    Workload { name: "Python tasks of 80 ms", tasks: 400, command: &["python3", "-c", COMPUTE], tasks_per_job: 5 },
-    Workload { name: "mixed tasks", tasks: 300, command: &["sh", "-c", MIXED, "sh"], tasks_per_job: 10 },
+    Workload { name: "no-op tasks", tasks: 10_000, command: &["/bin/true"] },
+    Workload { name: "Python tasks of 80 ms", tasks: 400, command: &["python3", "-c", COMPUTE] },
+    Workload { name: "mixed tasks", tasks: 300, command: &["sh", "-c", MIXED, "sh"] },
 ];
 
-/// Measures each workload on one node, in turn with xargs and HyperQueue, and then on four nodes.
+/// Measures each workload in turn on one node, with xargs, on four nodes and with HyperQueue.
 pub fn arrays(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
-    let (one, hyperqueue) = (Nodes::start(1, "")?, table.unless_skipped("HyperQueue", HyperQueue::start()));
-    for workload in &WORKLOADS {
-        let Workload { name, tasks, command, tasks_per_job } = *workload;
-        let (mut of_xargs, mut of_one, mut of_several) = (Vec::new(), Vec::new(), Vec::new());
-        let mut of_hyperqueue = Vec::new();
+    let hyperqueue = table.unless_skipped("HyperQueue", HyperQueue::start());
+    for Workload { name, tasks, command } in WORKLOADS {
+        let [mut of_xargs, mut of_one, mut of_four, mut of_hyperqueue] = [const { Vec::new() }; 4];
         for _ in 0..rounds {
+            of_one.push(run(1, tasks, command)?);
             of_xargs.push(peers::xargs(tasks, command)?);
-            of_one.push(run(&one, tasks, 1, command)?);
-            of_several.push(run(&one, tasks, tasks_per_job, command)?);
+            of_four.push(run(4, tasks, command)?);
             let rate = hyperqueue.as_ref().map(|hyperqueue| hyperqueue.rate(tasks, command));
             of_hyperqueue.extend(rate.and_then(|rate| table.unless_skipped("HyperQueue", rate)));
         }
         table.rates(&format!("{name}, 1 node"), &of_one, "xargs -P2", &of_xargs);
-        table.rates(&format!("{name}, 1 node, {tasks_per_job} in each job"), &of_several, "xargs -P2", &of_xargs);
-        table.rates_of_peer(&format!("{name}, HyperQueue"), &of_hyperqueue, "xargs -P2", &of_xargs);
-    }
-    drop((one, hyperqueue));
-    let four = Nodes::start(4, "")?;
-    for Workload { name, tasks, command, tasks_per_job } in WORKLOADS {
-        let (mut of_xargs, mut of_four, mut of_several) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..rounds {
-            of_xargs.push(peers::xargs(tasks, command)?);
-            of_four.push(run(&four, tasks, 1, command)?);
-            of_several.push(run(&four, tasks, tasks_per_job, command)?);
-        }
         table.rates(&format!("{name}, 4 nodes"), &of_four, "xargs -P2", &of_xargs);
-        table.rates(&format!("{name}, 4 nodes, {tasks_per_job} in each job"), &of_several, "xargs -P2", &of_xargs);
+        table.rates_of_peer(&format!("{name}, HyperQueue"), &of_hyperqueue, "xargs -P2", &of_xargs);
     }
     Ok(())
 }
 
-/// Runs an array and waits for its end, as a user does. Returns the tasks per second.
-fn run(nodes: &Nodes, tasks: usize, tasks_per_job: usize, command: &[&str]) -> anyhow::Result<f64> {
+/// Runs one very large array of commands that do nothing. HyperQueue then works on the same array for a tenth of that time.
+pub fn large_array(tasks: usize, table: &mut Table) -> anyhow::Result<()> {
+    let (command, name) = (["/bin/true"], format!("{tasks} no-op tasks"));
+    let (of_xargs, of_one) = ([peers::xargs(tasks / 100, &command)?], run(1, tasks, &command)?);
+    table.rates(&format!("{name}, 1 node"), &[of_one], "xargs -P2", &of_xargs);
+    let time = Duration::from_secs_f64(tasks as f64 / of_one) / 10;
+    let rate = HyperQueue::start().and_then(|hyperqueue| hyperqueue.rate_within(time, tasks, &command));
+    let rate = table.unless_skipped("HyperQueue", rate);
+    table.rates_of_peer(&format!("{name}, HyperQueue"), rate.as_slice(), "xargs -P2", &of_xargs);
+    Ok(())
+}
+
+/// Runs an array on new nodes and waits for its end, as a user does. Returns the tasks per second.
+///
+/// The nodes end afterwards. Otherwise they would seal their records during the next measurement.
+fn run(nodes: usize, tasks: usize, command: &[&str]) -> anyhow::Result<f64> {
+    let nodes = Nodes::start(nodes, "")?;
     let begun = Instant::now();
-    let mut submit = flockwork(nodes);
-    submit.args(["submit", "--array", &format!("1-{tasks}"), "--tasks-per-job", &tasks_per_job.to_string(), "--wait"]);
+    let mut submit = flockwork(&nodes);
+    submit.args(["submit", "--array", &format!("1-{tasks}"), "--wait"]);
     output_of(submit.arg("--").args(command).arg("{}"))?;
     Ok(tasks as f64 / begun.elapsed().as_secs_f64())
 }

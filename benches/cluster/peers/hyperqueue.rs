@@ -2,9 +2,10 @@
 
 use std::env;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
+use serde_json::Value;
 use tempfile::TempDir;
 
 use super::{Server, free_addr, spawn};
@@ -34,11 +35,26 @@ impl HyperQueue {
     /// Runs a command `tasks` times. Returns the tasks per second.
     pub fn rate(&self, tasks: usize, command: &[&str]) -> anyhow::Result<f64> {
         let begun = Instant::now();
-        let mut submit = hq(&self.dir);
-        submit.args(["submit", "--array", &format!("1-{tasks}"), "--wait", "--stdout", "none", "--stderr", "none"]);
-        let status = submit.arg("--").args(command).status()?;
-        ensure!(status.success(), "hq submit failed: {status}");
+        self.submit(tasks, &["--wait"], command)?;
         Ok(tasks as f64 / begun.elapsed().as_secs_f64())
+    }
+
+    /// Submits an array, and ends HyperQueue after `time`. Returns the tasks per second, without the time of the submit.
+    pub fn rate_within(self, time: Duration, tasks: usize, command: &[&str]) -> anyhow::Result<f64> {
+        self.submit(tasks, &[], command)?;
+        std::thread::sleep(time);
+        let jobs = hq(&self.dir).args(["--output-mode", "json", "job", "list"]).stdout(Stdio::piped()).output()?;
+        let jobs: Value = serde_json::from_slice(&jobs.stdout)?;
+        let finished = jobs[0]["task_stats"]["finished"].as_f64().context("the array has ended too early")?;
+        Ok(finished / time.as_secs_f64())
+    }
+
+    fn submit(&self, tasks: usize, options: &[&str], command: &[&str]) -> anyhow::Result<()> {
+        let mut submit = hq(&self.dir);
+        submit.args(["submit", "--array", &format!("1-{tasks}"), "--stdout", "none", "--stderr", "none"]);
+        let status = submit.args(options).arg("--").args(command).status()?;
+        ensure!(status.success(), "hq submit failed: {status}");
+        Ok(())
     }
 }
 
