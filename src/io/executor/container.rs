@@ -27,7 +27,9 @@ use std::time::Duration;
 
 use bollard::container::{AttachContainerResults, LogOutput};
 use bollard::errors::Error;
-use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType, ResourcesUlimits};
+use bollard::models::{
+    ContainerCreateBody, HealthConfig, HostConfig, HostConfigLogConfig, Mount, MountType, ResourcesUlimits,
+};
 use bollard::query_parameters::{
     AttachContainerOptions, CreateContainerOptions, CreateImageOptions, InspectContainerOptions, KillContainerOptions,
     StartContainerOptions, WaitContainerOptions,
@@ -460,6 +462,7 @@ fn container_request<'a>(
     let env = env.chain(gpus.fixed.into_iter().map(text));
     let has_files = spec.has_input_files() || !spec.files_out.is_empty();
     let has_input = spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
+    let is_root = spec.user.as_ref().is_some_and(|user| matches!(user.split(':').next(), Some("root" | "0")));
     ContainerCreateBody {
         image: spec.image.clone(),
         cmd: (!spec.command.is_empty()).then(|| spec.command.clone()),
@@ -473,6 +476,8 @@ fn container_request<'a>(
         attach_stdin: Some(has_input),
         open_stdin: Some(has_input),
         stdin_once: Some(has_input),
+        // Docker would run the check of the image beside the job, and no node reads its result.
+        healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
         host_config: Some(HostConfig {
             network_mode: Some("host".to_owned()),
             mounts: Some(mounts),
@@ -480,6 +485,8 @@ fn container_request<'a>(
             init: Some(true),
             // Otherwise a program of the image could make itself root.
             security_opt: must_stay_apart(spec).then(|| vec!["no-new-privileges".to_owned()]),
+            // Files of an image can carry capabilities, which `no-new-privileges` does not always stop.
+            cap_drop: (must_stay_apart(spec) && !is_root).then(|| vec!["ALL".to_owned()]),
             // See `identity::end_first_without_memory`.
             oom_score_adj: must_stay_apart(spec).then_some(500),
             // The node reads the output and keeps it in its own log.
