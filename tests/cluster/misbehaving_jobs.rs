@@ -118,3 +118,18 @@ async fn address_space_limit_is_enforced() {
     assert!(logs.err.contains("MemoryError"), "{logs:?}");
     node.check_neighbour().await;
 }
+
+#[tokio::test]
+async fn jobs_that_lock_their_output_do_not_block_the_node() {
+    if !rustix::process::geteuid().is_root() {
+        eprintln!("skipped: only root can run jobs as other users");
+        return;
+    }
+    let node = NodeWithNeighbour::start().await;
+    // `splice` keeps the lock of the pipe while it waits for the socket.
+    let script = "import fcntl, os, socket\nidle, _ = socket.socketpair()\nfcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20)\n\
+                  os.write(1, bytes(900_000))\nos.splice(idle.fileno(), 1, 1)";
+    let job = node.run(json!({"command": ["python3", "-c", script], "user": "isolated", "timeout": "3s"})).await;
+    assert!(job["reason"].as_str().unwrap().contains("timeout"), "{job}");
+    node.check_neighbour().await;
+}

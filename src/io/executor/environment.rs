@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{self, ErrorKind, Read};
 use std::num::NonZeroI32;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,6 +21,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A read that takes this long is slow. Usually it takes microseconds.
 const SLOW_READ: Duration = Duration::from_millis(20);
+
+/// How much of an environment is read. Linux starts no program with more, but a process can later declare terabytes of its
+/// memory to be its environment.
+const MAX_ENVIRONMENT_BYTES: u64 = 6 << 20;
 
 /// The threads that were left behind.
 static LEFT_BEHIND: Mutex<BTreeMap<Skipped, JoinHandle<()>>> = Mutex::new(BTreeMap::new());
@@ -65,8 +70,7 @@ impl ReadingThread {
         let (answer, environments) = channel();
         let read_all = move || {
             for process in asked {
-                let environment = fs::read(format!("/proc/{}/environ", process.as_raw_nonzero())).ok();
-                if answer.send(environment).is_err() {
+                if answer.send(read_environment(process).ok()).is_err() {
                     return;
                 }
             }
@@ -80,7 +84,7 @@ impl EnvironmentReader {
     /// Returns the environment of a process: `NAME=VALUE`, each with a zero byte behind it. Returns `None` if it cannot be
     /// read, or not in time. Blocks.
     pub(super) fn read(&mut self, process: Pid) -> Option<Vec<u8>> {
-        if self.skips(process) {
+        if !may_have_environment(process) || self.skips(process) {
             return None;
         }
         let reading = self.thread.take().or_else(ReadingThread::start)?;
@@ -112,6 +116,20 @@ impl EnvironmentReader {
         let is_too_slow = |skipped| self.slow.get(&skipped).is_some_and(|time| *time >= READ_TIMEOUT);
         Skipped::because_of(process).is_none_or(|skipped| left_behind.contains_key(&skipped) || is_too_slow(skipped))
     }
+}
+
+fn read_environment(process: Pid) -> io::Result<Vec<u8>> {
+    let file = fs::File::open(format!("/proc/{}/environ", process.as_raw_nonzero()))?;
+    let mut environment = Vec::new();
+    file.take(MAX_ENVIRONMENT_BYTES).read_to_end(&mut environment)?;
+    Ok(environment)
+}
+
+/// Returns `false` for threads of the kernel, and for processes that the node may not read. These are most processes of a
+/// machine, and this check needs no other thread.
+fn may_have_environment(process: Pid) -> bool {
+    let program = fs::read_link(format!("/proc/{}/exe", process.as_raw_nonzero()));
+    !program.is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied))
 }
 
 fn left_behind() -> MutexGuard<'static, BTreeMap<Skipped, JoinHandle<()>>> {

@@ -142,8 +142,14 @@ pub(super) async fn fetch_inputs(core: &Arc<Core>, pod: &Pod, spec: &Spec) -> Re
 }
 
 /// Stores what the pod left: the files that match its patterns, a result that is too large for the record, and the end
-/// of its output. Returns the directory of these files, or `None` if there are none.
-pub(super) async fn save(core: &Core, pod: &Pod, spec: &Spec, end: &PodEnd) -> Result<Option<FileRef>, String> {
+/// of its output. Returns the directory of these files, or `None` if there are none. `has_files` is that of the pod.
+pub(super) async fn save(
+    core: &Core,
+    pod: &Pod,
+    spec: &Spec,
+    end: &PodEnd,
+    has_files: bool,
+) -> Result<Option<FileRef>, String> {
     let PodEnd::Exited(_) = end else { return Ok(None) };
     let Some(store) = core.files.get() else { return Ok(None) };
     let mut left: Vec<(String, Content)> = Vec::new();
@@ -156,7 +162,7 @@ pub(super) async fn save(core: &Core, pod: &Pod, spec: &Spec, end: &PodEnd) -> R
         let found = with_rights_of(user, move || find_outputs(&dir, &patterns, &stop)).await;
         left.extend(found.map_err(|error| error.to_string())?.into_iter().map(|path| (path, Content::OutputFile)));
     }
-    if let Some(file) = large_result(pod) {
+    if has_files && let Some(file) = large_result(pod).await {
         left.push((RESULT_FILE.to_owned(), Content::Open(Box::new(tokio::fs::File::from_std(file)))));
     }
     let lengths = pod.log.lengths();
@@ -200,9 +206,11 @@ pub(super) async fn save(core: &Core, pod: &Pod, spec: &Spec, end: &PodEnd) -> R
 }
 
 /// The job's result file, if it is too large for the record.
-fn large_result(pod: &Pod) -> Option<File> {
+async fn large_result(pod: &Pod) -> Option<File> {
     let path = pod.result_file()?;
-    let file = open_below(path.parent()?, Path::new(path.file_name()?)).ok()?;
+    let open = move || open_below(path.parent()?, Path::new(path.file_name()?)).ok();
+    // A process of another user may hold the kernel's lock of the directory.
+    let file = if pod.os_user().is_some() { tokio::task::spawn_blocking(open).await.ok()?? } else { open()? };
     pod.check_owner(&file).ok()?;
     file.metadata().is_ok_and(|metadata| metadata.len() > MAX_RESULT_BYTES).then_some(file)
 }

@@ -10,14 +10,18 @@
 use std::ffi::CString;
 use std::fs;
 use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use rustix::fs::{Access, AtFlags, Gid, Mode, Uid};
+use rustix::fs::{Access, AtFlags, Gid, Mode, OFlags, RawDir, Uid};
 use rustix::io::Errno;
+use rustix::net::SocketType;
+use rustix::net::sockopt::socket_type;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
 use crate::io::machine;
@@ -290,6 +294,7 @@ pub(super) fn apply(
             end_first_without_memory(command);
             run_after_others(command);
         }
+        close_files_of_node(command);
         become_user(command, identity);
         leave_keyring(command);
         enter_as_user(command, cwd);
@@ -428,6 +433,38 @@ fn run_after_others(command: &mut Command) {
     }
 }
 
+/// Closes the descriptors that the process has inherited from the node. The kernel closes them only when it has opened the
+/// program, and this is too late:
+///
+/// - A job could name `/proc/self/fd/N` as its directory or program, and reach files of other jobs.
+/// - A job can delay the opening of its program. It would keep the ports of the node and the pipes of other jobs open.
+fn close_files_of_node(command: &mut Command) {
+    #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
+    // SAFETY: these system calls are async-signal-safe, and the buffers are on the stack. Later steps use no inherited file.
+    // A descriptor is borrowed only while the list shows it as open.
+    unsafe {
+        command.pre_exec(|| {
+            let list = match rustix::fs::open(c"/proc/self/fd", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
+                Err(Errno::NOENT) => return Ok(()),
+                list => list?,
+            };
+            let mut buffer = [MaybeUninit::uninit(); 2_048];
+            let mut entries = RawDir::new(&list, &mut buffer);
+            while let Some(entry) = entries.next().transpose()? {
+                let number = entry.file_name().to_str().ok().and_then(|name| name.parse::<RawFd>().ok());
+                let Some(file) = number.filter(|file| *file > libc::STDERR_FILENO && *file != list.as_raw_fd()) else {
+                    continue;
+                };
+                // The standard library reports a failed start through a socket of this type.
+                if socket_type(BorrowedFd::borrow_raw(file)) != Ok(SocketType::SEQPACKET) {
+                    libc::close(file);
+                }
+            }
+            Ok(())
+        });
+    }
+}
+
 /// Makes the process run as this user, without further groups. `Command::uid` would do so before all other steps, also
 /// before those that need the rights of the node.
 fn become_user(command: &mut Command, Identity { uid, gid }: Identity) {
@@ -503,6 +540,19 @@ mod tests {
         assert_eq!([0, 1].map(|attempt| isolated_uid(whole, 7, attempt)), [0x7000_0007, 0x7000_0008]);
         assert_eq!([0, 1].map(|attempt| isolated_uid(whole, u64::MAX, attempt)), [0x77ff_ffff, 0x7000_0000]);
         assert!((61_184..63_352).contains(&isolated_uid(container, u64::MAX, 1)));
+    }
+
+    #[test]
+    fn process_cannot_enter_a_directory_that_the_node_has_open() {
+        let open = fs::File::open("/usr").unwrap();
+        let run_after = |first: fn(&mut Command)| {
+            let mut command = Command::new("true");
+            first(&mut command);
+            enter_as_user(&mut command, Path::new(&format!("/proc/self/fd/{}", open.as_raw_fd())));
+            command.status()
+        };
+        assert!(run_after(|_| ()).unwrap().success());
+        assert!(is_refused_entry(&run_after(close_files_of_node).unwrap_err()));
     }
 
     /// Starts a program that first makes this system call.

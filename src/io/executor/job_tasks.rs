@@ -3,10 +3,9 @@
 //! This is the program `flockwork` itself, see `src/cli/job_tasks.rs`. It gets the spec of the job as standard input.
 
 use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io;
 
-use rustix::fs::MemfdFlags;
-
+use super::streams;
 use crate::model::spec::Spec;
 
 /// Argument of `flockwork pod` with which the program runs the tasks of a job.
@@ -24,8 +23,5 @@ pub(super) fn command(is_own_program: bool) -> Vec<String> {
 /// # Errors
 /// There is no memory for the file.
 pub(super) fn input(spec: &Spec) -> io::Result<File> {
-    let mut file = File::from(rustix::fs::memfd_create("tasks", MemfdFlags::CLOEXEC)?);
-    file.write_all(&serde_json::to_vec(spec)?)?;
-    file.rewind()?;
-    Ok(file)
+    streams::input(&serde_json::to_vec(spec)?)
 }

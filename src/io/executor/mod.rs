@@ -59,6 +59,7 @@ mod removal;
 mod service_checks;
 mod start_dir;
 mod starting;
+mod streams;
 mod work_dirs;
 
 use std::collections::BTreeMap;
@@ -716,7 +717,8 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart) {
         let running = async {
             match driver {
                 Driver::Process => process::run(&core, &pod, &start).await,
-                Driver::Container => container::run(&core, &pod, &start).await,
+                // This future is large, and would be copied for each pod of the other drivers.
+                Driver::Container => Box::pin(container::run(&core, &pod, &start)).await,
                 Driver::Handler => handler::run(&core, &pod, &start).await,
             }
         };
@@ -736,9 +738,10 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart) {
         pod.stop.cancelled().await;
         tokio::time::sleep(core.config.stop_grace).await;
     };
+    let has_files = pod.has_files();
     let saved = tokio::select! {
         biased;
-        saved = files::save(&core, &pod, spec, &end) => saved,
+        saved = files::save(&core, &pod, spec, &end, has_files) => saved,
         // A job can leave files of any size, so a stop also ends their storing.
         () = was_stopped => {
             if let PodEnd::Exited(exit) = end {
@@ -757,8 +760,6 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart) {
         | PodEnd::CouldNotStart { .. }
         | PodEnd::NodeCannotStart { .. } => None,
     };
-    // Cleaning up files blocks, so it needs a thread. A thread costs more than all other work for a job without files.
-    let has_files = pod.has_files();
     // If the job works in another directory, its own one holds only temporary files. Their deletion needs no note.
     let works_in_own = driver == Driver::Process && (spec.cwd.is_none() || pod.displaced.get().is_some());
     let has_stored_files = spec.has_input_files() || !spec.files_out.is_empty();
@@ -783,6 +784,7 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart) {
         }
         (left, known)
     };
+    // Cleaning up files blocks, so it needs a thread. A thread costs more than all other work for a job without files.
     let cleared = if has_files { tokio::task::spawn_blocking(clear).await.unwrap_or_default() } else { clear() };
     let (mut left, mut known) = cleared;
     match saved {

@@ -28,6 +28,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 use tokio::io::Interest;
@@ -44,7 +45,7 @@ use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
 use super::start_dir::{self, StartDir};
 use super::work_dirs::{WorkDir, paths_below};
-use super::{Core, Pod, files, job_tasks, with_permit};
+use super::{Core, GuardProgram, Pod, files, job_tasks, streams, with_permit};
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::private;
 use crate::model::attempt::Exit;
@@ -73,6 +74,13 @@ const KILLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A pod that ends within this time without a report of its own causes one event for its start and its end. This saves
 /// one write of the job and one message to its replicas. A higher value shows running jobs as pending for longer.
 const QUICK_EXIT: Duration = Duration::from_millis(20);
+
+/// The same for the tasks of an array. Users watch the counts of the array, which change only once a second.
+const QUICK_EXIT_OF_TASK: Duration = Duration::from_millis(500);
+
+/// How long the thread that started a process waits for its end. This saves several changes of threads for the shortest
+/// commands. The first output of other commands is read so much later.
+const INSTANT_EXIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 4_000_000 };
 
 /// How long a process of another user may take to execute its program. While it hangs, a node in a container cannot reap
 /// processes (`children`).
@@ -135,6 +143,22 @@ struct Spawned {
     stdout: Option<OwnedFd>,
     stderr: Option<OwnedFd>,
     control: Option<PodCgroup>,
+    has_exited: bool,
+}
+
+impl Spawned {
+    /// Waits up to [`INSTANT_EXIT`] for the end of the process, and then closes the outputs that stayed empty. Blocks.
+    fn wait_briefly(&mut self) {
+        let events = |file: &OwnedFd, timeout: Timespec| {
+            let mut polled = [PollFd::new(file, PollFlags::IN)];
+            rustix::event::poll(&mut polled, Some(&timeout)).ok().map(|_| polled[0].revents())
+        };
+        let pidfd = rustix::process::pidfd_open(self.group, PidfdFlags::empty());
+        self.has_exited = pidfd.is_ok_and(|pidfd| events(&pidfd, INSTANT_EXIT) == Some(PollFlags::IN));
+        for output in [&mut self.stdout, &mut self.stderr] {
+            output.take_if(|pipe| self.has_exited && events(pipe, Timespec::default()) == Some(PollFlags::HUP));
+        }
+    }
 }
 
 /// Why an exclusive job does not start: another node may run it already.
@@ -156,14 +180,20 @@ pub(super) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> P
             Err(end) => return end,
         };
         let (core, own_pod, start) = (Arc::clone(core), Arc::clone(pod), start.clone());
-        let spawning = tokio::task::spawn_blocking(move || spawn(&core, &own_pod, &start, saved.as_ref(), work_dir));
+        let spawning = tokio::task::spawn_blocking(move || {
+            let mut spawned = spawn(&core, &own_pod, &start, saved.as_ref(), work_dir)?;
+            own_pod.session.mark_started();
+            if spawned.stdin.is_none() {
+                spawned.wait_briefly();
+            }
+            Ok(spawned)
+        });
         match finish_start(pod, with_permit(permit, spawning)).await {
             Ok(Ok(spawned)) => spawned,
             Ok(Err(end)) => return end,
             Err(_) => return node_cannot_start("this node is shutting down"),
         }
     };
-    pod.session.mark_started();
     supervise(core, pod, start, spawned).await
 }
 
@@ -200,9 +230,15 @@ async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart, mut spawn
         tokio::join!(store_output(stdout, log, Stream::Stdout), store_output(stderr, log, Stream::Stderr));
     });
     let mut writing_input = std::pin::pin!(write_input(stdin, input));
-    let mut exited = std::pin::pin!(wait_for_exit(group));
+    let mut exited = std::pin::pin!(async {
+        if !spawned.has_exited {
+            wait_for_exit(group).await;
+        }
+    });
     let (mut drained, mut fed) = (false, false);
-    let mut short = std::pin::pin!(tokio::time::sleep(QUICK_EXIT));
+    // The owner must know of the start before `queue_timeout` has passed.
+    let may_report_late = start.submission.task_of.is_some() && spec.queue_timeout.is_none();
+    let mut short = std::pin::pin!(tokio::time::sleep(if may_report_late { QUICK_EXIT_OF_TASK } else { QUICK_EXIT }));
     let mut is_short = true;
     let mut deadlines = PodDeadlines::new(core, pod, spec);
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
@@ -444,8 +480,8 @@ impl Launch<'_> {
         let Self { core, pod, start, .. } = *self;
         let spec = &start.submission.spec;
         let identity = self.account.as_ref().map(|account| account.identity);
-        let is_own_program = || core.inherited_environment.iter().any(|(name, _)| *name == "FLOCKWORK_PROGRAM");
-        let runs_tasks = spec.array.as_ref().map(|_| job_tasks::command(is_own_program()));
+        let runs_tasks =
+            spec.array.as_ref().map(|_| job_tasks::command(core.config.guard == GuardProgram::ThisProgram));
         let Some((name, arguments)) = runs_tasks.as_ref().unwrap_or(&spec.command).split_first() else {
             return Err(could_not_start(126, "there is no command to run".to_owned()).into());
         };
@@ -463,27 +499,17 @@ impl Launch<'_> {
             command.process_group(0);
         }
         self.set_environment(&mut command, &path);
-        if identity.is_some()
-            && let Err(error) = pod.starting.watch(&mut command)
-        {
-            return Err(node_cannot_start(&format!("this node cannot start another process: {error}")).into());
+        let cannot = |error| node_cannot_start(&format!("this node cannot start another process: {error}"));
+        if identity.is_some() {
+            pod.starting.watch(&mut command).map_err(cannot)?;
         }
-        identity::apply(&mut command, spec, identity, cwd, core.share_of_processes);
-        let has_input = spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
-        command.stdin(if runs_tasks.is_some() {
-            let input = job_tasks::input(spec);
-            input.map_err(|error| node_cannot_start(&format!("cannot pass the tasks to the job: {error}")))?.into()
-        } else if has_input {
-            Stdio::piped()
-        } else {
-            core.dev_null.try_clone().map_or_else(|_| Stdio::null(), Stdio::from)
-        });
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let [stdout, stderr] = self.set_streams(&mut command).map_err(cannot)?;
         if let Some(count) = core.memory.count_at_start() {
             // `memory_kills` is set only here.
             let _ = pod.memory_kills.set(count);
         }
         let control = control_group(core, start, identity, &mut command)?;
+        identity::apply(&mut command, spec, identity, cwd, core.share_of_processes);
         let leased = spec.on_partition == OnPartition::Pause;
         crash_points::pass(CrashPoint::Launch);
         if leased && core.was_frozen(pod) {
@@ -524,17 +550,33 @@ impl Launch<'_> {
         Ok(Spawned {
             group,
             stdin: child.stdin.take().map(OwnedFd::from),
-            stdout: child.stdout.take().map(OwnedFd::from),
-            stderr: child.stderr.take().map(OwnedFd::from),
+            stdout: Some(stdout),
+            stderr: Some(stderr),
+            has_exited: false,
             child,
             control,
         })
     }
 
+    /// Sets the standard streams. Returns the node's ends of standard output and standard error.
+    fn set_streams(&self, command: &mut Command) -> io::Result<[OwnedFd; 2]> {
+        let (spec, is_of_other_user) = (&self.start.submission.spec, self.account.is_some());
+        command.stdin(match spec.stdin.as_ref().filter(|stdin| !stdin.0.is_empty()) {
+            _ if spec.array.is_some() => job_tasks::input(spec)?.into(),
+            Some(stdin) if is_of_other_user => streams::input(&stdin.0)?.into(),
+            Some(_) => Stdio::piped(),
+            None => self.core.dev_null.try_clone()?.into(),
+        });
+        let (stdout, stderr) = (streams::output(is_of_other_user)?, streams::output(is_of_other_user)?);
+        command.stdout(stdout.1).stderr(stderr.1);
+        Ok([stdout.0, stderr.0])
+    }
+
     /// Finds the program file with the rights of the job. See [`find_program`].
     fn find_program(&self, name: &str, path: &OsStr, cwd: &Path) -> Result<PathBuf, PodEnd> {
         // Everyone sees why a job failed, but only its owner sees its variables.
-        let is_hidden = self.start.submission.spec.env.contains_key("PATH");
+        let spec = &self.start.submission.spec;
+        let is_hidden = spec.env.contains_key("PATH") || spec.submitter_env.contains_key("PATH");
         let find = || find_program(name, path, cwd, is_hidden);
         let Some(account) = &self.account else { return find() };
         let cannot = |error: io::Error| Err(could_not_start(126, format!("cannot look up `{name}`: {error}")));

@@ -80,13 +80,16 @@ pub(super) struct WorkDirPool {
 /// FAT).
 const MIN_CHANGE_AGE: Duration = Duration::from_secs(3);
 
+/// The same for a time stamp with a fraction of a second. Such time stamps advance at least every 10 ms.
+const MIN_FINE_CHANGE_AGE: Duration = Duration::from_millis(100);
+
 /// The work directory of one attempt.
 #[derive(Debug)]
 pub(super) struct WorkDir {
     path: PathBuf,
     /// Change times of the three directories after the last cleanup. `None` for a new work directory.
     changed: Option<[Change; 3]>,
-    /// Whether `changed` was at least `MIN_CHANGE_AGE` old when the attempt began, so that any later change is visible.
+    /// Whether `changed` was old enough when the attempt began, so that any later change is visible.
     is_settled: bool,
 }
 
@@ -109,9 +112,13 @@ impl WorkDir {
         Ok([of(&self.path)?, of(&self.own())?, of(&self.exchange())?])
     }
 
-    fn was_changed_before(&self, time: Duration) -> bool {
-        let time = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-        self.changed.is_some_and(|changed| changed.iter().all(|(seconds, _)| *seconds < time))
+    /// Whether every change from `now` on gets a new time stamp. `now` is the time since 1970.
+    fn is_settled_at(&self, now: Duration) -> bool {
+        let is_old = |(seconds, nanos): Change| {
+            let limit = now.saturating_sub(if nanos == 0 { MIN_CHANGE_AGE } else { MIN_FINE_CHANGE_AGE });
+            (seconds, nanos) < (limit.as_secs().cast_signed(), limit.subsec_nanos().into())
+        };
+        self.changed.is_some_and(|changed| changed.into_iter().all(is_old))
     }
 
     /// The directory for the job's own files.
@@ -185,7 +192,7 @@ impl WorkDirPool {
         self.make_parent()?;
         if let Some(mut work_dir) = self.spare.lock().unwrap_or_else(PoisonError::into_inner).pop() {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            work_dir.is_settled = work_dir.was_changed_before(now.saturating_sub(MIN_CHANGE_AGE));
+            work_dir.is_settled = work_dir.is_settled_at(now);
             return Ok(work_dir);
         }
         let work_dir = WorkDir::at(self.dir.join(self.made.fetch_add(1, Ordering::Relaxed).to_string()));
@@ -323,10 +330,10 @@ mod tests {
         let fresh = work_dirs.take().unwrap();
         assert!(!fresh.is_untouched(), "a new work directory has no recorded change times");
         work_dirs.give_back(fresh).unwrap();
-        let young = work_dirs.take().unwrap();
-        assert!(!young.is_untouched(), "a change by the job could have the same time stamp");
-        assert!(!young.was_changed_before(Duration::ZERO) && young.was_changed_before(Duration::MAX));
-        work_dirs.give_back(young).unwrap();
+        let changed_at = |change| WorkDir { changed: Some([change; 3]), ..WorkDir::at(PathBuf::new()) };
+        let is_settled = |change, ms| changed_at(change).is_settled_at(Duration::from_millis(ms));
+        assert!(!is_settled((10, 1), 10_050), "a change by the job could have the same time stamp");
+        assert!(is_settled((10, 1), 10_200) && !is_settled((10, 0), 12_000) && is_settled((10, 0), 14_000));
 
         let touches: [fn(&WorkDir); 5] = [
             |work_dir| fs::write(work_dir.own().join("file"), "x").unwrap(),
