@@ -90,7 +90,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     }
     if hidden > 0 {
         let files = if hidden == 1 { "file" } else { "files" };
-        note(&format!("left out {hidden} hidden {files}: name them to copy them, such as `.*`"));
+        note(&format!("left out {hidden} hidden {files}: to copy them, name their directory, or `.*`"));
     }
     if files.is_empty() {
         let message = format!("job {} has left no such files", job.id);
@@ -120,9 +120,10 @@ async fn tasks_of(client: &Client, array: &str) -> Result<Vec<String>, Failure> 
 /// The files that the user wants.
 ///
 /// As in a shell, a pattern matches names that begin with a dot only if it has a dot there too. A job chooses the names
-/// of its files, and could otherwise replace a `.bashrc`.
+/// of its files, and could otherwise replace a `.bashrc` or a `project/.git/config`.
 struct Selection {
     patterns: GlobSet,
+    has_patterns: bool,
     names_hidden: bool,
 }
 
@@ -138,17 +139,23 @@ enum Included {
 impl Selection {
     fn new(paths: &[String]) -> Result<Self, Failure> {
         let mut patterns = GlobSetBuilder::new();
-        let all = ["**".to_owned()];
-        for path in if paths.is_empty() { &all[..] } else { paths } {
+        for path in paths {
             let pattern = GlobBuilder::new(path.trim_end_matches('/')).literal_separator(true).build();
             patterns.add(pattern.map_err(|error| Failure::usage(error.to_string()))?);
         }
         let patterns = patterns.build().map_err(|error| Failure::usage(error.to_string()))?;
-        Ok(Self { patterns, names_hidden: paths.iter().any(|path| has_hidden_part(Path::new(path))) })
+        Ok(Self {
+            patterns,
+            has_patterns: !paths.is_empty(),
+            names_hidden: paths.iter().any(|path| has_hidden_part(Path::new(path))),
+        })
     }
 
     /// A pattern that matches a directory includes all files below it.
     fn includes(&self, path: &Path) -> Included {
+        if !self.has_patterns {
+            return if has_hidden_part(path) { Included::Hidden } else { Included::Yes };
+        }
         let above = path.ancestors().filter(|part| !part.as_os_str().is_empty());
         let matching: Vec<&Path> = above.filter(|part| self.patterns.is_match(part)).collect();
         if matching.is_empty() {
@@ -293,8 +300,9 @@ mod tests {
             assert_eq!(included(&[".*"], path), Included::Yes, "{path}");
         }
         for path in ["a.txt", "out/.cache/a"] {
-            assert_eq!(included(&[], path), Included::Yes, "{path}");
+            assert_eq!(included(&["*"], path), Included::Yes, "{path}");
         }
+        assert_eq!([included(&[], "out/a"), included(&[], "out/.git/config")], [Included::Yes, Included::Hidden]);
         assert_eq!(included(&["out/*.txt"], "out/a.txt"), Included::Yes);
         assert_eq!(included(&["out/*.txt"], "out/a.png"), Included::No);
     }
