@@ -52,8 +52,8 @@ pub enum Requester {
     Client(RequestId),
     /// The [`EventFollower`](super::event_follower::EventFollower), which reads the events of this member.
     EventFollower(NodeId),
-    /// The owner of this job, which waits for others. See [`Dependencies`](super::dependencies::Dependencies).
-    Dependent(ObjectId),
+    /// The owner of jobs that wait for this job. See [`Dependencies`](super::dependencies::Dependencies).
+    Dependency(ObjectId),
 }
 
 /// How long a submit may take, including the time until enough copies exist.

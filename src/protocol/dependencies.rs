@@ -2,6 +2,8 @@
 //!
 //! The owner of the waiting job asks the owners of the other jobs, one job after the other. The answers are only in
 //! memory. If the owner fails, the next owner reads the dependencies in the record and asks again.
+//!
+//! All jobs that wait for the same job share one question. Its answer is a whole record, which can have a megabyte.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,86 +18,102 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The jobs of this owner that wait for others.
 #[derive(Debug, Default)]
-pub struct Dependencies(BTreeMap<ObjectId, Progress>);
-
-/// The dependencies of one job that are known to hold.
-#[derive(Debug, Default)]
-struct Progress {
-    /// The number of dependencies that hold.
-    holding: usize,
-    /// The version of the next job that its owner sent last.
-    known: Option<Version>,
-    is_asked: bool,
+pub struct Dependencies {
+    /// For each waiting job, the number of its dependencies that are known to hold.
+    holding: BTreeMap<ObjectId, usize>,
+    /// The open questions, by the job that they are about.
+    questions: BTreeMap<ObjectId, Question>,
 }
 
-/// The consequence of an answer for the job that waits.
+#[derive(Debug, Default)]
+struct Question {
+    /// The version of the job that its owner sent last.
+    known: Option<Version>,
+    /// The jobs that wait for the answer, each with the position and the condition of its dependency.
+    waiting: BTreeMap<ObjectId, (usize, Condition)>,
+}
+
+/// The next step for a job that waits.
+#[derive(Debug, PartialEq)]
+pub enum DependencyStep {
+    /// All dependencies hold.
+    Start,
+    /// Send this request about this job.
+    Ask(ObjectId, Request),
+    /// The question about the next dependency is open already.
+    Wait,
+}
+
+/// The consequence of an answer for a job that waits.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DependencyState {
-    Hold,
+    /// One more dependency holds.
+    Holds,
     /// The job can never start, for this reason.
     Impossible(String),
-    /// Ask again at once.
-    Waits,
     /// Ask again later, because the other job could not be read.
     Unknown,
 }
 
+/// The consequence of an answer for its question.
+#[derive(Debug, PartialEq)]
+pub enum QuestionOutcome {
+    /// The job has changed, but has not ended. Send this request.
+    AskAgain(Request),
+    /// The question has ended, with these consequences for the jobs that waited.
+    Ended(Vec<(ObjectId, DependencyState)>),
+}
+
 impl Dependencies {
-    /// Returns the next question about a job that waits, unless one is open.
-    pub fn poll_request(&mut self, record: &Job) -> Option<Request> {
-        let progress = self.0.entry(record.id).or_default();
-        let next = record.spec().after.get(progress.holding)?;
-        let is_new = !std::mem::replace(&mut progress.is_asked, true);
-        is_new.then_some(Request::Watch { job: next.job, known: progress.known, patience: PATIENCE })
+    /// Returns the next step for a job that waits.
+    pub fn next_step(&mut self, record: &Job) -> DependencyStep {
+        let position = *self.holding.entry(record.id).or_default();
+        let Some(next) = record.spec().after.get(position) else { return DependencyStep::Start };
+        let is_open = self.questions.contains_key(&next.job);
+        self.questions.entry(next.job).or_default().waiting.insert(record.id, (position, next.condition));
+        if is_open { DependencyStep::Wait } else { DependencyStep::Ask(next.job, watch(next.job, None)) }
     }
 
-    /// Notes that the last question about a job was answered.
-    pub fn end_question(&mut self, job: ObjectId) {
-        if let Some(progress) = self.0.get_mut(&job) {
-            progress.is_asked = false;
-        }
-    }
-
-    /// Handles the answer to the last question about a job that waits.
-    pub fn handle_response(&mut self, record: &Job, response: Response) -> DependencyState {
-        self.end_question(record.id);
-        let progress = self.0.entry(record.id).or_default();
-        let Some(next) = record.spec().after.get(progress.holding) else {
-            return DependencyState::Hold;
-        };
-        let holds = if let Response::Job(answer) = &response
-            && answer.by_owner
+    /// Handles the answer to the question about the job `awaited`.
+    pub fn handle_response(&mut self, awaited: ObjectId, response: &Response) -> QuestionOutcome {
+        let Question { known, mut waiting } = self.questions.remove(&awaited).unwrap_or_default();
+        waiting.retain(|job, (position, _)| self.holding.get(job) == Some(position));
+        let answer = if let Response::Job(answer) = response { answer.by_owner.then_some(answer) } else { None };
+        // An owner with too many open requests answers at once, with the known version.
+        if let Some(answer) = answer.filter(|answer| known != Some(answer.version) && !waiting.is_empty())
+            && !answer.record.state().is_terminal()
         {
-            let is_news = progress.known.replace(answer.version) != Some(answer.version);
-            match next.holds(&answer.record) {
-                Some(holds) => holds,
-                // An owner with too many open requests answers at once.
-                None if is_news => return DependencyState::Waits,
-                None => return DependencyState::Unknown,
-            }
-        } else if let Response::Refused(error) = &response
-            && error.code == ErrorCode::NotFound
-        {
-            // Only jobs that have ended are deleted. How this one ended is not known any more.
-            next.condition == Condition::Ended
-        } else {
-            return DependencyState::Unknown;
-        };
-        if !holds {
-            let Dependency { job, .. } = next;
-            return DependencyState::Impossible(format!("it starts only if {job} {}", next.verb()));
+            self.questions.insert(awaited, Question { known: Some(answer.version), waiting });
+            return QuestionOutcome::AskAgain(watch(awaited, Some(answer.version)));
         }
-        (progress.holding, progress.known) = (progress.holding + 1, None);
-        if progress.holding == record.spec().after.len() { DependencyState::Hold } else { DependencyState::Waits }
+        let is_deleted = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
+        let states = waiting.into_iter().map(|(job, (position, condition))| {
+            let dependency = Dependency { job: awaited, condition };
+            // Only jobs that have ended are deleted. How such a job ended is not known any more.
+            let if_deleted = is_deleted.then_some(condition == Condition::Ended);
+            let state = match answer.map_or(if_deleted, |answer| dependency.holds(&answer.record)) {
+                Some(true) => {
+                    self.holding.insert(job, position + 1);
+                    DependencyState::Holds
+                }
+                Some(false) => {
+                    DependencyState::Impossible(format!("it starts only if {awaited} {}", dependency.verb()))
+                }
+                None => DependencyState::Unknown,
+            };
+            (job, state)
+        });
+        QuestionOutcome::Ended(states.collect())
     }
 
-    /// Forgets a job that does not wait any more, or that another node owns now. If a question about it is open, the
-    /// job is kept until the answer arrives, because there must be no second question.
+    /// Forgets a job that does not wait any more, or that another node owns now.
     pub fn remove(&mut self, job: ObjectId) {
-        if self.0.get(&job).is_some_and(|progress| !progress.is_asked) {
-            self.0.remove(&job);
-        }
+        self.holding.remove(&job);
     }
+}
+
+fn watch(job: ObjectId, known: Option<Version>) -> Request {
+    Request::Watch { job, known, patience: PATIENCE }
 }
 
 #[cfg(test)]
@@ -145,32 +163,60 @@ mod tests {
         job
     }
 
+    fn ask(job: u128) -> DependencyStep {
+        DependencyStep::Ask(ObjectId(job), watch(ObjectId(job), None))
+    }
+
+    /// The end of a question for which only job 9 waits.
+    fn ended(state: DependencyState) -> QuestionOutcome {
+        QuestionOutcome::Ended(vec![(ObjectId(9), state)])
+    }
+
+    fn impossible(job: u128) -> DependencyState {
+        DependencyState::Impossible(format!("it starts only if {} succeeds", ObjectId(job)))
+    }
+
     #[test]
     fn each_job_is_awaited_in_turn() {
         let (mut dependencies, waiting) =
             (Dependencies::default(), job(9, &[(1, Condition::Ended), (2, Condition::Succeeded)]));
-        let asked = |dependencies: &mut Dependencies| match dependencies.poll_request(&waiting) {
-            Some(Request::Watch { job, .. }) => Some(job.0),
-            _ => None,
-        };
-        assert_eq!((asked(&mut dependencies), asked(&mut dependencies)), (Some(1), None), "one question at a time");
-        assert_eq!(dependencies.handle_response(&waiting, answer(job(1, &[]))), DependencyState::Waits);
+        assert_eq!(dependencies.next_step(&waiting), ask(1));
+        let pending = answer(job(1, &[]));
+        assert!(matches!(dependencies.handle_response(ObjectId(1), &pending), QuestionOutcome::AskAgain(_)));
         assert_eq!(
-            dependencies.handle_response(&waiting, answer(job(1, &[]))),
-            DependencyState::Unknown,
+            dependencies.handle_response(ObjectId(1), &pending),
+            ended(DependencyState::Unknown),
             "nothing is new"
         );
-        assert_eq!(dependencies.handle_response(&waiting, answer(cancelled(job(1, &[])))), DependencyState::Waits);
-        assert_eq!(asked(&mut dependencies), Some(2));
-        let outcome = dependencies.handle_response(&waiting, answer(cancelled(job(2, &[]))));
-        assert!(matches!(outcome, DependencyState::Impossible(reason) if reason.ends_with("2 succeeds")));
+        for (awaited, state) in [(1, DependencyState::Holds), (2, impossible(2))] {
+            assert_eq!(dependencies.next_step(&waiting), ask(awaited));
+            assert_eq!(
+                dependencies.handle_response(ObjectId(awaited), &answer(cancelled(job(awaited, &[])))),
+                ended(state)
+            );
+        }
+    }
+
+    #[test]
+    fn jobs_that_wait_for_the_same_job_share_a_question() {
+        let (mut dependencies, after) = (Dependencies::default(), [(1, Condition::Ended)]);
+        assert_eq!(dependencies.next_step(&job(8, &after)), ask(1));
+        assert_eq!(dependencies.next_step(&job(9, &after)), DependencyStep::Wait);
+        dependencies.remove(ObjectId(8));
+        assert_eq!(
+            dependencies.handle_response(ObjectId(1), &answer(cancelled(job(1, &[])))),
+            ended(DependencyState::Holds)
+        );
+        assert_eq!(dependencies.next_step(&job(9, &after)), DependencyStep::Start);
     }
 
     #[test]
     fn expired_job_counts_as_ended() {
-        let expired = || Response::Refused(RequestError::new(ErrorCode::NotFound, "no such job"));
-        let outcome = |condition| Dependencies::default().handle_response(&job(9, &[(1, condition)]), expired());
-        assert_eq!(outcome(Condition::Ended), DependencyState::Hold);
-        assert!(matches!(outcome(Condition::Succeeded), DependencyState::Impossible(_)));
+        let expired = Response::Refused(RequestError::new(ErrorCode::NotFound, "no such job"));
+        for (condition, state) in [(Condition::Ended, DependencyState::Holds), (Condition::Succeeded, impossible(1))] {
+            let mut dependencies = Dependencies::default();
+            dependencies.next_step(&job(9, &[(1, condition)]));
+            assert_eq!(dependencies.handle_response(ObjectId(1), &expired), ended(state));
+        }
     }
 }

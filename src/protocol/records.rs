@@ -48,6 +48,8 @@ const NEVER: CoarseMoment = CoarseMoment::LAST;
 const MAX_LIST_EFFORT: usize = 40_000;
 /// How many records can be examined by their summaries in the time that unpacking one takes.
 const UNPACKING_EFFORT: usize = 20;
+/// How many bytes of a large record can be unpacked in the time that examining one summary takes.
+const UNPACKED_BYTES_PER_EFFORT: usize = 256;
 /// The size of the records after which a list ends early, in bytes.
 const MAX_LIST_BYTES: usize = 8 << 20;
 
@@ -204,10 +206,10 @@ impl Entry {
         self.summary.expires_hour().is_some() && !self.summary.is_file()
     }
 
-    /// The memory that this record uses, in bytes, if it is too large for the cache. Otherwise 0.
+    /// The size of this record without compression, in bytes, if it is too large for the cache. Otherwise 0.
     fn large_bytes(&self) -> u64 {
         match &self.body {
-            Body::Packed(packed) if packed.unpacked_len() > MAX_UNPACKED_RECORD_BYTES => packed.len() as u64,
+            Body::Packed(packed) if packed.unpacked_len() > MAX_UNPACKED_RECORD_BYTES => packed.unpacked_len() as u64,
             Body::Packed(_) | Body::Unpacked(_) => 0,
         }
     }
@@ -542,7 +544,7 @@ impl Records {
         (revision, version)
     }
 
-    /// The memory that records of more than 4 KiB use, in bytes. Nearly all of it is input of jobs.
+    /// The size of all records of more than 4 KiB without compression, in bytes. Nearly all of it is input of jobs.
     pub fn large_bytes(&self) -> u64 {
         self.large_bytes
     }
@@ -844,7 +846,7 @@ fn page_of<'a>(
         }
         effort += 1;
         if let Some(held) = held.filter(|held| held.may_match(filter)) {
-            effort += UNPACKING_EFFORT;
+            effort += UNPACKING_EFFORT.max(held.encoded_bytes() / UNPACKED_BYTES_PER_EFFORT);
             let record = held.record();
             if matches(&record, filter, pattern.as_ref()) {
                 if page.records.len() == limit {

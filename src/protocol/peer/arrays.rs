@@ -24,6 +24,7 @@ impl Peer {
         for (id, submission) in create {
             let dot = self.next_dot();
             self.save_and_push(now, Job::new(id, Arc::new(submission), dot));
+            self.count_work(id);
         }
         if let Some(stop) = stop {
             self.stop_tasks(now, array, &stop);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use crate::model::id::ObjectId;
-use crate::model::job::StopKind;
+use crate::model::job::{Job, StopKind};
 use crate::model::request::Response;
 use crate::model::time::Now;
 
 use super::super::client_requests::Requester;
-use super::super::dependencies::DependencyState;
+use super::super::dependencies::{DependencyState, DependencyStep, QuestionOutcome};
 use super::super::lifecycle::waits_for_jobs;
 use super::Peer;
 
@@ -16,34 +16,39 @@ use super::Peer;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peer {
-    /// Asks whether the next dependency of `job` has ended.
-    pub(super) fn ask_about_dependency(&mut self, now: Now, job: ObjectId) {
-        let Some(record) = self.records.get(job).map(|held| held.record()) else {
-            return;
-        };
-        if let Some(request) = self.dependencies.poll_request(&record) {
-            self.request(now.moment, Requester::Dependent(job), request, None);
+    /// Asks whether the next dependency of the job has ended, or lets the job start if all of them hold.
+    pub(super) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
+        match self.dependencies.next_step(record) {
+            DependencyStep::Start => {
+                self.write(now, record.id, |record, dot| record.release(dot, now.wall));
+            }
+            DependencyStep::Ask(job, request) => self.request(now.moment, Requester::Dependency(job), request, None),
+            DependencyStep::Wait => {}
         }
     }
 
-    /// Handles the answer about a dependency of `job`: starts the job, cancels it, or asks about the next dependency.
-    pub(super) fn handle_dependency(&mut self, now: Now, job: ObjectId, response: Response) {
-        self.dependencies.end_question(job);
-        let record = self.records.get(job).map(|held| held.record());
-        let is_owner = self.ownership.is_caught_up(self.records.partition_of(job));
-        let Some(record) = record.filter(|record| is_owner && waits_for_jobs(record)) else {
-            return self.dependencies.remove(job);
-        };
-        match self.dependencies.handle_response(&record, response) {
-            DependencyState::Hold => {
-                self.write(now, job, |record, dot| record.release(dot, now.wall));
-                self.dependencies.remove(job);
+    /// Handles the answer about a job for which others wait.
+    pub(super) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
+        match self.dependencies.handle_response(awaited, response) {
+            QuestionOutcome::AskAgain(request) => {
+                self.request(now.moment, Requester::Dependency(awaited), request, None);
             }
+            QuestionOutcome::Ended(states) => {
+                states.into_iter().for_each(|(job, state)| self.continue_dependent(now, job, state));
+            }
+        }
+    }
+
+    fn continue_dependent(&mut self, now: Now, job: ObjectId, state: DependencyState) {
+        match state {
+            // The job continues in the next step. Hundreds of decisions about a job in one step count as a fault.
+            DependencyState::Holds => self.records.schedule_review(job, Some(now.moment)),
             DependencyState::Impossible(reason) => {
-                self.stop_job(now, job, StopKind::Cancelled, reason, true);
-                self.dependencies.remove(job);
+                let is_owner = self.ownership.is_caught_up(self.records.partition_of(job));
+                if is_owner && self.records.get(job).is_some_and(|held| waits_for_jobs(&held.record())) {
+                    self.stop_job(now, job, StopKind::Cancelled, reason, true);
+                }
             }
-            DependencyState::Waits => self.ask_about_dependency(now, job),
             DependencyState::Unknown => self.records.schedule_review(job, Some(now.moment + RETRY_DELAY)),
         }
     }

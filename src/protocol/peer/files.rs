@@ -36,12 +36,22 @@ pub(super) struct KeptFiles {
     next_round: Moment,
     /// Jobs that refer to files since the last round.
     new: BTreeSet<ObjectId>,
+    /// The files that this node has yet to keep for longer, with the new time. The flag is true for a part of another file.
+    to_keep: BTreeMap<(ObjectId, bool), Timestamp>,
 }
 
 impl KeptFiles {
     /// Begins the first round soon after the start, when the node knows what it owns.
     pub(super) fn new(now: Moment, retention: Duration) -> Self {
-        Self { next_round: now + retention / (8 * ROUNDS_PER_RETENTION), new: BTreeSet::new() }
+        Self {
+            next_round: now + retention / (8 * ROUNDS_PER_RETENTION),
+            new: BTreeSet::new(),
+            to_keep: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.to_keep.is_empty()
     }
 }
 
@@ -160,29 +170,29 @@ impl Peer {
         }
     }
 
-    /// Keeps files until a later time, with the files to which they refer.
-    ///
-    /// A directory in a directory is kept, but not its files. No client needs that, and the work for deeply nested
-    /// directories would have no limit.
+    /// Notes files that must be kept until a later time. Directories can be large, so this takes several steps.
     pub(super) fn handle_keep_files(&mut self, now: Now, files: &[ObjectId], until: Timestamp, are_parts: bool) {
         // A sender with a wrong clock must not keep files for ever.
         let until = until.min(now.wall + self.config.file_retention);
-        let mut parts = BTreeSet::new();
-        for file in files {
-            let Some(held) = self.records.get(*file).filter(|held| held.summary.is_file()) else {
-                continue;
-            };
-            let record = held.summary.names_files().then(|| held.record());
-            let content = record.as_ref().and_then(|record| record.submission.file.as_deref());
-            if let Some(content) =
-                content.filter(|content| !(are_parts && matches!(content, FileContent::Directory(_))))
-            {
-                parts.extend(content.parts().map(|part| part.id));
-            }
-            self.write(now, *file, |record, dot| record.keep_until(dot, until));
+        for file in files.iter().filter(|file| self.records.get(**file).is_some_and(|held| held.summary.is_file())) {
+            let latest = self.kept_files.to_keep.entry((*file, are_parts)).or_insert(until);
+            *latest = until.max(*latest);
         }
-        if !parts.is_empty() {
-            self.keep_files(now, parts, until, true);
+    }
+
+    /// Keeps one of the noted files for longer, with the files to which it refers. Returns `false` if none is left.
+    ///
+    /// A directory in a directory is kept, but not its files. No client needs that, and the work for deeply nested
+    /// directories would have no limit.
+    pub(super) fn keep_next_file(&mut self, now: Now) -> bool {
+        let Some(((file, is_part), until)) = self.kept_files.to_keep.pop_first() else { return false };
+        self.count_work(file);
+        let record = self.records.get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
+        let content = record.as_ref().and_then(|record| record.submission.file.as_deref());
+        if let Some(content) = content.filter(|content| !(is_part && matches!(content, FileContent::Directory(_)))) {
+            self.keep_files(now, content.parts().map(|part| part.id).collect(), until, true);
         }
+        self.write(now, file, |record, dot| record.keep_until(dot, until));
+        true
     }
 }

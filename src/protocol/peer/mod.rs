@@ -110,9 +110,9 @@ use comparing::InSyncReplicas;
 use quarantine::Quarantine;
 use serve::Caller;
 
-/// Maximum number of jobs that are reconciled before new inputs are handled. A node that becomes the owner of a million
-/// jobs stays responsive.
-const MAX_RECONCILED_PER_STEP: usize = 2_048;
+/// How much a node works before it handles new inputs, in the unit of [`Peer::count_work`]. A node that becomes the owner of
+/// a million jobs stays responsive.
+const MAX_WORK_PER_STEP: usize = 2_048;
 
 /// The settings and the stored state with which a [`Peer`] starts.
 #[derive(Debug)]
@@ -180,9 +180,11 @@ pub struct Peer {
     pending_claims: BTreeMap<ObjectId, PendingClaim>,
     /// Jobs whose next action must be computed again.
     jobs_to_reconcile: BTreeSet<ObjectId>,
-    /// How many jobs were reconciled since the last step ended. See [`MAX_RECONCILED_PER_STEP`].
-    reconciled: usize,
-    /// When to continue with `jobs_to_reconcile`, if a step ended with some left.
+    /// The ID at which the next step continues with `jobs_to_reconcile`. So busy jobs with low IDs starve no others.
+    reconcile_from: ObjectId,
+    /// The work since the last step ended. See [`MAX_WORK_PER_STEP`].
+    work: usize,
+    /// When to continue, if a step ended with work left.
     continue_at: Option<Moment>,
     quarantine: Quarantine,
 
@@ -334,7 +336,8 @@ impl Peer {
             membership,
             records,
             jobs_to_reconcile,
-            reconciled: 0,
+            reconcile_from: ObjectId(0),
+            work: 0,
             continue_at: None,
         }
     }
@@ -508,9 +511,10 @@ impl Peer {
             }
             if !self.run_internal_steps(now) {
                 // The remaining jobs are reconciled in the next step, after the inputs that arrived in the meantime.
-                self.reconciled = 0;
+                self.work = 0;
                 self.quarantine.end_step();
-                self.continue_at = (!self.jobs_to_reconcile.is_empty()).then_some(now.moment);
+                self.continue_at =
+                    (!self.jobs_to_reconcile.is_empty() || self.kept_files.has_work()).then_some(now.moment);
                 if self.may_delay_commit() {
                     return None;
                 }
@@ -611,11 +615,14 @@ impl Peer {
                 self.send(node, Message::Request { call, request });
             }
         }
-        while self.reconciled < MAX_RECONCILED_PER_STEP
-            && let Some(job) = self.jobs_to_reconcile.pop_first()
+        while self.work < MAX_WORK_PER_STEP / 2 && self.keep_next_file(now) {
+            progress = true;
+        }
+        while self.work < MAX_WORK_PER_STEP
+            && let Some(job) = self.take_job_to_reconcile()
         {
             progress = true;
-            self.reconciled += 1;
+            self.count_work(job);
             self.reconcile(now, job);
         }
         progress |= self.run_changed_arrays(now);
@@ -638,10 +645,23 @@ impl Peer {
             match requester {
                 Requester::Client(request) => self.storage_queue.send(Effect::Reply { request, response }),
                 Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
-                Requester::Dependent(job) => self.handle_dependency(now, job, response),
+                Requester::Dependency(job) => self.handle_dependency(now, job, &response),
             }
         }
         progress | self.gossip(now)
+    }
+
+    fn take_job_to_reconcile(&mut self) -> Option<ObjectId> {
+        let jobs = &mut self.jobs_to_reconcile;
+        let job = *jobs.range(self.reconcile_from..).next().or_else(|| jobs.first())?;
+        jobs.remove(&job);
+        self.reconcile_from = if jobs.is_empty() { ObjectId(0) } else { job };
+        Some(job)
+    }
+
+    /// Counts the work for one record: 1, and 1 more for each KiB of a large record.
+    fn count_work(&mut self, job: ObjectId) {
+        self.work += 1 + self.records.get(job).map_or(0, |held| held.encoded_bytes() >> 10);
     }
 
     fn status(&self) -> Status {

@@ -253,7 +253,7 @@ impl Peer {
             OwnerAction::TimeOut(reason) => self.stop_job(now, job, StopKind::TimedOut, reason, false),
             OwnerAction::AwaitJobs(review_at) => {
                 self.records.schedule_review(job, review_at);
-                self.ask_about_dependency(now, job);
+                self.ask_about_dependency(now, &record);
             }
             OwnerAction::RunTasks(review_at) => {
                 if record.spec().schedule.is_some() {

@@ -86,6 +86,7 @@ impl Peer {
             } else {
                 self.save_and_push(now, run);
             }
+            self.count_work(id.of_task(number));
         }
         let without_run = last.filter(|_| begin.is_empty() || self.sabotage.has(Bug::MarkHandledTooEarly));
         let ended = newest.filter(|(_, state)| state.is_terminal()).map(|(time, _)| time);
