@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
@@ -38,6 +38,7 @@ use super::files;
 use super::input;
 use super::requester::Requester;
 use super::tokens::time_of_cluster;
+use super::turns::Turn;
 use crate::io::clock;
 use crate::io::socket_user::user_of_peer;
 use crate::model::invite::Token;
@@ -48,6 +49,9 @@ const LOCAL_ROUTES: [&str; 2] = ["/metrics", "/debug/convergence"];
 
 /// How often the token of a request is checked again while its answer is sent.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Smaller answers fit into the buffer of a socket.
+const LARGE_ANSWER_BYTES: u64 = 64 << 10;
 
 /// A connection of a client.
 #[derive(Debug, Clone, Copy)]
@@ -99,7 +103,12 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
     let change = (needed == Some(Role::Admin) && request.method() != Method::GET)
         .then(|| (request.method().clone(), request.uri().path().to_owned()));
     let token = matches!(caller, Requester::Token(_)).then(|| (connection_of(&request), token_in(request.headers())));
-    let mut response = caller.clone().handles(next.run(request)).await;
+    let only_reads = request.method() == Method::GET;
+    let answering = async {
+        let response = next.run(request).await;
+        if only_reads { count_until_sent(&app, response).await } else { response }
+    };
+    let mut response = caller.clone().handles(answering).await;
     if let Some((connection, Ok(Some(token)))) = token
         && response.body().size_hint().exact().is_none()
     {
@@ -111,6 +120,33 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
         tracing::info!(target: "audit", by, %method, path, status = response.status().as_u16(), "changed the cluster");
     }
     response
+}
+
+/// The bytes of an answer that count towards the limit of a token.
+struct CountedAnswer {
+    bytes: Bytes,
+    _counted: Turn,
+}
+
+impl AsRef<[u8]> for CountedAnswer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Counts a large answer like a request body of its token. A client could otherwise fill the memory with unread answers.
+async fn count_until_sent(app: &App, response: Response) -> Response {
+    let size = response.body().size_hint().exact().filter(|size| *size >= LARGE_ANSWER_BYTES);
+    let Some((size, share)) = size.and_then(|size| Some((size, app.token_share()?))) else { return response };
+    let Some(counted) = Turn::try_take(share, |share| &share.body_bytes, u32::try_from(size).unwrap_or(u32::MAX))
+    else {
+        return ApiError::slow_down("this token has too many large answers that were not read yet").into_response();
+    };
+    let (parts, body) = response.into_parts();
+    match axum::body::to_bytes(body, usize::MAX).await {
+        Ok(bytes) => Response::from_parts(parts, Bytes::from_owner(CountedAnswer { bytes, _counted: counted }).into()),
+        Err(error) => ApiError::internal(error.to_string()).into_response(),
+    }
 }
 
 /// Returns when a token is not valid any more. So a stream of events or output also ends then.

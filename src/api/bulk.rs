@@ -20,6 +20,7 @@ use super::errors::{ApiError, ErrorBody, ErrorView};
 use super::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
 use super::jobs::check_reason;
 use super::requester::job_to_change;
+use super::spec_limits::SpecBudget;
 use super::submit::{
     BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_drafts,
     with_new_dependencies,
@@ -143,7 +144,10 @@ pub(super) async fn retry(
         let (app, key) = (&app, key.as_deref());
         async move { retry_draft(app, prefix, |old| key.map(|key| format!("{key}/{old}"))).await }
     });
-    let drafts: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).collect().await;
+    let mut budget = SpecBudget::new();
+    let admit =
+        |draft: Result<JobDraft, ApiError>| draft.and_then(|draft| budget.admit_retry(&draft.spec).map(|()| draft));
+    let drafts: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).map(admit).collect().await;
     Ok(bulk_response(retry_in_order(&app, drafts).await?))
 }
 
@@ -160,6 +164,11 @@ async fn retry_in_order(app: &App, drafts: Vec<Result<JobDraft, ApiError>>) -> R
         let (ready, later) = waiting.into_iter().partition(|(_, draft)| draft.as_ref().map_or(true, is_ready));
         waiting = later;
         let ready: BTreeMap<usize, Result<JobDraft, ApiError>> = ready;
+        if ready.is_empty() {
+            return Err(ApiError::conflict("some of the jobs wait for each other"));
+        }
+        // A round whose retries are all refused waits for nothing else.
+        tokio::task::yield_now().await;
         let old_ids: Vec<_> =
             ready.values().map(|draft| draft.as_ref().ok().and_then(|draft| draft.retry_of)).collect();
         let places: Vec<usize> = ready.keys().copied().collect();

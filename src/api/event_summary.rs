@@ -12,7 +12,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, timeout_at};
 
 use super::events::with_json;
-use super::{App, LongSlot};
+use super::{App, RequestSlot};
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::request::{Event, EventKind};
 
@@ -35,11 +35,11 @@ pub(super) struct SummaryStream {
     app: App,
     events: broadcast::Receiver<(NodeId, Event)>,
     last_sent: Option<Instant>,
-    _slot: LongSlot,
+    _slot: RequestSlot,
 }
 
 impl SummaryStream {
-    pub(super) fn new(app: App, slot: LongSlot) -> Self {
+    pub(super) fn new(app: App, slot: RequestSlot) -> Self {
         let events = app.handle().events();
         Self { app, events, last_sent: None, _slot: slot }
     }

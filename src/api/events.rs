@@ -22,7 +22,7 @@ use super::input::{JobPath, NoQuery, Query};
 use super::reason::Names;
 use super::requester::Requester;
 use super::views::JobView;
-use super::{App, LongSlot};
+use super::{App, RequestSlot};
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::job::JobState;
 use crate::model::member::{MemberState, Status};
@@ -225,7 +225,7 @@ struct ClusterEventStream {
     events: broadcast::Receiver<(NodeId, Event)>,
     /// Whether the client reconnected. `None` after the first event was sent.
     greeting: Option<bool>,
-    _slot: LongSlot,
+    _slot: RequestSlot,
 }
 
 impl ClusterEventStream {
@@ -285,7 +285,7 @@ struct JobEventStream {
     app: App,
     known: JobSnapshot,
     stage: Stage,
-    _slot: LongSlot,
+    _slot: RequestSlot,
 }
 
 /// The next event in the stream of a job.

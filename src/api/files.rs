@@ -17,6 +17,7 @@ use tokio_util::io::StreamReader;
 use super::App;
 use super::errors::{ApiError, ErrorBody};
 use super::input::{self, JobPath, NoQuery};
+use super::turns::Work;
 use crate::model::file::{FileContent, FileRef, PIECE_BYTES, RESULT_FILE};
 use crate::model::id::JobIdPrefix;
 use crate::model::request::{ErrorCode, RequestError};
@@ -91,9 +92,11 @@ pub(super) async fn store_directory(
     _: NoQuery,
     body: axum::body::Bytes,
 ) -> Result<Response, ApiError> {
-    let DirectoryBody { files } =
-        serde_json::from_slice(&body).map_err(|error| ApiError::malformed(format!("not a directory: {error}")))?;
-    let stored = app.answer(app.files().store_directory(files)).await?;
+    let read =
+        move || serde_json::from_slice(&body).map_err(|error| ApiError::malformed(format!("not a directory: {error}")));
+    let DirectoryBody { files } = input::parse(&app, true, read).await?;
+    let _turn = app.turn(Work::ManyJobs).await;
+    let stored = app.in_time(app.files().store_directory(files)).await?;
     Ok((StatusCode::CREATED, Json(stored)).into_response())
 }
 
@@ -195,10 +198,11 @@ pub(super) async fn files_of(app: &App, job: JobIdPrefix) -> Result<BTreeMap<Str
 async fn send(app: &App, file: FileRef, headers: &HeaderMap) -> Result<Response, ApiError> {
     let slot = app.long_slot()?;
     let offset = offset_of(headers, file.size)?;
+    let turn = slot.download_turn(file.size).await;
     let content = app.answer(app.files().read(file, offset.unwrap_or(0))).await?;
     let content = content.map_err(|error: RequestError| io::Error::other(error.to_string())).inspect(move |_| {
-        // The slot is free again when the answer has been sent.
-        let _ = &slot;
+        // The slot and the turn are free again when the answer has been sent.
+        let _ = (&slot, &turn);
     });
     let length = file.size - offset.unwrap_or(0);
     let common = [

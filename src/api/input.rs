@@ -18,13 +18,15 @@ use futures_util::StreamExt;
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::error::Category;
 use serde_json::value::RawValue;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::App;
 use super::errors::ApiError;
 use super::remotes::Share;
-use crate::model::array::validate_tasks;
+use super::requester::Requester;
+use super::spec_limits::SpecBudget;
+use super::turns::Work;
 use crate::model::id::JobIdPrefix;
 use crate::model::spec::{MAX_SPEC_BYTES, Spec};
 
@@ -33,22 +35,6 @@ pub(super) const MAX_BODY_BYTES: usize = 16 << 20;
 
 /// Highest number of jobs in one request.
 pub(super) const MAX_JOBS_PER_REQUEST: usize = 10_000;
-
-/// Environment variables of one job. Nodes read and write the spec many times, so a spec with very many slows them all.
-const MAX_VARIABLES: usize = 1_000;
-
-/// How many requests with arrays are checked at the same time.
-const MAX_TASK_CHECKS: usize = 2;
-
-/// Maximum number of arguments of a job. Each takes at least 48 bytes in memory, also if it is empty, and copies of a job
-/// are compared argument by argument.
-const MAX_ARGUMENTS: usize = 10_000;
-
-/// Maximum number of labels that a job can require. Nodes have at most 16 of their own.
-const MAX_LABELS: usize = 100;
-
-/// Maximum number of patterns in `files_out`. Each file that a job leaves is compared with all of them.
-const MAX_PATTERNS: usize = 100;
 
 /// Larger bodies are parsed on a blocking thread, so that they do not delay other requests.
 const LARGE_BODY_BYTES: usize = 16 << 10;
@@ -331,37 +317,25 @@ pub(super) fn is_list(body: &Bytes, format: Format) -> bool {
 }
 
 /// Reads a body that is a single spec.
-pub(super) async fn read_one(body: &Bytes) -> Result<Spec, ApiError> {
-    let spec = read(body, |bytes| {
-        let document: &RawValue = serde_json::from_slice(bytes).map_err(|error| invalid_json(&error, ""))?;
-        read_spec(document)
+pub(super) async fn read_one(app: &App, body: &Bytes) -> Result<Spec, ApiError> {
+    let body = body.clone();
+    let spec = parse(app, body.len() > LARGE_BODY_BYTES, move || {
+        read_spec(serde_json::from_slice(&body).map_err(|error| invalid_json(&error, ""))?)
     });
-    check_tasks(vec![spec.await]).await?.remove(0)
+    let spec = spec.await?;
+    let is_slow = spec.array.is_some() || spec.schedule.is_some();
+    parse(app, is_slow, || SpecBudget::new().admit(|| Ok(spec))).await
 }
 
 /// Reads a body that is a list of specs. Each spec has its own result, in the order of the body. The outer error means
 /// that the body cannot be read at all.
-pub(super) async fn read_many(body: &Bytes, format: Format) -> Result<Vec<Result<Spec, ApiError>>, ApiError> {
-    check_tasks(read(body, move |bytes| specs_of(bytes, format)).await?).await
-}
-
-/// Checks the tasks of all arrays. This can take seconds if there are many lines, so it runs on a few blocking threads.
-async fn check_tasks(mut specs: Vec<Result<Spec, ApiError>>) -> Result<Vec<Result<Spec, ApiError>>, ApiError> {
-    static TURNS: Semaphore = Semaphore::const_new(MAX_TASK_CHECKS);
-    if !specs.iter().flatten().any(|spec| spec.array.is_some()) {
-        return Ok(specs);
-    }
-    let turn = TURNS.acquire().await;
-    let checking = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        for spec in &mut specs {
-            if let Err(invalid) = spec.as_ref().map_or(Ok(()), validate_tasks) {
-                *spec = Err(invalid.into());
-            }
-        }
-        specs
-    });
-    checking.await.map_err(|_| internal_error())
+pub(super) async fn read_many(
+    app: &App,
+    body: &Bytes,
+    format: Format,
+) -> Result<Vec<Result<Spec, ApiError>>, ApiError> {
+    let body = body.clone();
+    parse(app, true, move || specs_of(&body, format)).await
 }
 
 fn internal_error() -> ApiError {
@@ -377,20 +351,26 @@ fn specs_of(bytes: &[u8], format: Format) -> Result<Vec<Result<Spec, ApiError>>,
             documents
         }
     };
-    Ok(documents.into_iter().map(read_spec).collect())
+    let mut budget = SpecBudget::new();
+    Ok(documents.into_iter().map(|document| budget.admit(|| read_spec(document))).collect())
 }
 
-/// Parses a body. A large one is parsed on a blocking thread, so that it does not delay other requests.
-async fn read<T: Send + 'static>(
-    body: &Bytes,
-    parse: impl FnOnce(&[u8]) -> Result<T, ApiError> + Send + 'static,
+/// Parses or checks a body. Slow work runs on a blocking thread, so that it does not delay other requests.
+pub(super) async fn parse<T: Send + 'static>(
+    app: &App,
+    is_slow: bool,
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    if body.len() <= LARGE_BODY_BYTES {
-        return parse(body);
+    if !is_slow {
+        return work();
     }
-    let bytes = body.clone();
-    let read = tokio::task::spawn_blocking(move || parse(&bytes)).await;
-    read.unwrap_or_else(|_| Err(internal_error()))
+    let (turn, requester) = (app.turn(Work::Parsing).await, Requester::current());
+    let working = tokio::task::spawn_blocking(move || {
+        // The thread continues if the client disconnects, so the thread holds the turn.
+        let _turn = turn;
+        requester.calls(work)
+    });
+    working.await.unwrap_or_else(|_| Err(internal_error()))
 }
 
 fn lines_of(bytes: &[u8]) -> Result<Vec<&RawValue>, ApiError> {
@@ -418,7 +398,7 @@ fn invalid_json(error: &serde_json::Error, place: &str) -> ApiError {
     ApiError::malformed(format!("{place}invalid JSON: {error}"))
 }
 
-/// Reads one spec. Unknown fields, wrong types and invalid values are errors.
+/// Reads one spec. Unknown fields and wrong types are errors.
 fn read_spec(document: &RawValue) -> Result<Spec, ApiError> {
     let text = document.get();
     if text.len() > MAX_SPEC_BYTES {
@@ -450,22 +430,6 @@ fn read_spec(document: &RawValue) -> Result<Spec, ApiError> {
         return Err(ApiError::invalid(field, message).with_hint(hint));
     }
     spec.array.iter_mut().for_each(|array| array.choose_tasks_per_job());
-    spec.validate()?;
-    spec.validate_patterns()?;
-    if spec.files_out.len() > MAX_PATTERNS {
-        let message = format!("must have at most {MAX_PATTERNS} patterns: name a directory to keep all its files");
-        return Err(ApiError::invalid("files_out", message));
-    }
-    if spec.command.len() > MAX_ARGUMENTS {
-        let message = format!("must have at most {MAX_ARGUMENTS} arguments: write long lists to a file");
-        return Err(ApiError::invalid("command", message));
-    }
-    if spec.require.len() > MAX_LABELS {
-        return Err(ApiError::invalid("require", format!("must have at most {MAX_LABELS} labels")));
-    }
-    if spec.env.len() > MAX_VARIABLES {
-        return Err(ApiError::invalid("env", format!("must have at most {MAX_VARIABLES} variables")));
-    }
     Ok(spec)
 }
 
@@ -511,8 +475,6 @@ impl<'de> serde::Deserialize<'de> for Documents<'de> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Map, Value, json};
-
     use super::*;
 
     fn query(text: &str) -> Result<Query, ApiError> {
@@ -530,35 +492,6 @@ mod tests {
         assert_eq!(query("a=%2").unwrap_err().view.field.as_deref(), Some("a"));
         assert_eq!(query("a=1&a=2").unwrap_err().view.field.as_deref(), Some("a"));
         assert_eq!(query("colour=red").unwrap().finish().unwrap_err().view.field.as_deref(), Some("colour"));
-    }
-
-    #[test]
-    fn spec_with_too_many_texts_is_refused() {
-        let field_of = |field: &str, value: Value| {
-            let mut spec = json!({"command": ["a"]});
-            spec[field] = value;
-            let read = specs_of(&serde_json::to_vec(&json!([spec])).unwrap(), Format::Json).unwrap().remove(0);
-            read.map_err(|error| error.view.field)
-        };
-        let named = |count: usize| (0..count).map(|number| (format!("V{number}"), "".into())).collect::<Map<_, _>>();
-        assert!(field_of("command", vec!["a"; MAX_ARGUMENTS].into()).is_ok());
-        assert_eq!(field_of("command", vec!["a"; MAX_ARGUMENTS + 1].into()).unwrap_err().as_deref(), Some("command"));
-        for (field, limit) in [("env", MAX_VARIABLES), ("require", MAX_LABELS)] {
-            assert!(field_of(field, named(limit).into()).is_ok());
-            assert_eq!(field_of(field, named(limit + 1).into()).unwrap_err().as_deref(), Some(field));
-        }
-    }
-
-    #[test]
-    fn invalid_patterns_and_too_many_are_refused() {
-        let field_of = |patterns: &[&str]| {
-            let body = serde_json::to_vec(&json!([{"command": ["a"], "files_out": patterns}])).unwrap();
-            specs_of(&body, Format::Json).unwrap().remove(0).map_err(|error| error.view.field)
-        };
-        assert!(field_of(&["*.png"; MAX_PATTERNS]).is_ok());
-        for refused in [&["*.png"; MAX_PATTERNS + 1][..], &["[a"]] {
-            assert_eq!(field_of(refused).unwrap_err().as_deref(), Some("files_out"));
-        }
     }
 
     #[test]

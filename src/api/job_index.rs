@@ -440,7 +440,7 @@ async fn read_all(app: &App, index: &JobIndex) -> Option<bool> {
 async fn read_list(app: &App, index: &JobIndex, filter: JobFilter, most: usize) -> Option<bool> {
     let (mut after, mut count, mut all_answered) = (None, 0, true);
     while count < most {
-        let listing = app.answer(app.handle().list(filter.clone(), after, PAGE)).await.ok()?;
+        let listing = app.list(filter.clone(), after, PAGE).await.ok()?;
         let snapshot = app.handle().snapshot();
         index.update(|jobs| {
             listing.records.iter().for_each(|record| jobs.insert(record, &snapshot.view, snapshot.now.wall));

@@ -115,7 +115,7 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Jso
         cursor_of(text).ok_or_else(|| "is invalid: use the `next_cursor` of the previous page".to_owned())
     })?;
     query.finish()?;
-    let listing = app.answer(app.handle().list(filter, after, limit.unwrap_or(DEFAULT_LIMIT))).await?;
+    let listing = app.list(filter, after, limit.unwrap_or(DEFAULT_LIMIT)).await?;
     let mut next = listing.next();
     let mut jobs = views_of(&listing.records, &snapshot, is_short == Some(true)).await?;
     let mut bytes = 0;

@@ -14,6 +14,7 @@
 use std::collections::VecDeque;
 use std::future::ready;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -28,7 +29,8 @@ use super::errors::{ApiError, ErrorBody, ErrorView};
 use super::input::{JobPath, Query};
 use super::jobs::holders_of;
 use super::reason::Names;
-use super::{App, LongSlot};
+use super::turns::Turn;
+use super::{App, RequestSlot};
 use crate::model::attempt::{Attempt, Phase};
 use crate::model::blob::{Blob, BlobRef};
 use crate::model::file::{FileContent, output_file};
@@ -241,7 +243,7 @@ pub(super) async fn read(
         last: None,
         over: false,
         whole_characters: false,
-        _slot: slot,
+        slot: Arc::new(slot),
     };
     if let AttemptSelection::Number(number) = reading.which
         && (!follow || reading.answer.record.state().is_terminal())
@@ -355,7 +357,7 @@ struct LogReadState {
     last: Option<(Fence, Dot)>,
     over: bool,
     whole_characters: bool,
-    _slot: LongSlot,
+    slot: Arc<RequestSlot>,
 }
 
 fn parts(reading: LogReadState) -> BoxStream<'static, LogPart> {
@@ -424,6 +426,7 @@ impl LogReadState {
     fn reader(&self, (_, claim): (Fence, Dot), attempt: &Attempt) -> AttemptReader {
         AttemptReader {
             app: self.app.clone(),
+            slot: Arc::clone(&self.slot),
             answer: self.answer.clone(),
             claim,
             number: attempt.claim.number,
@@ -446,6 +449,7 @@ impl LogReadState {
 /// Reads the output of one attempt.
 struct AttemptReader {
     app: App,
+    slot: Arc<RequestSlot>,
     /// The latest known state of the job.
     answer: JobSnapshot,
     claim: Dot,
@@ -478,6 +482,7 @@ struct StoredOutput {
     parts: BoxStream<'static, Result<Bytes, RequestError>>,
     /// The end, from which on the output is stored with the job record.
     until: u64,
+    _turn: Option<Turn>,
 }
 
 /// State for an executor of version 0.1.0. It returns one output per request, so the outputs are requested in turn.
@@ -582,8 +587,9 @@ impl AttemptReader {
                 continue;
             }
             self.skip(stream, first, reason.clone());
+            let turn = self.slot.download_turn(file.size).await;
             let Ok(parts) = files.read(*file, self.at[stream as usize] - first).await else { return false };
-            self.stored = Some(StoredOutput { stream, parts: parts.boxed(), until: tail.offset });
+            self.stored = Some(StoredOutput { stream, parts: parts.boxed(), until: tail.offset, _turn: turn });
             return true;
         }
         false

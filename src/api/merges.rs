@@ -148,7 +148,7 @@ impl RunView {
 #[utoipa::path(get, path = "/debug/merges", tag = "debug", operation_id = "get_merges", security(("token" = ["read"])), responses((status = 200, body = MergesView)))]
 pub(super) async fn report(State(app): State<App>, _: NoQuery) -> Result<Json<MergesView>, ApiError> {
     let filter = JobFilter { overlapped: true, ..JobFilter::default() };
-    let listing = app.answer(app.handle().list(filter, None, MAX_JOBS)).await?;
+    let listing = app.list(filter, None, MAX_JOBS).await?;
     let queues = app.answer(app.handle().queues()).await?;
     let members = app.answer(app.handle().members()).await?;
     let snapshot = app.handle().snapshot();

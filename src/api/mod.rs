@@ -49,11 +49,14 @@ mod secrets;
 mod sentence;
 mod server;
 mod services;
+mod spec_limits;
 mod stream;
 mod submit;
 mod summary;
 mod tokens;
+mod turns;
 mod views;
+mod watches;
 
 use std::io;
 use std::sync::Arc;
@@ -66,7 +69,7 @@ use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tower_http::catch_panic::CatchPanicLayer;
@@ -81,11 +84,14 @@ use self::health::Counts;
 use self::job_index::JobIndex;
 use self::remotes::{Remotes, Share};
 use self::requester::Requester;
+use self::turns::{Turn, Work};
+use self::watches::Watches;
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
 use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::job::Version;
-use crate::model::request::{ErrorCode, JobSnapshot, RequestError};
+use crate::model::request::{ErrorCode, JobFilter, JobPage, JobSnapshot, ListCursor, RequestError};
+use crate::model::roster::Role;
 use crate::node::files::ClusterFiles;
 use crate::node::handle::Handle;
 
@@ -187,12 +193,18 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the next long poll after one that failed.
 const LONG_POLL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The place of an open stream, log or wait.
+/// The place of an open request among all requests of its kind, and among those of its token.
 #[derive(Debug)]
-struct LongSlot {
+struct RequestSlot {
     _of_all: OwnedSemaphorePermit,
-    /// The node forgets a share when nothing refers to it. So the slot keeps the share of its token.
-    _of_token: Option<(OwnedSemaphorePermit, Arc<Share>)>,
+    of_token: Option<Turn>,
+}
+
+impl RequestSlot {
+    /// Waits until the token of the request has memory to send a stored file of this size.
+    async fn download_turn(&self, bytes: u64) -> Option<Turn> {
+        Some(Turn::wait_for(self.of_token.as_ref()?.share(), Work::Download(bytes)).await)
+    }
 }
 
 /// State that all handlers share.
@@ -211,6 +223,7 @@ struct Shared {
     body_bytes: Arc<Semaphore>,
     remotes: Remotes,
     index: JobIndex,
+    watches: Watches,
 }
 
 impl App {
@@ -228,6 +241,7 @@ impl App {
             stop,
             counts: Counts::default(),
             index: JobIndex::default(),
+            watches: Watches::default(),
         }))
     }
 
@@ -255,11 +269,12 @@ impl App {
         ClusterFiles::new(self.handle().clone())
     }
 
-    /// Reserves one of `max_requests`, until the permit is dropped.
-    fn short_slot(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        Arc::clone(&self.0.short).try_acquire_owned().map_err(|_| {
+    /// Reserves one of `max_requests`, until the slot is dropped.
+    fn short_slot(&self) -> Result<RequestSlot, ApiError> {
+        self.slot(&self.0.short, |share| &share.requests).ok_or_else(|| {
             let limit = self.config().max_requests;
             ApiError::slow_down(format!("this node answers at most {limit} requests at once"))
+                .with_hint("each token can have half of them")
         })
     }
 
@@ -270,17 +285,26 @@ impl App {
     }
 
     /// Reserves one of `max_long_requests`, until the slot is dropped.
-    fn long_slot(&self) -> Result<LongSlot, ApiError> {
-        let limit = self.config().max_long_requests;
-        let reserve =
-            |share: Arc<Share>| Ok::<_, TryAcquireError>((Arc::clone(&share.connections).try_acquire_owned()?, share));
-        let of_token = self.token_share().map(reserve).transpose();
-        let of_all = Arc::clone(&self.0.long).try_acquire_owned();
-        let (Ok(of_token), Ok(of_all)) = (of_token, of_all) else {
-            return Err(ApiError::slow_down(format!("this node has at most {limit} open streams, logs and waits"))
-                .with_hint("each token can have half of them"));
+    fn long_slot(&self) -> Result<RequestSlot, ApiError> {
+        self.slot(&self.0.long, |share| &share.connections).ok_or_else(|| {
+            let limit = self.config().max_long_requests;
+            ApiError::slow_down(format!("this node has at most {limit} open streams, logs and waits"))
+                .with_hint("each token can have half of them")
+        })
+    }
+
+    fn slot(&self, of_all: &Arc<Semaphore>, of_token: fn(&Share) -> &Arc<Semaphore>) -> Option<RequestSlot> {
+        let of_token = match self.token_share() {
+            Some(share) => Some(Turn::try_take(share, of_token, 1)?),
+            None => None,
         };
-        Ok(LongSlot { _of_all: of_all, _of_token: of_token })
+        Some(RequestSlot { _of_all: Arc::clone(of_all).try_acquire_owned().ok()?, of_token })
+    }
+
+    /// Waits until the sender of the current request may do the work. Administrators need no turn.
+    async fn turn(&self, work: Work) -> Option<Turn> {
+        let share = self.token_share().filter(|_| Requester::current().role() != Some(Role::Admin))?;
+        Some(Turn::wait_for(share, work).await)
     }
 
     /// The share of the token with which the present request was sent. `None` without a token.
@@ -291,8 +315,20 @@ impl App {
         }
     }
 
-    /// Waits for an answer of the node, at most for `answer_timeout`.
+    /// Asks the node a small question when it is the sender's turn.
     async fn answer<T>(&self, request: impl Future<Output = Result<T, RequestError>>) -> Result<T, ApiError> {
+        let _turn = self.turn(Work::OneJob).await;
+        self.in_time(request).await
+    }
+
+    /// Reads a page of jobs when it is the sender's turn.
+    async fn list(&self, filter: JobFilter, after: Option<ListCursor>, limit: u32) -> Result<JobPage, ApiError> {
+        let _turn = self.turn(Work::ManyJobs).await;
+        self.in_time(self.handle().list(filter, after, limit)).await
+    }
+
+    /// Waits for an answer of the node, at most for `answer_timeout`.
+    async fn in_time<T>(&self, request: impl Future<Output = Result<T, RequestError>>) -> Result<T, ApiError> {
         match timeout(self.config().answer_timeout, request).await {
             Ok(answer) => answer.map_err(ApiError::from),
             Err(_) => Err(ApiError::unavailable("the node did not answer in time")),
@@ -315,15 +351,16 @@ impl App {
         max_wait: Duration,
     ) -> Result<Option<JobSnapshot>, ApiError> {
         let max_wait = max_wait.min(LONG_POLL_TIMEOUT);
-        let request = timeout(max_wait + self.config().answer_timeout, self.handle().watch(job, known, max_wait));
+        let request =
+            timeout(max_wait + self.config().answer_timeout, self.0.watches.watch(self.handle(), job, known, max_wait));
         let result = tokio::select! {
             () = self.stop().cancelled() => return Err(shutting_down()),
             result = request => result,
         };
         let error = match result {
-            Ok(Ok(answer)) => return Ok((Some(answer.version) != known).then_some(answer)),
-            Ok(Err(error)) => error,
-            Err(_) => return Ok(None),
+            Ok(Some(Ok(answer))) => return Ok((Some(answer.version) != known).then_some(answer)),
+            Ok(Some(Err(error))) => error,
+            Ok(None) | Err(_) => return Ok(None),
         };
         match error.code {
             ErrorCode::SlowDown | ErrorCode::Unavailable => self.delay_retry().await.map(|()| None),

@@ -6,7 +6,7 @@
 //!   the connections. Only the user of the node and root have no limits. So a job can block neither the administrators
 //!   nor other people.
 //! - A client on this machine that has closed its end has no user. All of these count as one isolated job.
-//! - One person can use many addresses and jobs. So each token has limits, too, for long requests and for bodies.
+//! - One person can use many addresses and jobs. So each token has limits, too, for requests and for bodies.
 //! - IPv6 addresses count by their first 64 bits, because a machine usually has all addresses below such a prefix.
 
 use std::collections::BTreeMap;
@@ -16,12 +16,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::Semaphore;
 
 use super::ApiConfig;
+use super::turns::Turns;
 use crate::io::executor::is_isolated_user;
 
 /// An isolated job gets this part of the connections of an address.
 const JOB_SHARE: usize = 16;
 
-/// A token gets this part of all long requests and body bytes.
+/// A token gets this part of all requests and body bytes.
 const TOKEN_SHARE: usize = 2;
 
 /// The limits of all remote addresses that have an open connection, and of the tokens in use.
@@ -29,6 +30,7 @@ const TOKEN_SHARE: usize = 2;
 pub(super) struct Remotes {
     max_connections: usize,
     max_body_bytes: usize,
+    max_requests_of_token: usize,
     max_long_requests_of_token: usize,
     max_body_bytes_of_token: usize,
     shares: Mutex<BTreeMap<Remote, Weak<Share>>>,
@@ -49,12 +51,20 @@ pub(super) struct Share {
     /// The connections. A token counts only its long requests here.
     pub(super) connections: Arc<Semaphore>,
     pub(super) body_bytes: Arc<Semaphore>,
+    /// The short requests, counted only for a token.
+    pub(super) requests: Arc<Semaphore>,
+    pub(super) turns: Turns,
 }
 
 impl Share {
-    fn new(connections: usize, body_bytes: usize) -> Arc<Self> {
+    fn new(connections: usize, body_bytes: usize, requests: usize) -> Arc<Self> {
         let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
-        Arc::new(Self { connections: semaphore(connections), body_bytes: semaphore(body_bytes) })
+        Arc::new(Self {
+            connections: semaphore(connections),
+            body_bytes: semaphore(body_bytes),
+            requests: semaphore(requests),
+            turns: Turns::default(),
+        })
     }
 }
 
@@ -63,6 +73,7 @@ impl Remotes {
         Self {
             max_connections: config.max_connections_per_address,
             max_body_bytes: config.max_body_bytes_per_address,
+            max_requests_of_token: config.max_requests.div_ceil(TOKEN_SHARE),
             max_long_requests_of_token: config.max_long_requests.div_ceil(TOKEN_SHARE),
             max_body_bytes_of_token: config.max_body_bytes_in_all / TOKEN_SHARE,
             shares: Mutex::default(),
@@ -71,7 +82,7 @@ impl Remotes {
 
     /// Returns the share of a client without limits.
     pub(super) fn unlimited() -> Arc<Share> {
-        Share::new(usize::MAX, usize::MAX)
+        Share::new(usize::MAX, usize::MAX, usize::MAX)
     }
 
     /// Returns the share of `address`, or that of the OS user `user` if the client runs on this machine.
@@ -100,7 +111,7 @@ impl Remotes {
         if let Some(share) = shares.get(&remote).and_then(Weak::upgrade) {
             return share;
         }
-        let share = Share::new(connections, body_bytes);
+        let share = Share::new(connections, body_bytes, self.max_requests_of_token);
         shares.insert(remote, Arc::downgrade(&share));
         share
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::errors::ApiError;
 use super::input::{NamePath, NoQuery, Query};
-use super::{App, LongSlot};
+use super::{App, RequestSlot};
 use crate::model::id::ObjectId;
 use crate::model::member::Member;
 use crate::protocol::snapshot::Snapshot;
@@ -110,7 +110,7 @@ struct ServiceChanges {
     name: String,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     sent: Option<ServicesView>,
-    _slot: LongSlot,
+    _slot: RequestSlot,
 }
 
 impl ServiceChanges {

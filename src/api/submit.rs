@@ -12,11 +12,11 @@ use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 
 use super::App;
-use super::admission::Admitted;
 use super::errors::{ApiError, ErrorBody, ErrorView};
 use super::input::{JobPath, NoQuery, format_of, is_list, read_many, read_one};
 use super::requester::Requester;
 use super::secrets;
+use super::turns::Work;
 use super::views::SubmittedView;
 use crate::model::dependency::{Condition, Dependency};
 use crate::model::id::{JobIdPrefix, ObjectId};
@@ -108,14 +108,14 @@ pub(super) async fn submit(
                 "is only allowed with a single spec; set the field `key` of each spec instead",
             ));
         }
-        let specs = read_many(&body, format).await?;
+        let specs = read_many(&app, &body, format).await?;
         let drafts = specs.into_iter().map(|spec| spec.map(|spec| JobDraft { spec, retry_of: None }));
         return submit_many(&app, drafts.collect()).await;
     }
     // Check the limit first, so that a refused submit costs no further work.
-    let admitted = app.submit_slot()?;
-    let draft = JobDraft { spec: with_key(read_one(&body).await?, key)?, retry_of: None };
-    submit_one(&app, admitted, draft).await
+    drop(app.submit_slot()?);
+    let draft = JobDraft { spec: with_key(read_one(&app, &body).await?, key)?, retry_of: None };
+    submit_one(&app, draft).await
 }
 
 /// Retry a job
@@ -141,8 +141,7 @@ pub(super) async fn retry(
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
     let draft = with_new_dependencies(retry_draft(&app, prefix, |_| key).await?, &BTreeMap::new())?;
-    let admitted = app.submit_slot()?;
-    submit_one(&app, admitted, draft).await
+    submit_one(&app, draft).await
 }
 
 /// Replaces the jobs for which a repeated job waits by their own repetitions, if there are any. The others have ended, so
@@ -209,7 +208,7 @@ async fn successful_tasks(app: &App, array: ObjectId) -> Result<BTreeSet<u32>, A
     let mut after = None;
     loop {
         let filter = JobFilter { array: Some(array), state: Some(JobState::Succeeded), ..JobFilter::default() };
-        let page = app.answer(app.handle().list(filter, after, MAX_LIST_RECORDS as u32)).await?;
+        let page = app.list(filter, after, MAX_LIST_RECORDS as u32).await?;
         succeeded.extend(page.records.iter().filter_map(|task| Some(task.submission.task_of?.number)));
         after = page.next();
         if after.is_none() {
@@ -276,12 +275,15 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     Ok(JobDraft { spec, ..draft })
 }
 
-async fn submit_one(app: &App, admitted: Admitted<'_>, draft: JobDraft) -> Result<Response, ApiError> {
+async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     let draft = signed(app, draft)?;
     check_dependencies(app, std::iter::once(&draft.spec)).await.into_iter().collect::<Result<(), ApiError>>()?;
     let retry_of = draft.retry_of;
     let warning = Shape::of(&draft.spec).no_fitting_node(&app.handle().snapshot().view);
-    let outcome = app.answer(app.handle().submit(vec![draft])).await?.pop();
+    // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
+    let _turn = app.turn(Work::OneJob).await;
+    let admitted = app.submit_slot()?;
+    let outcome = app.in_time(app.handle().submit(vec![draft])).await?.pop();
     let submitted = outcome.unwrap_or_else(|| Err(missing_answer()))?;
     let (status, location) = (status_of(&submitted), location_of(submitted.id));
     // A submit that waited for unreachable replicas says nothing about the load of this node.
@@ -331,7 +333,8 @@ pub(super) async fn submit_drafts(
         refused.push(draft.map(|draft| drafts.push(draft)).err());
     }
     let mut warnings = warnings_of(&drafts, &app.handle().snapshot().view).into_iter();
-    let submitted = if drafts.is_empty() { Vec::new() } else { app.answer(app.handle().submit(drafts)).await? };
+    let _turn = app.turn(Work::ManyJobs).await;
+    let submitted = if drafts.is_empty() { Vec::new() } else { app.in_time(app.handle().submit(drafts)).await? };
     let mut submitted = submitted.into_iter();
     let mut outcomes = Vec::with_capacity(refused.len());
     for (refused, retry_of) in refused.into_iter().zip(retried) {

@@ -806,7 +806,8 @@ fn batches(specs: Vec<Value>) -> Vec<Vec<Value>> {
     let mut batches = vec![Vec::new()];
     let mut bytes = 0;
     for spec in specs {
-        let size = spec.to_string().len();
+        // Nodes also limit the tasks of a request, so an array is sent alone.
+        let size = if spec["array"].is_null() { spec.to_string().len() } else { MAX_BYTES_PER_REQUEST };
         let full = batches
             .last()
             .is_some_and(|batch| batch.len() >= MAX_JOBS_PER_REQUEST || bytes + size > MAX_BYTES_PER_REQUEST);

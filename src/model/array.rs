@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::dependency::{Condition, Dependency};
 use super::id::ObjectId;
 use super::job::JobState;
-use super::spec::{Driver, InvalidField, MAX_SPEC_BYTES, Spec};
+use super::spec::{Driver, InvalidField, MAX_NAME_BYTES, MAX_SPEC_BYTES, Spec};
 use super::time::Timestamp;
 use super::unknown::Extensible;
 
@@ -35,13 +35,10 @@ const LARGE_ARRAY_TASKS_PER_JOB: u32 = 100;
 /// The maximum size of the standard input of all tasks together, in bytes. Each task has a copy of its own.
 const MAX_STDIN_BYTES: usize = 256 << 20;
 
-/// The memory that a text takes besides its bytes.
-const TEXT_OVERHEAD: usize = 48;
-
 /// The longest text for the numbers of a job with several tasks: two numbers with ten digits, and a dash.
 const MAX_NUMBERS_TEXT: usize = 21;
 
-/// The maximum memory for the texts of all tasks together, in bytes. Every replica keeps a copy of each task.
+/// The maximum memory for the specs of all tasks together, in bytes. Every replica keeps a copy of each task.
 const MAX_TASK_BYTES: usize = 1 << 30;
 
 /// The tasks of an array: numbers, lines of input, or both.
@@ -253,7 +250,10 @@ impl ArrayJobs {
         let own = array.of_jobs(self, at..at + 1);
         let last = own.parts().ok().and_then(|parts| Some(parts.last()?.last)).unwrap_or(number);
         let tasks = Part { first: number, last, step: 1 }.to_string();
-        let name = template.name.as_ref().map(|name| fill_text(name, &tasks, &tasks));
+        let name = template.name.as_ref().map(|name| {
+            let name = fill_text(name, &tasks, &tasks);
+            name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned()
+        });
         Spec { name, array: Some(Box::new(own)), ..template.clone() }
     }
 }
@@ -477,7 +477,7 @@ pub(super) fn validate(spec: &Spec) -> Result<(), InvalidField> {
     // Each task must be a valid job, too.
     let longest = array.lines.iter().map(String::len).max().unwrap_or_default().max(MAX_NUMBERS_TEXT);
     let largest = |text: &str| text.len() + text.matches("{}").count().saturating_mul(longest);
-    if spec.name.as_ref().is_some_and(|name| largest(name) > 256) {
+    if spec.name.as_ref().is_some_and(|name| largest(name) > MAX_NAME_BYTES) {
         return wrong("name", "must have at most 256 bytes in each task");
     }
     let payload = spec.payload.as_ref().map(Value::to_string);
@@ -517,39 +517,38 @@ fn validate_shared_job(spec: &Spec) -> Result<(), InvalidField> {
         .map_or(Ok(()), |(field, _)| wrong(field, "must not contain {} or {#}"))
 }
 
+/// The [memory](Spec::memory_bytes) for the specs of an array's tasks, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TaskMemory {
+    /// The memory for the task with the longest input.
+    pub largest: usize,
+    /// The memory for all tasks together.
+    pub total: usize,
+}
+
 /// Checks the specs of the tasks of a new array, because their texts are known only when `{}` is replaced.
 ///
 /// # Errors
 /// The first invalid field.
-pub fn validate_tasks(spec: &Spec) -> Result<(), InvalidField> {
-    let Some(array) = &spec.array else { return Ok(()) };
-    let numbers = array.numbers()?;
-    let template = Spec { stdin: None, ..template(spec) };
-    let last = numbers.last().copied().unwrap_or_default();
+pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
+    let Some(array) = &spec.array else { return Ok(TaskMemory::default()) };
+    let (jobs, template) = (array.jobs()?, template(spec));
+    let last = jobs.numbers.last().copied().unwrap_or_default();
     // Numbers are equally valid, so one is enough.
-    let (inputs, like_each) = match array.lines.as_slice() {
-        [] => (vec![Cow::Owned(last.to_string())], numbers.len()),
-        lines => (lines.iter().map(|line| Cow::Borrowed(line.as_str())).collect(), 1),
-    };
-    let mut bytes = 0;
-    for input in inputs {
-        let task = task_spec(&template, last, &input);
-        task.validate()?;
-        bytes += text_bytes(&task) * like_each;
-        if bytes > MAX_TASK_BYTES {
-            let message =
-                format!("has too many tasks for so long a spec: together at most {} GiB", MAX_TASK_BYTES >> 30);
-            return Err(InvalidField::new("array", message));
-        }
+    let number = [last.to_string()];
+    let inputs = if array.lines.is_empty() { &number[..] } else { &array.lines };
+    let memory_with = |input_bytes: usize| task_spec(&template, last, &"x".repeat(input_bytes)).memory_bytes();
+    let lengths = || inputs.iter().map(String::len);
+    let total = memory_with(lengths().sum::<usize>() / inputs.len()) * jobs.numbers.len().max(inputs.len());
+    if total > MAX_TASK_BYTES {
+        let message = format!("has too many tasks for so long a spec: together at most {} GiB", MAX_TASK_BYTES >> 30);
+        return Err(InvalidField::new("array", message));
     }
-    Ok(())
-}
-
-/// The memory for the texts that can make a task large.
-fn text_bytes(task: &Spec) -> usize {
-    let variables = task.env.iter().chain(&task.submitter_env).flat_map(|(name, value)| [name, value]);
-    let texts = task.command.iter().chain(&task.files_out).chain(variables);
-    texts.map(|text| text.len() + TEXT_OVERHEAD).sum()
+    let largest = memory_with(lengths().max().unwrap_or_default());
+    // These fields are equal in all tasks, and can be large.
+    let template = Spec { stdin: None, after: Vec::new(), files_from: [].into(), ..template };
+    inputs.iter().try_for_each(|input| task_spec(&template, last, input).validate())?;
+    Ok(TaskMemory { largest, total })
 }
 
 /// Returns the common part of all tasks: the spec of the array without the fields that concern the array as a whole.

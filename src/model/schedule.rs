@@ -18,6 +18,10 @@ use super::time::{Timestamp, duration};
 /// The shortest time between two runs.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The beginning of the year 4950. `croner` ends each search in the year 5000, and every date meets each day of the week
+/// within 40 years.
+const LAST_SEARCHED_YEARS: Timestamp = Timestamp(94_039_747_200_000);
+
 /// The bit with which `croner` marks a day such as `15W`, the weekday that is nearest to the 15th.
 const NEAREST_WEEKDAY: u8 = 1 << 7;
 
@@ -119,6 +123,12 @@ impl Times {
     /// Returns the first planned times after `time`, in order.
     pub fn following(&self, time: Timestamp) -> impl Iterator<Item = Timestamp> + '_ {
         std::iter::successors(self.next_after(time), |time| self.next_after(*time))
+    }
+
+    /// Whether planned times continue for ever. A pattern can name only an hour that the clocks skip in each spring, and each
+    /// search for its next time would then take a second.
+    pub fn recurs(&self) -> bool {
+        self.next_after(LAST_SEARCHED_YEARS).is_some()
     }
 
     /// Returns the first planned time after `time`, or `None` if the pattern never matches again.

@@ -21,6 +21,7 @@ use super::schedule::{self, Schedule};
 use super::service::{self, Service};
 use super::time::duration;
 use super::unknown::{Extensible, UnknownFields, keep_unknown_fields};
+use super::wire::memory_for;
 
 /// The maximum of every duration in a spec: 100 years. The limit keeps sums of durations in range.
 pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
@@ -39,6 +40,12 @@ const MAX_PATTERNS_BYTES: usize = 16 << 10;
 
 /// The maximum number of entries in `files_in` and in `files_out`.
 const MAX_FILES: usize = 1_000;
+
+/// The maximum length of the name of a job.
+pub(super) const MAX_NAME_BYTES: usize = 256;
+
+/// The length at which a title is cut. Events and indexes hold the titles of many jobs.
+const MAX_TITLE_BYTES: usize = 1 << 10;
 
 /// The maximum size of a spec as JSON, standard input included, in bytes.
 pub const MAX_SPEC_BYTES: usize = 1 << 20;
@@ -498,14 +505,24 @@ impl Spec {
         u32::from_str_radix(text, 8).ok().filter(|bits| *bits <= 0o777)
     }
 
-    /// A title for users: the name, else the handler, the image or the command.
+    /// A title for users: the name, else the handler, the image or the command. A title is cut after 1,024 bytes.
     pub fn title(&self) -> String {
-        match (&self.name, &self.handler, &self.image) {
+        let title = match (&self.name, &self.handler, &self.image) {
             (Some(name), _, _) => name.clone(),
             (None, Some(handler), _) => handler.clone(),
             (None, None, Some(image)) if self.command.is_empty() => image.clone(),
             (None, None, _) => self.command.join(" "),
+        };
+        if title.len() <= MAX_TITLE_BYTES {
+            title
+        } else {
+            format!("{}…", &title[..title.floor_char_boundary(MAX_TITLE_BYTES)])
         }
+    }
+
+    /// Estimates the memory of this spec, in bytes. The time to copy, compare or encode the spec grows with this number.
+    pub fn memory_bytes(&self) -> usize {
+        memory_for(&rmp_serde::to_vec_named(self).expect("MessagePack can write every spec"))
     }
 
     /// How many bytes of each output outlive the node that ran the job. `None` if `keep_output` is invalid.
@@ -672,7 +689,7 @@ impl Spec {
                 "must be absent with \"driver\": \"handler\", as user and umask: a handler runs inside its node",
             );
         }
-        if self.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > 256) {
+        if self.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME_BYTES) {
             return wrong("name", "must have 1 to 256 bytes");
         }
         if self.key.as_ref().is_some_and(|key| key.is_empty() || key.len() > 256) {

@@ -17,14 +17,14 @@ use super::handle::Handle;
 use crate::io::executor::{FileReader, FileStore, InputCount};
 use crate::io::machine::has_space_for_files;
 use crate::model::blob::Blob;
-use crate::model::file::{FileContent, FileRef, MAX_INPUT_FILES, PIECE_BYTES, check_path};
+use crate::model::file::{FileContent, FileRef, MAX_INPUT_FILES, MAX_PIECES, PIECE_BYTES, check_path};
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::Job;
 use crate::model::request::{ErrorCode, JobFilter, Request, RequestError, Response};
 use crate::model::wire::MAX_LIST_RECORDS;
 
 /// The number of pieces of one file that are stored or read at the same time.
-const MAX_PARALLEL_PIECES: usize = 4;
+pub(crate) const MAX_PARALLEL_PIECES: usize = 4;
 
 /// The sum of the paths in one directory, in bytes. Nodes keep them in memory.
 const MAX_DIRECTORY_PATH_BYTES: usize = 2 << 20;
@@ -53,7 +53,10 @@ impl ClusterFiles {
             let piece = read_piece(&mut content).await.map_err(unreadable)?;
             Ok((piece.size() > 0).then_some((piece, content)))
         });
-        let storing = pieces.map_ok(|piece| self.store_part(FileContent::Piece(piece.reference()), Some(piece)));
+        // The check of the whole file refuses this number of pieces.
+        let storing = pieces
+            .take(MAX_PIECES + 1)
+            .map_ok(|piece| self.store_part(FileContent::Piece(piece.reference()), Some(piece)));
         let mut pieces: Vec<FileRef> = storing.try_buffered(MAX_PARALLEL_PIECES).try_collect().await?;
         match pieces.len() {
             0 => {
