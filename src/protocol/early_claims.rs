@@ -25,9 +25,6 @@ const SHORT_TASKS_PER_CLAIM: usize = 8;
 const MAX_CLAIMS_PER_SLOT: usize = 16;
 /// How long an early claim may wait for a slot.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long after a batch of claims the outcomes of tasks may wait for the commit of the next batch. If the node dies
-/// meanwhile, these tasks may run again.
-const MAX_COMMIT_DELAY: Duration = Duration::from_millis(20);
 
 /// The early claims of this node, and the run times that allow them.
 #[derive(Debug)]
@@ -36,8 +33,6 @@ pub struct EarlyClaims {
     run_times: BTreeMap<ObjectId, RunTimes>,
     /// The claims without a slot. Their order is the order in which they were made.
     waiting: BTreeMap<Dot, EarlyClaim>,
-    /// Until when the next commit may wait for more changes.
-    commit_at: Option<Moment>,
 }
 
 /// The run times of an array's tasks on this node.
@@ -74,7 +69,7 @@ pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
 impl EarlyClaims {
     /// Creates the state of a node with this number of slots.
     pub fn new(slots: u32) -> Self {
-        Self { slots: slots as usize, run_times: BTreeMap::new(), waiting: BTreeMap::new(), commit_at: None }
+        Self { slots: slots as usize, run_times: BTreeMap::new(), waiting: BTreeMap::new() }
     }
 
     /// Begins to observe the run times of an array that this node owns. Does nothing for a known array.
@@ -105,7 +100,6 @@ impl EarlyClaims {
     pub fn insert(&mut self, now: Moment, key: AttemptKey, array: ObjectId) {
         let claim = EarlyClaim { job: key.job, array, until: now + SLOT_TIMEOUT, is_confirmed: false };
         self.waiting.insert(key.claim, claim);
-        self.commit_at = Some(now + MAX_COMMIT_DELAY);
     }
 
     /// Whether this claim waits for a slot.
@@ -128,19 +122,13 @@ impl EarlyClaims {
         self.waiting.remove(&claim).is_some_and(|early| early.is_confirmed)
     }
 
-    /// Whether another batch of claims is likely to follow soon, so that other changes can wait for its commit.
-    pub fn expects_batch(&self) -> bool {
-        self.commit_at.is_some() && !self.waiting.is_empty()
-    }
-
-    /// Returns when the next claim is overdue, or a commit must wait no longer.
+    /// Returns when the next claim is overdue.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        self.waiting.values().next().map(|early| early.until).into_iter().chain(self.commit_at).min()
+        self.waiting.values().next().map(|early| early.until)
     }
 
     /// Removes the claims that got no slot in time. The caller returns their attempts.
     pub fn handle_timeout(&mut self, now: Moment) -> Vec<AttemptKey> {
-        self.commit_at.take_if(|at| *at <= now);
         let mut overdue = Vec::new();
         while let Some(first) = self.waiting.first_entry().filter(|first| first.get().until <= now) {
             let (claim, EarlyClaim { job, array, .. }) = first.remove_entry();
@@ -196,9 +184,7 @@ mod tests {
         let mut claims = EarlyClaims::new(1);
         end_short_tasks(&mut claims, 100);
         claims.insert(NOW, key(1), ARRAY);
-        assert!(claims.expects_batch());
-        assert_eq!(claims.handle_timeout(NOW + MAX_COMMIT_DELAY), []);
-        assert_eq!((claims.expects_batch(), claims.poll_timeout()), (false, Some(NOW + SLOT_TIMEOUT)));
+        assert_eq!((claims.handle_timeout(NOW), claims.poll_timeout()), (Vec::new(), Some(NOW + SLOT_TIMEOUT)));
         assert_eq!(claims.handle_timeout(NOW + SLOT_TIMEOUT), [key(1)]);
         end_short_tasks(&mut claims, 100);
         assert_eq!((claims.batch_size(ARRAY), claims.poll_timeout()), (0, None));

@@ -268,11 +268,6 @@ impl<W> Replication<W> {
         }
     }
 
-    /// Whether a submit, a claim or a pod waits for copies.
-    pub fn has_waiters(&self) -> bool {
-        !self.deadlines.is_empty()
-    }
-
     /// Notes that this node has `revision` on its own disk.
     pub fn handle_stored_here(&mut self, job: ObjectId, revision: u64) {
         if let Some(spread) = self.spreads.get_mut(&job) {

@@ -4,20 +4,26 @@
 //! - An effect that promises that something is stored waits for the commit that contains this change.
 //! - At most one commit is in progress. All changes that happen meanwhile go into the next one. This is group commit
 //!   without a timer.
+//! - Only changes of tasks that hold up no other work wait for a timer, see [`StorageQueue::save_soon`].
 //! - A failed commit loses nothing: its changes join the next one.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use crate::model::blob::BlobId;
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::job::Version;
 use crate::model::member::NodeInfo;
 use crate::model::request::Response;
-use crate::model::time::Now;
+use crate::model::time::{Moment, Now};
 
 use super::blobs::{BlobWrite, Blobs};
 use super::effect::{Commit, Effect};
 use super::records::Records;
+
+/// How long [`StorageQueue::save_soon`] waits for other changes. If a single node dies, the tasks that ended within this
+/// time run again.
+const MAX_COMMIT_DELAY: Duration = Duration::from_millis(20);
 
 /// Something that waits to leave the `Peer`. Answers and acknowledgements are completed only when they leave, because
 /// the records that they describe may change while they wait.
@@ -73,6 +79,8 @@ struct CommitBatch {
     blobs: BTreeMap<BlobId, bool>,
     members: Option<Vec<NodeInfo>>,
     waiting: Vec<Outgoing>,
+    /// Until when the commit waits for more changes.
+    delayed_until: Option<Moment>,
 }
 
 impl CommitBatch {
@@ -99,6 +107,13 @@ impl StorageQueue {
     pub fn send_when_stored(&mut self, outgoing: impl Into<Outgoing>) {
         let outgoing = outgoing.into();
         if !self.next_batch.is_empty() {
+            // An acknowledgement is urgent only if its records are.
+            if !matches!(
+                outgoing,
+                Outgoing::Stored { .. } | Outgoing::Effect(Effect::LogEvent(_) | Effect::ReleaseLog { .. })
+            ) {
+                self.end_delay();
+            }
             self.next_batch.waiting.push(outgoing);
         } else if let Some((_, batch)) = &mut self.in_progress {
             batch.waiting.push(outgoing);
@@ -110,6 +125,31 @@ impl StorageQueue {
     /// Adds the record of `job` to the next commit, because it was changed or deleted.
     pub fn save(&mut self, job: ObjectId) {
         self.next_batch.changed.insert(job, 0);
+        self.end_delay();
+    }
+
+    /// Like [`save`](Self::save), but the commit waits up to `MAX_COMMIT_DELAY` for a change or an answer that is urgent.
+    /// So the outcome of a task shares a commit with the claim of the next task.
+    pub fn save_soon(&mut self, now: Moment, job: ObjectId) {
+        let batch = &mut self.next_batch;
+        if batch.changed.is_empty() && batch.waiting.is_empty() {
+            batch.delayed_until = Some(now + MAX_COMMIT_DELAY);
+        }
+        batch.changed.insert(job, 0);
+    }
+
+    /// Lets the next commit leave without waiting for more changes.
+    pub fn end_delay(&mut self) {
+        self.next_batch.delayed_until = None;
+    }
+
+    /// Returns when a delayed commit is due.
+    pub fn poll_timeout(&self) -> Option<Moment> {
+        self.next_batch.delayed_until
+    }
+
+    pub fn handle_timeout(&mut self, now: Moment) {
+        self.next_batch.delayed_until.take_if(|until| *until <= now);
     }
 
     /// Adds a blob to the next commit, because it arrived or because no record refers to it any more.
@@ -130,7 +170,8 @@ impl StorageQueue {
     /// Returns the next commit, if there are changes and no commit is in progress. Call this only when no other work is
     /// left, so that the commit contains as many changes as possible.
     pub fn poll_commit(&mut self, now: Now, records: &Records, blobs: &Blobs) -> Option<Commit> {
-        if self.in_progress.is_some() || self.next_batch.is_empty() || self.commits_paused {
+        let must_wait = self.commits_paused || self.next_batch.delayed_until.is_some();
+        if self.in_progress.is_some() || self.next_batch.is_empty() || must_wait {
             return None;
         }
         let mut batch = std::mem::take(&mut self.next_batch);
@@ -204,16 +245,6 @@ impl StorageQueue {
         !carries(&self.next_batch) && !self.in_progress.as_ref().is_some_and(|(_, batch)| carries(batch))
     }
 
-    /// Whether a client, a pod or another node waits for the next commit.
-    pub fn is_awaited(&self) -> bool {
-        self.next_batch.waiting.iter().any(|waiting| {
-            !matches!(
-                waiting,
-                Outgoing::Effect(Effect::LogEvent(_) | Effect::PublishEvent { .. } | Effect::ReleaseLog { .. })
-            )
-        })
-    }
-
     /// Returns the records whose present state is not on disk.
     pub fn unsaved(&self) -> impl Iterator<Item = ObjectId> + '_ {
         let current = self.in_progress.iter().flat_map(|(_, batch)| batch.changed.keys());
@@ -222,5 +253,28 @@ impl StorageQueue {
 
     pub fn is_settled(&self) -> bool {
         self.next_batch.is_empty() && self.in_progress.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delayed_commit_leaves_with_an_urgent_change_an_answer_or_its_timer() {
+        let now = Now::default();
+        let causes: [fn(&mut StorageQueue); 3] = [
+            |queue| queue.save(ObjectId(2)),
+            |queue| queue.send_when_stored(Outgoing::Answer { call: 1, response: Response::NotOwner }),
+            |queue| queue.handle_timeout(queue.poll_timeout().unwrap()),
+        ];
+        for cause in causes {
+            let (mut queue, records, blobs) = (StorageQueue::default(), Records::new(1), Blobs::new());
+            queue.save_soon(now.moment, ObjectId(1));
+            assert_eq!(queue.poll_commit(now, &records, &blobs), None);
+            cause(&mut queue);
+            queue.save_soon(now.moment, ObjectId(3));
+            assert!(queue.poll_commit(now, &records, &blobs).is_some());
+        }
     }
 }

@@ -64,11 +64,6 @@ impl Peer {
         }
     }
 
-    /// Whether the unsaved changes can wait for the commit of the next early claims, because nothing waits for them.
-    pub(super) fn may_delay_commit(&self) -> bool {
-        self.early_claims.expects_batch() && !self.replication.has_waiters() && !self.storage_queue.is_awaited()
-    }
-
     /// Returns the record of an attempt that has neither started nor ended.
     fn record_if_claimed(&self, key: AttemptKey) -> Option<Arc<Job>> {
         let record = self.records.get(key.job)?.record();

@@ -515,8 +515,8 @@ impl Peer {
                 self.quarantine.end_step();
                 self.continue_at =
                     (!self.jobs_to_reconcile.is_empty() || self.kept_files.has_work()).then_some(now.moment);
-                if self.may_delay_commit() {
-                    return None;
+                if self.leaving.is_some() {
+                    self.storage_queue.end_delay();
                 }
                 return self.storage_queue.poll_commit(now, &self.records, &self.blobs).map(Effect::Commit);
             }
@@ -533,6 +533,7 @@ impl Peer {
             self.scheduler.poll_timeout(),
             self.reservations.poll_timeout(),
             self.early_claims.poll_timeout(),
+            self.storage_queue.poll_timeout(),
             self.client_requests.poll_timeout(),
             self.ownership.poll_timeout(),
             self.ring.poll_timeout(),
@@ -557,6 +558,7 @@ impl Peer {
             self.check_copies(now, job);
         }
         self.comparison.handle_timeout(moment);
+        self.storage_queue.handle_timeout(moment);
         for (job, node) in self.scheduler.handle_timeout(moment) {
             self.send(node, Message::CancelOffer { job });
             self.jobs_to_reconcile.insert(job);

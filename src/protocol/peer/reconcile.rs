@@ -81,12 +81,20 @@ impl Peer {
         self.note_new_files(&record);
         let queue = record.spec().queue.as_ref().map(|queue| queue.name.clone());
         let is_running = record.attempts.values().any(|attempt| attempt.is_live());
+        // Pods wait until their claims and checkpoints are on disk.
+        let is_urgent = record.submission.task_of.is_none()
+            || record.checkpoint.is_some()
+            || record.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Claimed);
         let put = self.records.put(now.moment, record);
         if let Some(queue) = queue.filter(|_| !is_running) {
             self.scheduler.handle_free_place(&queue);
         }
         self.update_missing_blobs(job);
-        self.storage_queue.save(job);
+        if is_urgent {
+            self.storage_queue.save(job);
+        } else {
+            self.storage_queue.save_soon(now.moment, job);
+        }
         self.jobs_to_reconcile.insert(job);
         self.serve_waiting(now, Topic::Job(job));
         self.publish_state_change(now, job, before);
