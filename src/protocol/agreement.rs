@@ -18,6 +18,10 @@ use super::sequence_numbers::SequenceNumbers;
 /// replica that is down.
 const MAX_CHECKED_PER_ROUND: usize = 16_384;
 
+/// A round also ends when its records exceed the usual size by so many bytes in all. A large record takes milliseconds.
+const MAX_EXTRA_BYTES_PER_ROUND: usize = 1 << 20;
+const USUAL_RECORD_BYTES: usize = 4 << 10;
+
 /// The open questions of an owner, and the answers to earlier ones.
 #[derive(Debug)]
 pub struct Agreement {
@@ -53,12 +57,24 @@ impl Agreement {
         Self { rounds, next_job, asked: BTreeMap::new(), to_ask: BTreeMap::new(), confirmed: BTreeMap::new() }
     }
 
-    /// Begins a round. Returns the records to [`ask`](Self::ask) about.
-    pub fn begin_round(&mut self, now: Moment, to_seal: &BTreeSet<ObjectId>) -> Vec<ObjectId> {
+    /// Begins a round. Returns the records to [`ask`](Self::ask) about. `bytes_of` returns the size of a record.
+    pub fn begin_round(
+        &mut self,
+        now: Moment,
+        to_seal: &BTreeSet<ObjectId>,
+        bytes_of: impl Fn(ObjectId) -> usize,
+    ) -> Vec<ObjectId> {
         self.asked.retain(|_, question| question.until > now);
         self.confirmed.retain(|job, _| to_seal.contains(job));
         let mut in_turn = to_seal.range(self.next_job..).chain(to_seal.range(..self.next_job)).copied();
-        let jobs = in_turn.by_ref().take(MAX_CHECKED_PER_ROUND).collect();
+        let (mut jobs, mut extra_bytes) = (Vec::new(), 0);
+        while jobs.len() < MAX_CHECKED_PER_ROUND
+            && extra_bytes < MAX_EXTRA_BYTES_PER_ROUND
+            && let Some(job) = in_turn.next()
+        {
+            extra_bytes += bytes_of(job).saturating_sub(USUAL_RECORD_BYTES);
+            jobs.push(job);
+        }
         self.next_job = in_turn.next().unwrap_or(ObjectId(0));
         jobs
     }
@@ -138,7 +154,7 @@ mod tests {
     /// Runs a round. Returns the nodes that are asked, or `None` if the record can be sealed.
     fn round(agreement: &mut Agreement, version: u128, others: &[NodeId]) -> Option<Vec<(NodeId, u64)>> {
         let others = others.iter().copied().collect();
-        assert_eq!(agreement.begin_round(Moment::START, &[JOB].into()), [JOB]);
+        assert_eq!(agreement.begin_round(Moment::START, &[JOB].into(), |_| 0), [JOB]);
         let is_complete = agreement.ask(JOB, Version(version), &others);
         let questions = agreement.take_questions(Moment::START + Duration::from_secs(1)).into_iter();
         let round_of = |(node, message)| {
@@ -169,5 +185,12 @@ mod tests {
         assert_eq!(round(&mut agreement, 1, &others), None);
         assert_eq!(round(&mut agreement, 2, &others).map(|asked| asked.len()), Some(2), "the record has changed");
         assert_eq!(round(&mut agreement, 2, &[]), None, "no other node may have a copy");
+    }
+
+    #[test]
+    fn large_records_are_checked_in_several_rounds() {
+        let (mut agreement, to_seal) = (Agreement::new(Generation(1)), [1, 2, 3].map(ObjectId).into());
+        let mut round = || agreement.begin_round(Moment::START, &to_seal, |_| MAX_EXTRA_BYTES_PER_ROUND);
+        assert_eq!([round(), round()], [[1, 2].map(ObjectId), [3, 1].map(ObjectId)]);
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! All jobs that wait for the same job share one question. Its answer is a whole record, which can have a megabyte.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::dependency::{Condition, Dependency};
@@ -21,6 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub struct Dependencies {
     /// For each waiting job, the number of its dependencies that are known to hold.
     holding: BTreeMap<ObjectId, usize>,
+    /// The waiting jobs whose next dependency can never hold.
+    impossible: BTreeSet<ObjectId>,
     /// The open questions, by the job that they are about.
     questions: BTreeMap<ObjectId, Question>,
 }
@@ -38,21 +40,12 @@ struct Question {
 pub enum DependencyStep {
     /// All dependencies hold.
     Start,
+    /// The job can never start, for this reason.
+    Skip(String),
     /// Send this request about this job.
     Ask(ObjectId, Request),
     /// The question about the next dependency is open already.
     Wait,
-}
-
-/// The consequence of an answer for a job that waits.
-#[derive(Debug, PartialEq, Eq)]
-pub enum DependencyState {
-    /// One more dependency holds.
-    Holds,
-    /// The job can never start, for this reason.
-    Impossible(String),
-    /// Ask again later, because the other job could not be read.
-    Unknown,
 }
 
 /// The consequence of an answer for its question.
@@ -60,8 +53,10 @@ pub enum DependencyState {
 pub enum QuestionOutcome {
     /// The job has changed, but has not ended. Send this request.
     AskAgain(Request),
-    /// The question has ended, with these consequences for the jobs that waited.
-    Ended(Vec<(ObjectId, DependencyState)>),
+    /// The job has ended. These jobs waited, and have a next step now.
+    Ended(Vec<ObjectId>),
+    /// The job could not be read. These jobs waited, and must ask again later.
+    Unknown(Vec<ObjectId>),
 }
 
 impl Dependencies {
@@ -69,6 +64,9 @@ impl Dependencies {
     pub fn next_step(&mut self, record: &Job) -> DependencyStep {
         let position = *self.holding.entry(record.id).or_default();
         let Some(next) = record.spec().after.get(position) else { return DependencyStep::Start };
+        if self.impossible.contains(&record.id) {
+            return DependencyStep::Skip(format!("it starts only if {} {}", next.job, next.verb()));
+        }
         let is_open = self.questions.contains_key(&next.job);
         self.questions.entry(next.job).or_default().waiting.insert(record.id, (position, next.condition));
         if is_open { DependencyStep::Wait } else { DependencyStep::Ask(next.job, watch(next.job, None)) }
@@ -87,28 +85,26 @@ impl Dependencies {
             return QuestionOutcome::AskAgain(watch(awaited, Some(answer.version)));
         }
         let is_deleted = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
-        let states = waiting.into_iter().map(|(job, (position, condition))| {
-            let dependency = Dependency { job: awaited, condition };
+        let jobs = waiting.keys().copied().collect();
+        for (job, (position, condition)) in waiting {
             // Only jobs that have ended are deleted. How such a job ended is not known any more.
             let if_deleted = is_deleted.then_some(condition == Condition::Ended);
-            let state = match answer.map_or(if_deleted, |answer| dependency.holds(&answer.record)) {
-                Some(true) => {
-                    self.holding.insert(job, position + 1);
-                    DependencyState::Holds
-                }
-                Some(false) => {
-                    DependencyState::Impossible(format!("it starts only if {awaited} {}", dependency.verb()))
-                }
-                None => DependencyState::Unknown,
-            };
-            (job, state)
-        });
-        QuestionOutcome::Ended(states.collect())
+            let holds =
+                answer.map_or(if_deleted, |answer| Dependency { job: awaited, condition }.holds(&answer.record));
+            let Some(holds) = holds else { return QuestionOutcome::Unknown(jobs) };
+            if holds {
+                self.holding.insert(job, position + 1);
+            } else {
+                self.impossible.insert(job);
+            }
+        }
+        QuestionOutcome::Ended(jobs)
     }
 
     /// Forgets a job that does not wait any more, or that another node owns now.
     pub fn remove(&mut self, job: ObjectId) {
         self.holding.remove(&job);
+        self.impossible.remove(&job);
     }
 }
 
@@ -167,13 +163,8 @@ mod tests {
         DependencyStep::Ask(ObjectId(job), watch(ObjectId(job), None))
     }
 
-    /// The end of a question for which only job 9 waits.
-    fn ended(state: DependencyState) -> QuestionOutcome {
-        QuestionOutcome::Ended(vec![(ObjectId(9), state)])
-    }
-
-    fn impossible(job: u128) -> DependencyState {
-        DependencyState::Impossible(format!("it starts only if {} succeeds", ObjectId(job)))
+    fn skip(job: u128) -> DependencyStep {
+        DependencyStep::Skip(format!("it starts only if {} succeeds", ObjectId(job)))
     }
 
     #[test]
@@ -181,20 +172,14 @@ mod tests {
         let (mut dependencies, waiting) =
             (Dependencies::default(), job(9, &[(1, Condition::Ended), (2, Condition::Succeeded)]));
         assert_eq!(dependencies.next_step(&waiting), ask(1));
-        let pending = answer(job(1, &[]));
-        assert!(matches!(dependencies.handle_response(ObjectId(1), &pending), QuestionOutcome::AskAgain(_)));
-        assert_eq!(
-            dependencies.handle_response(ObjectId(1), &pending),
-            ended(DependencyState::Unknown),
-            "nothing is new"
-        );
-        for (awaited, state) in [(1, DependencyState::Holds), (2, impossible(2))] {
+        let mut hear_pending = || dependencies.handle_response(ObjectId(1), &answer(job(1, &[])));
+        assert!(matches!(hear_pending(), QuestionOutcome::AskAgain(_)));
+        assert_eq!(hear_pending(), QuestionOutcome::Unknown(vec![waiting.id]), "nothing is new");
+        for awaited in [1, 2] {
             assert_eq!(dependencies.next_step(&waiting), ask(awaited));
-            assert_eq!(
-                dependencies.handle_response(ObjectId(awaited), &answer(cancelled(job(awaited, &[])))),
-                ended(state)
-            );
+            dependencies.handle_response(ObjectId(awaited), &answer(cancelled(job(awaited, &[]))));
         }
+        assert_eq!(dependencies.next_step(&waiting), skip(2));
     }
 
     #[test]
@@ -203,20 +188,19 @@ mod tests {
         assert_eq!(dependencies.next_step(&job(8, &after)), ask(1));
         assert_eq!(dependencies.next_step(&job(9, &after)), DependencyStep::Wait);
         dependencies.remove(ObjectId(8));
-        assert_eq!(
-            dependencies.handle_response(ObjectId(1), &answer(cancelled(job(1, &[])))),
-            ended(DependencyState::Holds)
-        );
+        let outcome = dependencies.handle_response(ObjectId(1), &answer(cancelled(job(1, &[]))));
+        assert_eq!(outcome, QuestionOutcome::Ended(vec![ObjectId(9)]));
         assert_eq!(dependencies.next_step(&job(9, &after)), DependencyStep::Start);
     }
 
     #[test]
     fn expired_job_counts_as_ended() {
         let expired = Response::Refused(RequestError::new(ErrorCode::NotFound, "no such job"));
-        for (condition, state) in [(Condition::Ended, DependencyState::Holds), (Condition::Succeeded, impossible(1))] {
-            let mut dependencies = Dependencies::default();
-            dependencies.next_step(&job(9, &[(1, condition)]));
-            assert_eq!(dependencies.handle_response(ObjectId(1), &expired), ended(state));
+        for (condition, step) in [(Condition::Ended, DependencyStep::Start), (Condition::Succeeded, skip(1))] {
+            let (mut dependencies, waiting) = (Dependencies::default(), job(9, &[(1, condition)]));
+            dependencies.next_step(&waiting);
+            dependencies.handle_response(ObjectId(1), &expired);
+            assert_eq!(dependencies.next_step(&waiting), step);
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::model::member::{Member, majority_in_reach};
 use crate::model::time::Now;
 
 use super::super::arrays::{ArrayContext, ArraySteps, TasksToStop, have_expired};
-use super::Peer;
+use super::{MAX_WORK_PER_STEP, Peer};
 
 impl Peer {
     /// Runs an array whose first task is due.
@@ -55,7 +55,11 @@ impl Peer {
         let mut has_run = false;
         while let Some(array) = self.arrays.poll_changed() {
             has_run = true;
-            self.run_array(now, array);
+            if self.work < MAX_WORK_PER_STEP {
+                self.run_array(now, array);
+            } else {
+                self.jobs_to_reconcile.insert(array);
+            }
         }
         has_run
     }

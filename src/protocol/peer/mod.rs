@@ -661,9 +661,9 @@ impl Peer {
         Some(job)
     }
 
-    /// Counts the work for one record: 1, and 1 more for each KiB of a large record.
+    /// Counts the work for one record: 1 for up to a KiB, and 4 more for each further KiB.
     fn count_work(&mut self, job: ObjectId) {
-        self.work += 1 + self.records.get(job).map_or(0, |held| held.encoded_bytes() >> 10);
+        self.work += 1 + self.records.get(job).map_or(0, |held| 4 * (held.encoded_bytes() >> 10));
     }
 
     fn status(&self) -> Status {

@@ -45,24 +45,31 @@ use super::Peer;
 const EXTRA_RETENTION_FACTOR: u32 = 30;
 const MAX_EXPIRED_PER_ROUND: usize = 4_096;
 
-/// The nodes that gossip that they hold records of a partition. Looked up once for many records.
-type Holders = BTreeMap<Partition, Vec<NodeId>>;
+/// Answers that are looked up once for many records.
+#[derive(Debug, Default)]
+struct Lookups {
+    /// The nodes that gossip that they hold records of a partition.
+    holders: BTreeMap<Partition, Vec<NodeId>>,
+    /// Whether an array has ended. Its record can have 65,536 lines, so unpacking it for each task would stall the node.
+    ended_arrays: BTreeMap<ObjectId, bool>,
+}
 
 impl Peer {
     /// Asks the nodes that may hold copies of ended records to agree to their seals. Seals the records on which all
     /// have agreed twice.
     pub(super) fn ask_for_agreement(&mut self, now: Now) {
         let mut ready = Vec::new();
-        let mut holders = Holders::new();
+        let mut lookups = Lookups::default();
         let submitting = self.client_requests.submitting();
-        for job in self.agreement.begin_round(now.moment, self.records.to_seal()) {
+        let bytes_of = |job| self.records.get(job).map_or(0, |held| held.encoded_bytes());
+        for job in self.agreement.begin_round(now.moment, self.records.to_seal(), bytes_of) {
             let is_due = !submitting.contains(&job) && self.decides_for(self.records.partition_of(job));
             let Some(held) = self.records.get(job).filter(|_| is_due) else {
                 continue;
             };
             let others = match self.sabotage.has(Bug::SealWithoutAsking) {
                 true => Some(BTreeSet::new()),
-                false => self.nodes_that_must_agree(&held.record(), &mut holders),
+                false => self.nodes_that_must_agree(&held.record(), &mut lookups),
             };
             if others.is_some_and(|others| self.agreement.ask(job, held.version, &others)) {
                 ready.push(job);
@@ -79,7 +86,7 @@ impl Peer {
     /// Returns the other nodes that must agree before the record is sealed. Returns `None` while it cannot be sealed:
     /// one of these nodes is down, an outcome was not reported, the submission has a field that this version does not
     /// know, or the array of the task, or a task of the array, can still change.
-    fn nodes_that_must_agree(&self, record: &Job, holders: &mut Holders) -> Option<BTreeSet<NodeId>> {
+    fn nodes_that_must_agree(&self, record: &Job, lookups: &mut Lookups) -> Option<BTreeSet<NodeId>> {
         let view = self.membership.view();
         let waived = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
         let is_unknown = record.submission.first_unknown().is_some();
@@ -87,11 +94,11 @@ impl Peer {
             return None;
         }
         // The tasks of an array expire after it has ended, because its owner would create them again.
-        let array_has_ended = |array: ObjectId| {
-            let Some(held) = self.records.get(array) else {
-                return true;
-            };
-            held.state().is_terminal() || held.record().spec().schedule.is_some()
+        let mut array_has_ended = |array: ObjectId| {
+            *lookups.ended_arrays.entry(array).or_insert_with(|| {
+                let held = self.records.get(array);
+                held.is_none_or(|held| held.state().is_terminal() || held.record().spec().schedule.is_some())
+            })
         };
         if record.has_tasks() && !self.is_array_complete(record)
             || record.submission.task_of.is_some_and(|task| !array_has_ended(task.array))
@@ -99,7 +106,7 @@ impl Peer {
             return None;
         }
         let partition = self.records.partition_of(record.id);
-        let holders = holders.entry(partition).or_insert_with(|| self.membership.holders(partition).collect());
+        let holders = lookups.holders.entry(partition).or_insert_with(|| self.membership.holders(partition).collect());
         let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
         let listed = record.submission.preference_list.iter().chain(holders.iter()).copied();
         let others: BTreeSet<NodeId> = self
@@ -154,7 +161,7 @@ impl Peer {
     }
 
     pub(super) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
-        let (mut holders, submitting) = (Holders::new(), self.client_requests.submitting());
+        let (mut lookups, submitting) = (Lookups::default(), self.client_requests.submitting());
         for ((job, version), same) in self.agreement.handle_answer(from, round).into_iter().zip(same) {
             let partition = self.records.partition_of(job);
             let Some(held) = self.records.get(job).filter(|held| held.version == version && !held.is_final()) else {
@@ -171,7 +178,7 @@ impl Peer {
             }
             self.agreement.confirm(job, version, from);
             let is_due = !submitting.contains(&job) && self.decides_for(partition);
-            let others = self.nodes_that_must_agree(&held.record(), &mut holders).filter(|_| is_due);
+            let others = self.nodes_that_must_agree(&held.record(), &mut lookups).filter(|_| is_due);
             if others.is_some_and(|others| self.agreement.is_complete(job, version, &others)) {
                 self.seal(now, job);
             }
