@@ -103,11 +103,7 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
     let change = (needed == Some(Role::Admin) && request.method() != Method::GET)
         .then(|| (request.method().clone(), request.uri().path().to_owned()));
     let token = matches!(caller, Requester::Token(_)).then(|| (connection_of(&request), token_in(request.headers())));
-    let only_reads = request.method() == Method::GET;
-    let answering = async {
-        let response = next.run(request).await;
-        if only_reads { count_until_sent(&app, response).await } else { response }
-    };
+    let answering = async { count_until_sent(&app, next.run(request).await).await };
     let mut response = caller.clone().handles(answering).await;
     if let Some((connection, Ok(Some(token)))) = token
         && response.body().size_hint().exact().is_none()
@@ -140,7 +136,9 @@ async fn count_until_sent(app: &App, response: Response) -> Response {
     let Some((size, share)) = size.and_then(|size| Some((size, app.token_share()?))) else { return response };
     let Some(counted) = Turn::try_take(share, |share| &share.body_bytes, u32::try_from(size).unwrap_or(u32::MAX))
     else {
-        return ApiError::slow_down("this token has too many large answers that were not read yet").into_response();
+        return ApiError::unavailable("this token has too many large answers that were not read yet")
+            .with_hint("the request was carried out, but its answer was dropped")
+            .into_response();
     };
     let (parts, body) = response.into_parts();
     match axum::body::to_bytes(body, usize::MAX).await {

@@ -25,6 +25,7 @@ use super::submit::{
     BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_drafts,
     with_new_dependencies,
 };
+use super::turns::Work;
 use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::job::JobState;
 use crate::model::request::JobDraft;
@@ -135,6 +136,7 @@ pub(super) async fn retry(
     body: Bytes,
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
+    let _turn = app.turn(Work::BulkRequest).await;
     let RetryBody { jobs } = read_json(&body, JOBS_EXAMPLE)?;
     let mut seen = BTreeSet::new();
     if let Some(at) = jobs.iter().position(|job| !seen.insert(job)) {

@@ -33,6 +33,9 @@ use crate::model::spec::{MAX_SPEC_BYTES, Spec};
 /// Size of the largest request body: 16 MiB.
 pub(super) const MAX_BODY_BYTES: usize = 16 << 20;
 
+/// Size of the largest body without specs. The ids of 10,000 tasks take 460 KB.
+const MAX_OBJECT_BYTES: usize = 1 << 20;
+
 /// Highest number of jobs in one request.
 pub(super) const MAX_JOBS_PER_REQUEST: usize = 10_000;
 
@@ -201,6 +204,12 @@ fn decoded(text: &str) -> Option<String> {
 
 /// Reads a JSON object. `example` shows a valid one in errors.
 pub(super) fn read_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
+    if body.len() > MAX_OBJECT_BYTES {
+        return Err(ApiError::too_large(format!(
+            "the body of this request is larger than {} KiB",
+            MAX_OBJECT_BYTES >> 10
+        )));
+    }
     let mut json = serde_json::Deserializer::from_slice(body);
     serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let field = error.path().to_string();
@@ -428,6 +437,10 @@ fn read_spec(document: &RawValue) -> Result<Spec, ApiError> {
         let message = format!("a spec has no field `{}`", unknown.join("`, `"));
         let hint = "GET /openapi.json lists the fields under components.schemas.Spec";
         return Err(ApiError::invalid(field, message).with_hint(hint));
+    }
+    if spec.payload.is_some() {
+        // A payload can take 90 times the memory of its text, so it is refused before the request waits for anything.
+        Requester::current().check_handler()?;
     }
     spec.array.iter_mut().for_each(|array| array.choose_tasks_per_job());
     Ok(spec)

@@ -79,6 +79,17 @@ impl Requester {
             .with_hint("ask its owner or an administrator"))
     }
 
+    /// Checks that the sender may run handlers.
+    ///
+    /// # Errors
+    /// The sender is no administrator.
+    pub(super) fn check_handler(&self) -> Result<(), ApiError> {
+        if self.role() == Some(Role::Admin) {
+            return Ok(());
+        }
+        Err(ApiError::forbidden("a handler runs inside its node, so its jobs need the role admin").with_field("driver"))
+    }
+
     /// Adds to a new spec who submits it, and as which OS user it runs.
     ///
     /// # Errors
@@ -93,8 +104,7 @@ impl Requester {
             return Ok(spec);
         }
         if spec.driver == Driver::Handler {
-            return Err(ApiError::forbidden("a handler runs inside its node, so its jobs need the role admin")
-                .with_field("driver"));
+            self.check_handler()?;
         }
         if spec.queue.as_ref().is_some_and(|queue| queue.for_all) {
             return Err(ApiError::forbidden("to set the limit of a whole queue needs the role admin")

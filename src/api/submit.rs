@@ -108,6 +108,7 @@ pub(super) async fn submit(
                 "is only allowed with a single spec; set the field `key` of each spec instead",
             ));
         }
+        let _turn = app.turn(Work::BulkRequest).await;
         let specs = read_many(&app, &body, format).await?;
         let drafts = specs.into_iter().map(|spec| spec.map(|spec| JobDraft { spec, retry_of: None }));
         return submit_many(&app, drafts.collect()).await;

@@ -27,6 +27,8 @@ pub(super) enum Work {
     OneJob,
     /// A list, or a submit of several jobs.
     ManyJobs,
+    /// A whole request that keeps many specs in memory.
+    BulkRequest,
     /// Parsing and checking a large body.
     Parsing,
     /// Sending a stored file with this number of bytes.
@@ -37,15 +39,16 @@ pub(super) enum Work {
 #[derive(Debug)]
 pub(super) struct Turns {
     questions: Arc<Semaphore>,
+    bulk_requests: Arc<Semaphore>,
     parsing: Arc<Semaphore>,
     download_bytes: Arc<Semaphore>,
 }
 
 impl Default for Turns {
     fn default() -> Self {
-        let [questions, parsing, download_bytes] =
-            [MAX_QUESTIONS as usize, 1, MAX_DOWNLOAD_BYTES].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { questions, parsing, download_bytes }
+        let [questions, bulk_requests, parsing, download_bytes] =
+            [MAX_QUESTIONS as usize, 1, 1, MAX_DOWNLOAD_BYTES].map(|permits| Arc::new(Semaphore::new(permits)));
+        Self { questions, bulk_requests, parsing, download_bytes }
     }
 }
 
@@ -63,6 +66,7 @@ impl Turn {
         let (free, needed) = match work {
             Work::OneJob => (&share.turns.questions, 1),
             Work::ManyJobs => (&share.turns.questions, QUESTIONS_FOR_MANY_JOBS),
+            Work::BulkRequest => (&share.turns.bulk_requests, 1),
             Work::Parsing => (&share.turns.parsing, 1),
             Work::Download(bytes) => {
                 (&share.turns.download_bytes, bytes.min((MAX_PARALLEL_PIECES * PIECE_BYTES) as u64) as u32)

@@ -539,7 +539,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     let inputs = if array.lines.is_empty() { &number[..] } else { &array.lines };
     let memory_with = |input_bytes: usize| task_spec(&template, last, &"x".repeat(input_bytes)).memory_bytes();
     let lengths = || inputs.iter().map(String::len);
-    let total = memory_with(lengths().sum::<usize>() / inputs.len()) * jobs.numbers.len().max(inputs.len());
+    let total = memory_with(lengths().sum::<usize>().div_ceil(inputs.len())) * jobs.numbers.len().max(inputs.len());
     if total > MAX_TASK_BYTES {
         let message = format!("has too many tasks for so long a spec: together at most {} GiB", MAX_TASK_BYTES >> 30);
         return Err(InvalidField::new("array", message));

@@ -201,9 +201,11 @@ impl ClusterFiles {
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
         }
         tokio::fs::create_dir_all(dir).await.map_err(|error| cannot_write(dir, &error))?;
-        let left = if found.record.has_tasks() { self.tasks(job).await? } else { vec![found.record] };
-        // Equal tasks have left equal directories.
-        let left: BTreeSet<FileRef> = left.iter().filter_map(|record| record.representative_attempt()?.files).collect();
+        let left = if found.record.has_tasks() {
+            self.left_by_tasks(job).await?
+        } else {
+            left_by(&found.record).into_iter().collect()
+        };
         let reading = stream::iter(left).map(|directory| self.content(directory)).buffered(MAX_PARALLEL_FILES);
         let mut directories = std::pin::pin!(reading);
         let mut files: BTreeMap<String, FileRef> = BTreeMap::new();
@@ -222,8 +224,9 @@ impl ClusterFiles {
         self.write_files(files, dir, inputs).await
     }
 
-    async fn tasks(&self, array: ObjectId) -> Result<Vec<Arc<Job>>, RequestError> {
-        let (mut tasks, mut after) = (Vec::new(), None);
+    /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
+    async fn left_by_tasks(&self, array: ObjectId) -> Result<BTreeSet<FileRef>, RequestError> {
+        let (mut left, mut after) = (BTreeSet::new(), None);
         loop {
             let filter = JobFilter { array: Some(array), ..JobFilter::default() };
             let page = self.handle.list(filter, after, MAX_LIST_RECORDS as u32).await?;
@@ -232,9 +235,9 @@ impl ClusterFiles {
                 return Err(RequestError::new(ErrorCode::Unavailable, message));
             }
             after = page.next();
-            tasks.extend(page.records);
+            left.extend(page.records.iter().filter_map(|task| left_by(task)));
             if after.is_none() {
-                return Ok(tasks);
+                return Ok(left);
             }
         }
     }
@@ -258,6 +261,11 @@ impl ClusterFiles {
         }
         written.flush().await.map_err(cannot_write)
     }
+}
+
+/// Returns the directory with the files that a job has left.
+fn left_by(job: &Job) -> Option<FileRef> {
+    job.representative_attempt()?.files
 }
 
 impl FileStore for ClusterFiles {
