@@ -48,6 +48,9 @@ use super::seeds::Seeds;
 
 /// The maximum number of inputs of one kind that one round handles.
 const MAX_INPUTS_PER_ROUND: usize = 512;
+/// How long the loop may run round after round. The runtime reads sockets only when its thread is free, so a busy loop could
+/// otherwise keep probes and requests from arriving.
+const YIELD_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two measurements of the machine's load.
 const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum age of the published snapshot.
@@ -188,6 +191,7 @@ impl NodeLoop {
         let mut pods = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut done = Vec::new();
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
+        let mut yielded_at = Instant::now();
         let stopped = loop {
             if let LoopAction::Stop(why) = self.carry_out_effects() {
                 break why;
@@ -199,6 +203,10 @@ impl NodeLoop {
             if std::mem::take(&mut self.snapshot_is_stale) || self.snapshot_epoch != epoch {
                 self.snapshot_epoch = epoch;
                 self.publish_snapshot();
+            }
+            if yielded_at.elapsed() >= YIELD_INTERVAL {
+                tokio::task::yield_now().await;
+                yielded_at = Instant::now();
             }
             let wake = self.wake_at();
             tokio::select! {
