@@ -1,14 +1,16 @@
 //! Handles requests that list, read, cancel, locate and explain jobs, or wait for them.
 
+use std::fmt::Display;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use serde_json::value::RawValue;
 use tokio::time::Instant;
 
 use super::App;
@@ -17,11 +19,15 @@ use super::input::{JobPath, NoQuery, Query};
 use super::nodes::find_node;
 use super::reason::Names;
 use super::requester::{Requester, job_to_change};
+use super::turns::Work;
 use super::views::{Content, JobView, ListedJobView, NodeRef, ShortJobView};
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
-use crate::model::job::{Job, JobState, MAX_REASON_BYTES};
-use crate::model::request::{Explanation, JobFilter, JobSnapshot, ListCursor, MAX_PATTERN_BYTES};
+use crate::model::job::{JobState, MAX_REASON_BYTES};
+use crate::model::request::{
+    EncodedJob, Explanation, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, MAX_PATTERN_BYTES,
+};
 use crate::model::time::{Timestamp, duration};
+use crate::model::wire::TYPICAL_RECORD_BYTES;
 use crate::protocol::snapshot::Snapshot;
 
 const DEFAULT_LIMIT: u32 = 100;
@@ -42,16 +48,22 @@ const MAX_HOLDERS: usize = 8;
 /// A page of the list of jobs.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct ListView {
-    /// The jobs, newest first.
-    #[schema(value_type = Vec<ListedJobView>)]
-    jobs: Vec<Box<RawValue>>,
-    /// The `cursor` of the next page. Null on the last page.
+    /// The `cursor` of the next page. Null on the last page. This field comes first, so that a client can request the next
+    /// page while it reads the jobs.
     next_cursor: Option<String>,
     /// True if some nodes did not answer. The list may then lack jobs.
     partial: bool,
     /// IDs of the nodes that did not answer.
     #[schema(value_type = Vec<String>)]
     missing: Vec<NodeId>,
+    /// The jobs, newest first.
+    jobs: Vec<ListedJobView>,
+}
+
+/// Jobs as JSON, each followed by a comma.
+struct WrittenJobs {
+    json: Vec<u8>,
+    count: usize,
 }
 
 /// List jobs
@@ -72,7 +84,7 @@ pub(super) struct ListView {
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
     ),
     responses((status = 200, body = ListView)))]
-pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Json<ListView>, ApiError> {
+pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Response, ApiError> {
     let snapshot = app.handle().snapshot();
     let array = query.take("array", |text| text.parse::<JobIdPrefix>().map_err(|error| error.to_string()))?;
     let filter = JobFilter {
@@ -115,55 +127,62 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Jso
         cursor_of(text).ok_or_else(|| "is invalid: use the `next_cursor` of the previous page".to_owned())
     })?;
     query.finish()?;
-    let listing = app.list(filter, after, limit.unwrap_or(DEFAULT_LIMIT)).await?;
-    let mut next = listing.next();
-    let mut jobs = views_of(&listing.records, &snapshot, is_short == Some(true)).await?;
-    let mut bytes = 0;
-    let fitting = jobs.iter().take_while(|view| {
-        let is_first_too_many = bytes > MAX_LIST_BYTES;
-        bytes += view.get().len();
-        !is_first_too_many
-    });
-    let fitting = fitting.count();
-    if fitting < jobs.len() {
-        next = Some(ListCursor::of(&listing.records[fitting - 1]));
-        jobs.truncate(fitting);
-    }
-    let partial = !listing.missing.is_empty();
-    Ok(Json(ListView {
-        jobs,
-        next_cursor: next.map(cursor_text),
-        partial,
-        missing: listing.missing.into_iter().collect(),
-    }))
+    let _turn = app.turn(Work::ManyJobs).await;
+    let listing =
+        Arc::new(app.in_time(app.handle().list_encoded(filter, after, limit.unwrap_or(DEFAULT_LIMIT))).await?);
+    let jobs = write_page(&listing, &snapshot, is_short == Some(true)).await?;
+    let is_cut = jobs.count < listing.records.len();
+    let next = if is_cut { Some(listing.records[jobs.count - 1].position()) } else { listing.next() };
+    let missing: Vec<NodeId> = listing.missing.iter().copied().collect();
+    let empty =
+        ListView { next_cursor: next.map(cursor_text), partial: !missing.is_empty(), missing, jobs: Vec::new() };
+    let empty = serde_json::to_vec(&empty).map_err(cannot_write)?;
+    let (head, tail) = empty.split_at(empty.len() - "]}".len());
+    let body = [head, jobs.json.strip_suffix(b",").unwrap_or_default(), tail].concat();
+    Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-/// Writes jobs as JSON. Two threads share the work for long lists.
-async fn views_of(
-    records: &[Arc<Job>],
+/// Writes the jobs of a page, or the first ones if they are large. Two threads share the work for long lists.
+async fn write_page(
+    page: &Arc<JobPage<EncodedJob>>,
     snapshot: &Arc<Snapshot>,
     are_short: bool,
-) -> Result<Vec<Box<RawValue>>, ApiError> {
-    let write = move |records: &[Arc<Job>], snapshot: &Snapshot| {
-        let views = records.iter().map(|record| {
-            serde_json::value::to_raw_value(&if are_short {
-                ListedJobView::Short(Box::new(ShortJobView::new(record, snapshot)))
-            } else {
-                ListedJobView::Full(Box::new(JobView::of_listed(record, snapshot)))
-            })
-        });
-        let views: Result<Vec<_>, _> = views.collect();
-        views.map_err(|error| ApiError::internal(format!("cannot write a job as JSON: {error}")))
+) -> Result<WrittenJobs, ApiError> {
+    let write = async |range: Range<usize>| {
+        let (page, snapshot, requester) = (Arc::clone(page), Arc::clone(snapshot), Requester::current());
+        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, are_short));
+        tokio::task::spawn_blocking(writing).await.map_err(cannot_write)?
     };
-    if records.len() < MIN_JOBS_FOR_TWO_THREADS {
-        return write(records, snapshot);
+    let count = page.records.len();
+    if count < MIN_JOBS_FOR_TWO_THREADS {
+        return write(0..count).await;
     }
-    let (first, second) = records.split_at(records.len() / 2);
-    let (second, of_second, requester) = (second.to_vec(), Arc::clone(snapshot), Requester::current());
-    let writing = tokio::task::spawn_blocking(move || requester.calls(|| write(&second, &of_second)));
-    let mut views = write(first, snapshot)?;
-    views.extend(writing.await.map_err(|error| ApiError::internal(error.to_string()))??);
-    Ok(views)
+    let (mut first, second) = tokio::try_join!(write(0..count / 2), write(count / 2..count))?;
+    if first.json.len() + second.json.len() <= MAX_LIST_BYTES {
+        first.json.extend(second.json);
+        first.count += second.count;
+    }
+    Ok(first)
+}
+
+/// Writes jobs until they exceed [`MAX_LIST_BYTES`].
+fn write_jobs(records: &[EncodedJob], snapshot: &Snapshot, are_short: bool) -> Result<WrittenJobs, ApiError> {
+    let mut written = WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0 };
+    while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
+        let record = record.decode()?;
+        let view = match are_short {
+            true => ListedJobView::Short(Box::new(ShortJobView::new(&record, snapshot))),
+            false => ListedJobView::Full(Box::new(JobView::of_listed(&record, snapshot))),
+        };
+        serde_json::to_writer(&mut written.json, &view).map_err(cannot_write)?;
+        written.json.push(b',');
+        written.count += 1;
+    }
+    Ok(written)
+}
+
+fn cannot_write(error: impl Display) -> ApiError {
+    ApiError::internal(format!("cannot write a list as JSON: {error}"))
 }
 
 /// Get a job

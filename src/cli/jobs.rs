@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use flockwork::model::job::JobState;
-use flockwork::model::time::duration;
+use flockwork::model::time::{Timestamp, duration};
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -147,22 +147,25 @@ async fn list(
         }
         request
     };
-    let (mut entries, mut missing, mut read) = (Vec::new(), Vec::new(), 0);
-    let mut next = Some(client.read_body(&request(None, wanted)).await?);
-    while let Some(body) = next {
-        let JobsPage::<IgnoredAny> { jobs, next_cursor, .. } = read_page(&body)?;
-        read += jobs.len();
-        let following = async {
-            let Some(cursor) = next_cursor.filter(|_| read < wanted) else { return Ok(None) };
-            client.read_body(&request(Some(&cursor), wanted - read)).await.map(Some)
-        };
+    let (mut entries, mut missing) = (Vec::new(), Vec::new());
+    let mut body = client.read_body(&request(None, wanted)).await?;
+    loop {
         // The node writes the next page while this one is read.
+        let early_cursor = leading_cursor(&body).filter(|_| wanted - entries.len() >= 2 * PAGE_SIZE as usize);
+        let following = async {
+            let Some(cursor) = early_cursor else { return Ok(None) };
+            client.read_body(&request(Some(&cursor), wanted)).await.map(Some)
+        };
         let reading = tokio::task::spawn_blocking(move || entries_of(printer, &body, is_short, has_rows));
         let (page, following) = tokio::join!(reading, following);
         let page = page.map_err(|error| Failure::internal(error.to_string()))??;
-        entries.extend(page.0);
-        missing.extend(page.1);
-        next = following?;
+        entries.extend(page.jobs);
+        missing.extend(page.missing);
+        let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
+        body = match following? {
+            Some(body) => body,
+            None => client.read_body(&request(Some(&cursor), wanted - entries.len())).await?,
+        };
     }
     missing.sort();
     missing.dedup();
@@ -170,38 +173,44 @@ async fn list(
     Ok((List { header, texts: &["NODE", "JOB"], entries }, missing))
 }
 
-/// Returns the jobs of a page as entries of the list, and the nodes for whose jobs no node answered.
-fn entries_of(
-    printer: Printer,
-    body: &[u8],
-    is_short: bool,
-    has_rows: bool,
-) -> Result<(Vec<Entry>, Vec<String>), Failure> {
-    if is_short && has_rows {
-        let page: JobsPage<ListedJob> = read_page(body)?;
-        return Ok((page.jobs.into_iter().map(|job| entry_of(printer, job, Value::Null)).collect(), page.missing));
+/// Returns the cursor of the next page, if a page begins with it.
+fn leading_cursor(body: &[u8]) -> Option<String> {
+    let value = body.strip_prefix(br#"{"next_cursor":"#)?;
+    String::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok()
+}
+
+/// Reads a page, and converts its jobs to entries of the list.
+fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> Result<JobsPage<Entry>, Failure> {
+    let now = now();
+    if is_short {
+        return read_page(body, |job| Ok(entry_of(printer, now, job, Value::Null)));
     }
-    let page: JobsPage<Value> = read_page(body)?;
     let entry = |raw: Value| {
         if has_rows {
-            return Ok(entry_of(printer, ListedJob::from(Job::deserialize(&raw)?), raw));
+            return Ok(entry_of(printer, now, ListedJob::from(Job::deserialize(&raw)?), raw));
         }
         let id = raw["id"].as_str().unwrap_or_default().to_owned();
         Ok(Entry { id, raw, row: Vec::new(), state: 0 })
     };
-    Ok((page.jobs.into_iter().map(entry).collect::<Result<_, Failure>>()?, page.missing))
+    read_page(body, entry)
 }
 
-fn read_page<T: DeserializeOwned>(body: &[u8]) -> Result<JobsPage<T>, Failure> {
-    serde_json::from_slice(body).map_err(unexpected_answer)
+fn read_page<T: DeserializeOwned>(
+    body: &[u8],
+    entry: impl Fn(T) -> Result<Entry, Failure>,
+) -> Result<JobsPage<Entry>, Failure> {
+    // Checking the whole text once is faster than checking each string in it.
+    let page = str::from_utf8(body).map_err(serde::de::Error::custom).and_then(serde_json::from_str);
+    let JobsPage { jobs, next_cursor, missing } = page.map_err(unexpected_answer)?;
+    Ok(JobsPage { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, missing })
 }
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.
-fn entry_of(printer: Printer, job: ListedJob, raw: Value) -> Entry {
+fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Entry {
     let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
         _ if job.paused => "paused".to_owned(),
-        (_, _, Some(next)) => format!("next in {}", span(next.since(now()))),
+        (_, _, Some(next)) => format!("next in {}", span(next.since(now))),
         (Some(tasks), _, _) if tasks.failed > 0 => {
             format!("{}/{} {what}, {} failed", tasks.ended(), tasks.total(), tasks.failed)
         }
@@ -209,7 +218,7 @@ fn entry_of(printer: Printer, job: ListedJob, raw: Value) -> Entry {
         (None, Some(node), _) => printable(&node.name).into_owned(),
         (None, None, _) => String::new(),
     };
-    let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then(now));
+    let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then_some(now));
     let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
     let state = state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run));
     let row = vec![
@@ -217,7 +226,7 @@ fn entry_of(printer: Printer, job: ListedJob, raw: Value) -> Entry {
         printer.paint(job.state.as_str(), Tone::of_job(job.state)),
         place,
         job.attempt.map(|number| number.to_string()).unwrap_or_default(),
-        job.submitted_at.map(|at| span(now().since(at))).unwrap_or_default(),
+        job.submitted_at.map(|at| span(now.since(at))).unwrap_or_default(),
         span_between(job.started_at, ran_until),
         if printer.form == OutputForm::Wide { printable(&job.title).into_owned() } else { shortened(&job.title, 48) },
     ];
@@ -269,7 +278,7 @@ const NAME_WIDTH: usize = 10;
 
 fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
     let printer = session.printer;
-    let time = |at: Option<flockwork::model::time::Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
+    let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let mut state = printer.paint(job.state.as_str(), Tone::of_job(job.state));
     if job.is_final {
         state.push_str(", final");

@@ -166,24 +166,28 @@ impl Printer {
         if header.iter().any(|title| !title.is_empty()) {
             rows.insert(0, header.iter().map(|title| self.paint(title, Tone::Faint)).collect());
         }
-        let width = |at: usize| rows.iter().filter_map(|row| row.get(at)).map(|cell| text_width(cell)).max();
-        let columns: Vec<Column> = header
-            .iter()
-            .enumerate()
-            .map(|(at, title)| Column { at, width: width(at).unwrap_or(0), is_text: texts.contains(title) })
-            .collect();
+        let column = |(at, title)| Column { at, width: 0, is_text: texts.contains(title) };
+        let mut columns: Vec<Column> = header.iter().enumerate().map(column).collect();
+        for row in &rows {
+            for (column, cell) in columns.iter_mut().zip(row) {
+                column.width = column.width.max(text_width(cell));
+            }
+        }
         let shown = match self.columns {
             Some(total_width) => fit_columns(columns, total_width),
             None => columns,
         };
-        let mut lines: Vec<String> = rows.iter().map(|row| format_row(&shown, row)).collect();
-        if shown.len() < header.len()
-            && let (Some(total_width), Some(line)) = (self.columns, lines.first_mut())
-            && measure_text_width(line) + GAP < total_width
-        {
-            line.push_str("  …");
+        let (mut table, mut rows) = (String::new(), rows.into_iter());
+        let Some(first) = rows.next() else { return table };
+        push_row(&mut table, &shown, &first);
+        if shown.len() < header.len() && self.columns.is_some_and(|width| measure_text_width(&table) + GAP < width) {
+            table.push_str("  …");
         }
-        lines.join("\n")
+        for row in rows {
+            table.push('\n');
+            push_row(&mut table, &shown, &row);
+        }
+        table
     }
 
     /// Returns a name and its value. A value that is too long continues on the next line. `name_width` is the width of
@@ -240,23 +244,20 @@ fn text_width(text: &str) -> usize {
     if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) { text.len() } else { measure_text_width(text) }
 }
 
-fn format_row(columns: &[Column], row: &[String]) -> String {
-    let mut line = String::with_capacity(columns.iter().map(|column| column.width + GAP).sum());
+fn push_row(table: &mut String, columns: &[Column], row: &[String]) {
     for column in columns {
         let cell = row.get(column.at).map_or("", String::as_str);
         let mut width = text_width(cell);
         if width <= column.width {
-            line.push_str(cell);
+            table.push_str(cell);
         } else {
             let cut = truncate_str(cell, column.width, "…");
             width = text_width(&cut);
-            line.push_str(&cut);
+            table.push_str(&cut);
         }
-        let blank = column.width.saturating_sub(width) + GAP;
-        line.extend(std::iter::repeat_n(' ', blank));
+        table.extend(std::iter::repeat_n(' ', column.width.saturating_sub(width) + GAP));
     }
-    line.truncate(line.trim_end().len());
-    line
+    table.truncate(table.trim_end_matches(' ').len());
 }
 
 /// Splits `text` into lines of at most `width` columns. A longer word gets its own line.

@@ -246,10 +246,9 @@ impl PackedRecord {
 impl Packed {
     /// Unpacks the record. `id` must be the id of the job that was packed.
     pub fn unpack(&self, id: ObjectId) -> Job {
-        let (size, compressed) = read_size(&self.0[HINT_BYTES..]);
+        let size = self.unpacked_len();
         let unpack_into = |buffer: &mut [u8]| {
-            lz4_flex::block::decompress_into_with_dict(compressed, buffer, &COMPRESSION_DICTIONARY)
-                .expect("these bytes were compressed in this process and never left it");
+            self.decompress_into(buffer);
             let mut record: Job = rmp_serde::from_slice(buffer).expect("these bytes were encoded in this process");
             record.id = id;
             record
@@ -261,6 +260,19 @@ impl Packed {
             buffer.resize(size.max(buffer.len()), 0);
             unpack_into(&mut buffer[..size])
         })
+    }
+
+    /// Returns the record as MessagePack, with zeros in place of its id.
+    pub fn decompress(&self) -> Vec<u8> {
+        let mut encoded = vec![0; self.unpacked_len()];
+        self.decompress_into(&mut encoded);
+        encoded
+    }
+
+    fn decompress_into(&self, buffer: &mut [u8]) {
+        let (_, compressed) = read_size(&self.0[HINT_BYTES..]);
+        lz4_flex::block::decompress_into_with_dict(compressed, buffer, &COMPRESSION_DICTIONARY)
+            .expect("these bytes were compressed in this process and never left it");
     }
 
     /// Whether the record may match the name and the node of the filter. The answer is sometimes `true` for a record

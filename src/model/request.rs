@@ -16,7 +16,9 @@ use super::member::{MemberState, PartitionSet, Status};
 use super::queue::QueueStatus;
 use super::spec::{InvalidField, Spec};
 use super::time::Timestamp;
-use super::wire::{MAX_EVENTS, MAX_LIST_RECORDS, MAX_NODES, MAX_SUBMIT_JOBS, at_most, at_most_shared};
+use super::wire::{
+    MAX_EVENTS, MAX_LIST_RECORDS, MAX_NODES, MAX_SUBMIT_JOBS, TYPICAL_RECORD_BYTES, at_most, read_untrusted,
+};
 
 /// A job that a client submits, before it has an id.
 #[derive(Debug, Clone, PartialEq)]
@@ -80,7 +82,7 @@ pub enum Request {
     },
     /// Explain why a job runs or does not run. The answer is [`Response::Explanation`].
     Explain(JobIdPrefix),
-    /// List the jobs of `partitions`, newest first. The answer is [`Response::Jobs`].
+    /// List the jobs of `partitions`, newest first. The answer is [`Response::Jobs`] or [`Response::EncodedJobs`].
     List {
         /// The conditions for the listed jobs.
         filter: JobFilter,
@@ -90,6 +92,9 @@ pub enum Request {
         limit: u32,
         /// The partitions for which the node shall answer.
         partitions: PartitionSet,
+        /// Whether the sender can read [`Response::EncodedJobs`]. Version 0.1.0 cannot.
+        #[serde(default)]
+        accepts_encoded: bool,
     },
     /// Count the jobs and records that would be affected if this node went down. The answering node counts only in the
     /// partitions that it owns. The answer is [`Response::NodeImpact`].
@@ -276,12 +281,63 @@ impl ListCursor {
     }
 }
 
+/// A record in a [`JobPage`].
+pub trait Listed {
+    /// Returns the position of the job in its list.
+    fn position(&self) -> ListCursor;
+}
+
+impl Listed for Arc<Job> {
+    fn position(&self) -> ListCursor {
+        ListCursor::of(self)
+    }
+}
+
+/// The position of a listed job, and its record as MessagePack. Nodes pass it on without reading the record, so a list
+/// takes little time of their loops, and each record is decoded once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EncodedJob(Timestamp, ObjectId, #[serde(with = "serde_bytes")] Vec<u8>);
+
+impl EncodedJob {
+    /// Combines a position with the bytes of its record. The id in the bytes is ignored.
+    pub fn new(position: ListCursor, bytes: Vec<u8>) -> Self {
+        Self(position.submitted_at, position.job, bytes)
+    }
+
+    /// Encodes a record.
+    pub fn of(record: &Job) -> Self {
+        let mut bytes = Vec::with_capacity(TYPICAL_RECORD_BYTES);
+        record.encode(&mut bytes);
+        Self::new(ListCursor::of(record), bytes)
+    }
+
+    /// Returns the record.
+    ///
+    /// # Errors
+    /// Another node has sent invalid bytes.
+    pub fn decode(&self) -> Result<Job, RequestError> {
+        let Self(_, id, bytes) = self;
+        let mut record: Job = read_untrusted(bytes).map_err(|error| {
+            RequestError::new(ErrorCode::Internal, format!("a node sent an invalid record of job {id}: {error}"))
+        })?;
+        record.id = *id;
+        Ok(record)
+    }
+}
+
+impl Listed for EncodedJob {
+    fn position(&self) -> ListCursor {
+        ListCursor { submitted_at: self.0, job: self.1 }
+    }
+}
+
 /// A page of the list of jobs.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct JobPage {
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(bound(deserialize = "R: Deserialize<'de>"))]
+pub struct JobPage<R = Arc<Job>> {
     /// The records, newest first.
-    #[serde(deserialize_with = "at_most_shared::<_, _, MAX_LIST_RECORDS>")]
-    pub records: Vec<Arc<Job>>,
+    #[serde(deserialize_with = "at_most::<_, _, MAX_LIST_RECORDS>")]
+    pub records: Vec<R>,
     /// Whether more jobs may follow.
     pub more: bool,
     /// Up to this position the page has all jobs. `None` stands for the position of the last record.
@@ -296,10 +352,40 @@ pub struct JobPage {
     pub missing: BTreeSet<NodeId>,
 }
 
+impl<R> Default for JobPage<R> {
+    fn default() -> Self {
+        Self { records: Vec::new(), more: false, complete_until: None, is_large: false, missing: BTreeSet::new() }
+    }
+}
+
 impl JobPage {
+    /// Encodes all records.
+    pub fn encode(self) -> JobPage<EncodedJob> {
+        let records = self.records.iter().map(|record| EncodedJob::of(record)).collect();
+        self.with_records(records)
+    }
+}
+
+impl JobPage<EncodedJob> {
+    /// Decodes all records.
+    ///
+    /// # Errors
+    /// Another node has sent invalid bytes.
+    pub fn decode(self) -> Result<JobPage, RequestError> {
+        let records = self.records.iter().map(|record| record.decode().map(Arc::new)).collect::<Result<_, _>>()?;
+        Ok(self.with_records(records))
+    }
+}
+
+impl<R: Listed> JobPage<R> {
+    fn with_records<T>(self, records: Vec<T>) -> JobPage<T> {
+        let Self { more, complete_until, is_large, missing, .. } = self;
+        JobPage { records, more, complete_until, is_large, missing }
+    }
+
     /// Returns where the next page begins, or `None` on the last page.
     pub fn next(&self) -> Option<ListCursor> {
-        let last = || self.records.last().map(|record| ListCursor::of(record));
+        let last = || self.records.last().map(R::position);
         self.complete_until.or_else(last).filter(|_| self.more)
     }
 
@@ -312,9 +398,9 @@ impl JobPage {
 
     /// Orders records of several nodes, removes repeated ones, and keeps at most `limit`.
     pub fn sort_and_truncate(&mut self, limit: usize) {
-        self.records.retain(|record| self.complete_until.is_none_or(|until| ListCursor::of(record) >= until));
-        self.records.sort_by_key(|record| std::cmp::Reverse(ListCursor::of(record)));
-        self.records.dedup_by_key(|record| record.id);
+        self.records.retain(|record| self.complete_until.is_none_or(|until| record.position() >= until));
+        self.records.sort_by_key(|record| std::cmp::Reverse(record.position()));
+        self.records.dedup_by_key(|record| record.position().job);
         if self.records.len() > limit {
             self.records.truncate(limit);
             (self.more, self.complete_until) = (true, None);
@@ -329,8 +415,10 @@ pub enum Response {
     Submitted(#[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")] Vec<SubmitOutcome>),
     /// The answer to [`Request::Job`], [`Request::Watch`], [`Request::Cancel`] and [`Request::Pause`].
     Job(JobSnapshot),
-    /// The answer to [`Request::List`].
+    /// The answer to [`Request::List`], if one of the two nodes has version 0.1.0.
     Jobs(JobPage),
+    /// The answer to [`Request::List`].
+    EncodedJobs(JobPage<EncodedJob>),
     /// The answer to [`Request::Explain`].
     Explanation(Explanation),
     /// The answer to [`Request::NodeImpact`].
@@ -359,7 +447,8 @@ impl Response {
     /// Adds the answer of another node, for other partitions. Returns `false` if the answers are not of the same kind.
     pub fn merge(&mut self, other: Self) -> bool {
         match (self, other) {
-            (Self::Jobs(page), Self::Jobs(other)) => {
+            (merged, Self::Jobs(other)) => return merged.merge(Self::EncodedJobs(other.encode())),
+            (Self::EncodedJobs(page), Self::EncodedJobs(other)) => {
                 page.complete_until = page.complete_until.max(other.next());
                 page.records.extend(other.records);
                 page.more |= other.more;
@@ -669,16 +758,24 @@ mod tests {
             let actor = Actor { node: NodeId(1), generation: Generation(1) };
             Arc::new(Job::new(ObjectId(at.into()), Arc::new(submission), Dot { actor, counter: 1 }))
         };
-        let mut merged = Response::Jobs(JobPage::default());
+        let mut merged = Response::EncodedJobs(JobPage::default());
         let mut add = |times: &[u64], more| {
             let records = times.iter().map(|at| job(*at)).collect();
             assert!(merged.merge(Response::Jobs(JobPage { records, more, ..JobPage::default() })));
         };
         add(&[9, 7, 6], true);
         add(&[8, 5, 1], false);
-        let Response::Jobs(mut page) = merged else { unreachable!() };
+        let Response::EncodedJobs(page) = merged else { unreachable!() };
+        let mut page = page.decode().unwrap();
         page.sort_and_truncate(10);
         let times: Vec<u64> = page.records.iter().map(|record| record.submission.submitted_at.0).collect();
         assert_eq!((times, page.next()), (vec![9, 8, 7, 6], Some(ListCursor::of(&job(6)))));
+    }
+
+    #[test]
+    fn invalid_bytes_of_a_listed_job_are_an_error() {
+        let nested = [b"\x81\xa1x".to_vec(), vec![0x91; 100_000]].concat();
+        let position = ListCursor { submitted_at: Timestamp(1), job: ObjectId(7) };
+        assert_eq!(EncodedJob::new(position, nested).decode().unwrap_err().code, ErrorCode::Internal);
     }
 }

@@ -56,6 +56,8 @@ pub const MAX_ROSTER_STATEMENTS: usize = 50_000;
 
 /// Total size of the records in one message, in bytes. A single record may be larger.
 pub const MAX_RECORD_BYTES: usize = 4 << 20;
+/// The typical length of an encoded record, in bytes.
+pub const TYPICAL_RECORD_BYTES: usize = 512;
 
 /// Reads a list, and refuses it if it has more than `MAX` elements.
 pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
@@ -268,15 +270,20 @@ impl Frame {
     /// # Errors
     /// The bytes are no frame, or the frame comes from a newer version.
     pub fn read(bytes: &[u8]) -> Result<Self, UnreadableFrame> {
-        let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
-        reader.set_max_depth(MAX_DEPTH);
-        Self::deserialize(&mut reader)
+        read_untrusted(bytes)
             .map_err(|error| UnreadableFrame { reason: error.to_string(), kind: UnknownFrame::read(bytes) })
     }
 }
 
 /// The maximum depth of nested values. Valid frames need about 20 levels. Each level takes stack memory during reading.
 const MAX_DEPTH: usize = 64;
+
+/// Decodes MessagePack that another node has sent.
+pub(super) fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, rmp_serde::decode::Error> {
+    let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
+    reader.set_max_depth(MAX_DEPTH);
+    T::deserialize(&mut reader)
+}
 
 impl UnknownFrame {
     /// Finds the request id in a frame that cannot be read. A frame is a map with one entry, whose key is the kind of
@@ -302,9 +309,7 @@ impl UnknownFrame {
             #[serde(rename = "LogResponse")]
             log_response: Option<Call>,
         }
-        let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
-        reader.set_max_depth(MAX_DEPTH);
-        let AnyFrame { message, log_request, log_response } = AnyFrame::deserialize(&mut reader).ok()?;
+        let AnyFrame { message, log_request, log_response } = read_untrusted(bytes).ok()?;
         let (request, response) = message.map_or((None, None), |message| (message.request, message.response));
         Some(match (request, response, log_request, log_response) {
             (Some(Call { call }), ..) => Self::Request(call),

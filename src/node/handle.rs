@@ -18,8 +18,8 @@ use crate::model::job::Version;
 use crate::model::member::PartitionSet;
 use crate::model::queue::QueueStatus;
 use crate::model::request::{
-    ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, ListCursor, NodeImpact, Request,
-    RequestError, Response, SubmitOutcome, Submitted,
+    EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, ListCursor, NodeImpact,
+    Request, RequestError, Response, SubmitOutcome, Submitted,
 };
 use crate::model::roster::Permission;
 use crate::model::time::Timestamp;
@@ -205,6 +205,18 @@ impl Handle {
         after: Option<ListCursor>,
         limit: u32,
     ) -> Result<JobPage, RequestError> {
+        let page = self.list_encoded(filter, after, limit).await?;
+        let decoded = tokio::task::spawn_blocking(|| page.decode()).await;
+        decoded.map_err(|error| RequestError::new(ErrorCode::Internal, error.to_string()))?
+    }
+
+    /// Like [`list`](Self::list), but the caller decodes the records.
+    pub(crate) async fn list_encoded(
+        &self,
+        filter: JobFilter,
+        after: Option<ListCursor>,
+        limit: u32,
+    ) -> Result<JobPage<EncodedJob>, RequestError> {
         let until = Instant::now() + MAX_SEARCH_TIME;
         let mut page = self.read_list(filter.clone(), after, limit).await?;
         while let Some(after) = page.next()
@@ -223,12 +235,14 @@ impl Handle {
         filter: JobFilter,
         after: Option<ListCursor>,
         limit: u32,
-    ) -> Result<JobPage, RequestError> {
+    ) -> Result<JobPage<EncodedJob>, RequestError> {
         let _slot = self.list_slots.acquire().await;
         let partitions = PartitionSet::default();
-        let Response::Jobs(page) = self.ask(Request::List { filter, after, limit, partitions }).await? else {
-            return Err(wrong_answer());
-        };
+        let answer = self.ask(Request::List { filter, after, limit, partitions, accepts_encoded: true }).await?;
+        if let Response::Jobs(page) = answer {
+            return Ok(page.encode());
+        }
+        let Response::EncodedJobs(page) = answer else { return Err(wrong_answer()) };
         Ok(page)
     }
 

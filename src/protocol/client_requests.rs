@@ -108,7 +108,7 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
         Request::Watch { job, .. } => owner(*job),
         // One owner has all tasks of an array.
         Request::List { filter: JobFilter { array: Some(array), .. }, .. } => owner(*array),
-        Request::List { .. } => replicas(Response::Jobs(JobPage::default())),
+        Request::List { .. } => replicas(Response::EncodedJobs(JobPage::default())),
         Request::NodeImpact(_) => replicas(Response::NodeImpact(NodeImpact::default())),
         Request::Queues { .. } => replicas(Response::Queues(Vec::new())),
         Request::Copy(_) | Request::Events { .. } => (Part::Node(routing.me), GATHER_TIMEOUT, None),
@@ -524,7 +524,7 @@ impl ClientRequests {
                     *outcome = SubmitOutcome::Refused(unavailable().with_hint(hint));
                 }
             }
-            (Response::Jobs(page), Request::List { limit, .. }) => {
+            (Response::EncodedJobs(page), Request::List { limit, .. }) => {
                 let unanswered = open.calls.iter().filter_map(|call| Some(self.calls.get(call)?.asked));
                 page.missing = open.unreachable.iter().copied().chain(unanswered).collect();
                 page.sort_and_truncate(*limit as usize);

@@ -24,8 +24,9 @@ use crate::model::id::{Actor, JobIdPrefix, ObjectId, Partition};
 use crate::model::job::{Job, JobState, Submission, Version};
 use crate::model::member::PartitionSet;
 use crate::model::packed::{Packed, PackedRecord, Packer, Summary};
-use crate::model::request::{JobFilter, JobPage, ListCursor, NamePattern};
+use crate::model::request::{EncodedJob, JobFilter, JobPage, ListCursor, NamePattern};
 use crate::model::time::{CoarseMoment, Moment, Timestamp};
+use crate::model::wire::TYPICAL_RECORD_BYTES;
 use crate::protocol::chunked_sorted_set::ChunkedSortedSet;
 use crate::protocol::queues::Queues;
 
@@ -37,8 +38,6 @@ const MIN_UNPACKED_RECORDS: usize = 256;
 /// Records with a longer encoding than this are never cached, in bytes. Reading such a record takes as long as
 /// unpacking it.
 const MAX_UNPACKED_RECORD_BYTES: usize = 4 << 10;
-/// The typical length of an encoded record in bytes. It serves as an estimate for cached records.
-const TYPICAL_RECORD_BYTES: usize = 512;
 
 /// The review time of jobs that need no review until an event happens.
 const NEVER: CoarseMoment = CoarseMoment::LAST;
@@ -801,7 +800,7 @@ impl Records {
         after: Option<ListCursor>,
         limit: usize,
         partitions: &PartitionSet,
-    ) -> JobPage {
+    ) -> JobPage<EncodedJob> {
         if let Some(array) = filter.array {
             let (mut first, mut last) = (array.of_task(0), array.of_task(u32::MAX));
             let begins_with_last = self.get(array).is_some_and(|held| held.record().spec().schedule.is_some());
@@ -835,8 +834,9 @@ fn page_of<'a>(
     filter: &JobFilter,
     limit: usize,
     records: impl Iterator<Item = (ListCursor, Option<Held<'a>>)>,
-) -> JobPage {
+) -> JobPage<EncodedJob> {
     let pattern = filter.name_pattern();
+    let is_decided_by_summary = pattern.is_none() && filter.queue.is_none() && filter.node.is_none();
     let (mut page, mut effort, mut bytes) = (JobPage::default(), 0, 0);
     for (position, held) in records {
         page.is_large = bytes >= MAX_LIST_BYTES;
@@ -847,14 +847,16 @@ fn page_of<'a>(
         effort += 1;
         if let Some(held) = held.filter(|held| held.may_match(filter)) {
             effort += UNPACKING_EFFORT.max(held.encoded_bytes() / UNPACKED_BYTES_PER_EFFORT);
-            let record = held.record();
-            if matches(&record, filter, pattern.as_ref()) {
+            if is_decided_by_summary || matches(&held.record(), filter, pattern.as_ref()) {
                 if page.records.len() == limit {
                     page.more = true;
                     break;
                 }
                 bytes += held.encoded_bytes();
-                page.records.push(record);
+                page.records.push(match &held.entry.body {
+                    Body::Unpacked(record) => EncodedJob::of(record),
+                    Body::Packed(packed) => EncodedJob::new(position, packed.decompress()),
+                });
             }
         }
         page.complete_until = Some(position);
@@ -1021,7 +1023,7 @@ mod tests {
         let stopped = JobFilter { state: Some(JobState::Cancelled), ..named.clone() };
         let list = |records: &Records, filter: &JobFilter| {
             let page = records.list(filter, None, 75, &all);
-            (page.records.iter().map(|record| record.id).collect::<Vec<_>>(), page.more)
+            (page.records.iter().map(|record| record.decode().unwrap().id).collect::<Vec<_>>(), page.more)
         };
         let open = (list(&records, &named), list(&records, &stopped));
         for _ in 0..10 {
@@ -1042,7 +1044,7 @@ mod tests {
         let (mut listed, mut after, mut pages) = (Vec::new(), None, 0);
         loop {
             let page = records.list(&named, after, usize::MAX, all);
-            listed.extend(page.records.iter().map(|record| record.id));
+            listed.extend(page.records.iter().map(|record| record.decode().unwrap().id));
             (after, pages) = (page.next(), pages + 1);
             if after.is_none() {
                 break;
@@ -1061,7 +1063,8 @@ mod tests {
         let first = records.list(&pending, None, 4, all);
         let rest = records.list(&pending, first.next(), 10, all);
         assert_eq!((first.records.len(), rest.records.len(), rest.next()), (4, 6, None));
-        let listed: Vec<ObjectId> = first.records.iter().chain(&rest.records).map(|record| record.id).collect();
+        let listed: Vec<ObjectId> =
+            first.records.iter().chain(&rest.records).map(|record| record.decode().unwrap().id).collect();
         assert_eq!(listed, (0..10).rev().map(|number| record(number * 40).id).collect::<Vec<_>>());
     }
 

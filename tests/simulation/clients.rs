@@ -171,7 +171,7 @@ impl World {
             }
             (_, Some(_)) => {
                 let (filter, partitions) = (JobFilter::default(), PartitionSet::default());
-                Request::List { filter, after: None, limit: 20, partitions }
+                Request::List { filter, after: None, limit: 20, partitions, accepts_encoded: self.rng.chance(50.0) }
             }
         };
         self.ask(node, request);

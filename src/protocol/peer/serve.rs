@@ -76,9 +76,13 @@ impl Peer {
             }),
             Request::Pause { job, is_paused } => self.find(job).map(|job| self.pause_schedule(now, job, is_paused)),
             Request::Explain(prefix) => self.find(prefix).map(|job| self.explain(now, job)),
-            Request::List { filter, after, limit, partitions } => {
+            Request::List { filter, after, limit, partitions, accepts_encoded } => {
                 let limit = (limit as usize).min(MAX_LIST_RECORDS);
-                Ok(Response::Jobs(self.records.list(&filter, after, limit, &partitions)))
+                let page = self.records.list(&filter, after, limit, &partitions);
+                match accepts_encoded {
+                    true => Ok(Response::EncodedJobs(page)),
+                    false => page.decode().map(Response::Jobs).map_err(Response::Refused),
+                }
             }
             Request::Queues { partitions } => {
                 let is_wanted = |name: &str| {
