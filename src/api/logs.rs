@@ -61,6 +61,9 @@ const RECORD_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to wait for a change of the job after its output could not be read.
 const JOB_CHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long the follower of a silent log waits for a change of the job. All followers within this time share one question.
+const SHARED_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
+
 /// Header of plain bytes: the executor cannot be reached, so they may contain only the last part of the output.
 const TAIL_HEADER: &str = "x-flockwork-tail";
 
@@ -544,7 +547,7 @@ impl AttemptReader {
                     let reason = RequestError::new(ErrorCode::NotFound, "the node could not write them to its disk");
                     self.read_tails(reason, true).await;
                 } else if !is_new && self.follow && is_live {
-                    if let Err(error) = self.wait_for_change(Duration::ZERO).await {
+                    if let Err(error) = self.wait_for_change(SHARED_CHECK_TIMEOUT).await {
                         self.ready_parts.push_back(LogPart::Broken(error));
                         self.is_over = true;
                     }
