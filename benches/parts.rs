@@ -332,6 +332,7 @@ mod peer {
                     match effect {
                         Effect::Commit(commit) => self.pending_commit = Some(commit),
                         Effect::StartPod(start) => pods.push(start.key),
+                        Effect::StartSequence(starts) => pods.extend(starts.iter().map(|start| start.key)),
                         Effect::Reply { .. } => self.replies += 1,
                         Effect::Send { .. }
                         | Effect::Probe { .. }

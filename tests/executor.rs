@@ -503,7 +503,7 @@ async fn two_hundred_parallel_pods_are_each_reported_once() {
     while ended.len() < 200 {
         match test.next_event().await {
             PodEvent::Started { key, .. } => assert!(started.insert(key)),
-            PodEvent::Reported { .. } => panic!("unexpected report"),
+            event @ (PodEvent::Reported { .. } | PodEvent::Postponed { .. }) => panic!("{event:?}"),
             PodEvent::Ended { key, end, .. } => {
                 assert!(started.contains(&key) && ended.insert(key));
                 assert_eq!(end, PodEnd::Exited(Exit::Code((key.job.0 % 7) as i32)));
@@ -748,4 +748,43 @@ async fn node_on_a_copied_directory_does_not_kill_pods_of_the_original() {
     original.executor.shut_down().await;
     let end = original.end().await;
     assert!(matches!(end, PodEnd::Stopped(_)), "{end:?}");
+}
+
+#[tokio::test]
+async fn pods_of_a_sequence_run_in_turn_and_keep_their_own_output() {
+    let mut node = TestExecutor::new();
+    let order = node.dir.path().join("order");
+    let task = |number| pod(number, sh(&format!("echo {number}; echo {number} >> {}; exit 3", order.display())));
+    let mut waiting: Vec<PodStart> = (1..=9).map(task).collect();
+    // On a busy machine, some pods are postponed.
+    while !waiting.is_empty() {
+        node.executor.start_sequence(waiting.clone());
+        let mut unreported = waiting.len();
+        while unreported > 0 {
+            match node.next_event().await {
+                PodEvent::Ended { key, end, .. } => {
+                    assert_eq!(end, PodEnd::Exited(Exit::Code(3)));
+                    assert_eq!(node.log(key, Stream::Stdout).await.1, format!("{}\n", key.job.0).into_bytes());
+                    waiting.retain(|start| start.key != key);
+                    unreported -= 1;
+                }
+                PodEvent::Postponed { .. } => unreported -= 1,
+                PodEvent::Started { .. } | PodEvent::Reported { .. } => {}
+            }
+        }
+    }
+    assert_eq!(std::fs::read_to_string(order).unwrap().replace('\n', ""), "123456789");
+    node.close().await;
+}
+
+#[tokio::test]
+async fn long_pod_postpones_the_rest_of_its_sequence() {
+    let mut node = TestExecutor::new();
+    let (long, short) = (pod(1, program(&["sleep", "60"])), pod(2, program(&["true"])));
+    node.executor.start_sequence(vec![long.clone(), short.clone()]);
+    assert_eq!(node.next_event().await, PodEvent::Postponed { key: short.key });
+    node.started().await;
+    node.executor.stop_pod(long.key);
+    assert_eq!((node.end().await, node.executor.pods()), (PodEnd::Stopped(Exit::Signal(15)), 0));
+    node.close().await;
 }

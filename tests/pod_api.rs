@@ -127,7 +127,7 @@ impl TestExecutor {
         loop {
             match self.next_event().await {
                 // On a slow machine, a log tail may be reported in between.
-                PodEvent::Started { .. } | PodEvent::Reported { report: PodReport::Output { .. }, .. } => {}
+                PodEvent::Started { .. } | PodEvent::Postponed { .. } | PodEvent::Reported { report: PodReport::Output { .. }, .. } => {}
                 PodEvent::Reported { key, report } => {
                     assert_eq!(key, KEY);
                     return report;
@@ -202,7 +202,7 @@ async fn result_log_tails_and_progress_are_reported_with_the_end() {
     let mut last_report = None;
     let (end, left) = loop {
         match test.next_event().await {
-            PodEvent::Started { .. } => {}
+            PodEvent::Started { .. } | PodEvent::Postponed { .. } => {}
             PodEvent::Reported { report: PodReport::Progress(progress), .. } => last_report = Some(progress),
             PodEvent::Reported { report: PodReport::Result { answer, blob, .. }, .. } => {
                 assert_eq!(blob, Blob::new("told\n"));
@@ -404,7 +404,7 @@ async fn new_output_is_reported_after_some_seconds_and_only_once() {
     test.start(script("seq 100000; sleep 600"), None);
     let received = loop {
         match test.next_event().await {
-            PodEvent::Started { .. } => {}
+            PodEvent::Started { .. } | PodEvent::Postponed { .. } => {}
             PodEvent::Reported { report, .. } => break report,
             PodEvent::Ended { end, .. } => panic!("{end:?}"),
         }

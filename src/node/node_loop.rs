@@ -504,6 +504,7 @@ impl NodeLoop {
                     tracing::debug!(job = %start.key.job, attempt = start.number, "starting a pod");
                     self.services.executor.start_pod(start);
                 }
+                Effect::StartSequence(starts) => self.services.executor.start_sequence(starts),
                 Effect::StopPod(key) => {
                     tracing::debug!(job = %key.job, "stopping a pod");
                     self.services.executor.stop_pod(key);
@@ -885,7 +886,7 @@ fn pass_pod_crash_point(event: &PodEvent) {
     match event {
         PodEvent::Started { .. } => crash_points::pass(CrashPoint::Running),
         PodEvent::Ended { .. } => crash_points::pass(CrashPoint::Report),
-        PodEvent::Reported { .. } => {}
+        PodEvent::Postponed { .. } | PodEvent::Reported { .. } => {}
     }
 }
 
@@ -907,6 +908,7 @@ fn pass_commit_crash_point(commit: &Commit, me: Actor) {
 fn log_pod_event(event: &PodEvent) {
     match event {
         PodEvent::Started { key, .. } => tracing::debug!(job = %key.job, "pod started"),
+        PodEvent::Postponed { key } => tracing::debug!(job = %key.job, "pod postponed"),
         PodEvent::Reported { key, report } => tracing::trace!(job = %key.job, ?report, "pod reports"),
         PodEvent::Ended { key, end, .. } => tracing::debug!(job = %key.job, ?end, "pod ended"),
     }

@@ -8,13 +8,15 @@
 //! - An early claim that gets no slot within `SLOT_TIMEOUT` is returned, so that another node can run the task. Its array
 //!   then gets no further early claims.
 //! - Early claims are made in batches, so that many claims and outcomes share one commit.
+//! - The shortest tasks get a slot as a *sequence*: the executor starts each when the one before has ended, and reports
+//!   them together. Otherwise the node would spend more time between two such tasks than they run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::model::id::{AttemptKey, Dot, ObjectId};
 use crate::model::job::Job;
-use crate::model::spec::OnPartition;
+use crate::model::spec::{Driver, OnPartition, Spec};
 use crate::model::time::Moment;
 
 /// The longest run time of a short task. Longer tasks gain little, because a commit takes about a millisecond.
@@ -22,7 +24,11 @@ const MAX_SHORT_RUN_TIME: Duration = Duration::from_millis(30);
 /// How many short tasks in a row allow one more early claim. So arrays with many long tasks get few early claims.
 const SHORT_TASKS_PER_CLAIM: usize = 8;
 /// The maximum number of early claims for each slot. A job with a higher priority waits until they have started.
-const MAX_CLAIMS_PER_SLOT: usize = 16;
+const MAX_CLAIMS_PER_SLOT: usize = 32;
+/// The longest run time of a task after which the next tasks start as a sequence.
+const MAX_SEQUENCE_RUN_TIME: Duration = Duration::from_millis(4);
+/// The maximum number of pods in a sequence. The other early claims of the slot are stored meanwhile.
+pub const MAX_SEQUENCE_PODS: usize = MAX_CLAIMS_PER_SLOT / 2;
 /// How long an early claim may wait for a slot.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -38,8 +44,8 @@ pub struct EarlyClaims {
 /// The run times of an array's tasks on this node.
 #[derive(Debug, Clone, Copy)]
 enum RunTimes {
-    /// So many tasks in a row were short.
-    Short(usize),
+    /// The last `count` tasks were short. The last task ran for `latest`.
+    Short { count: usize, latest: Duration },
     /// An early claim of the array got no slot in time.
     Unpredictable,
 }
@@ -66,6 +72,12 @@ pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
     task.submission.task_of.filter(|_| is_eligible).map(|task| task.array)
 }
 
+/// Whether the pod of a task with this spec can be part of a sequence: it is a process that needs no input from the node,
+/// and whose end needs no search for the processes of another user.
+pub fn fits_into_sequence(spec: &Spec) -> bool {
+    spec.driver == Driver::Process && spec.user.is_none() && spec.stdin.is_none() && !spec.has_input_files()
+}
+
 impl EarlyClaims {
     /// Creates the state of a node with this number of slots.
     pub fn new(slots: u32) -> Self {
@@ -74,7 +86,7 @@ impl EarlyClaims {
 
     /// Begins to observe the run times of an array that this node owns. Does nothing for a known array.
     pub fn add_array(&mut self, array: ObjectId) {
-        self.run_times.entry(array).or_insert(RunTimes::Short(0));
+        self.run_times.entry(array).or_insert(RunTimes::Short { count: 0, latest: Duration::MAX });
     }
 
     /// Forgets the run times of an array. Its claims still start.
@@ -84,19 +96,20 @@ impl EarlyClaims {
 
     /// Handles the end of a task that ran on this node.
     pub fn handle_run_time(&mut self, array: ObjectId, run_time: Duration) {
-        if let Some(RunTimes::Short(count)) = self.run_times.get_mut(&array) {
+        if let Some(RunTimes::Short { count, latest }) = self.run_times.get_mut(&array) {
+            *latest = run_time;
             *count = if run_time <= MAX_SHORT_RUN_TIME { *count + 1 } else { 0 };
         }
     }
 
     /// Returns how many tasks of the array to claim now. This is 0 until half of the allowed claims have started.
     pub fn batch_size(&self, array: ObjectId) -> usize {
-        let Some(RunTimes::Short(count)) = self.run_times.get(&array) else { return 0 };
+        let Some(RunTimes::Short { count, .. }) = self.run_times.get(&array) else { return 0 };
         let allowed = (count / SHORT_TASKS_PER_CLAIM).min(self.slots * MAX_CLAIMS_PER_SLOT);
         if self.waiting.len() <= allowed / 2 { allowed - self.waiting.len() } else { 0 }
     }
 
-    /// Adds a claim that this node has just written.
+    /// Adds a claim that this node has just written, or whose pod was postponed.
     pub fn insert(&mut self, now: Moment, key: AttemptKey, array: ObjectId) {
         let claim = EarlyClaim { job: key.job, array, until: now + SLOT_TIMEOUT, is_confirmed: false };
         self.waiting.insert(key.claim, claim);
@@ -115,6 +128,13 @@ impl EarlyClaims {
     /// Returns the claim that gets the next slot.
     pub fn first(&self) -> Option<AttemptKey> {
         self.waiting.first_key_value().map(|(claim, early)| AttemptKey { job: early.job, claim: *claim })
+    }
+
+    /// Returns the first claim, if its pod may follow another task of `array` in a sequence.
+    pub fn next_in_sequence(&self, array: ObjectId) -> Option<AttemptKey> {
+        let RunTimes::Short { latest, .. } = self.run_times.get(&array)? else { return None };
+        let early = self.waiting.values().next()?;
+        self.first().filter(|_| *latest <= MAX_SEQUENCE_RUN_TIME && early.array == array && early.is_confirmed)
     }
 
     /// Removes a claim that got a slot, or needs none any more. Returns whether enough nodes have stored the claim.
@@ -188,5 +208,18 @@ mod tests {
         assert_eq!(claims.handle_timeout(NOW + SLOT_TIMEOUT), [key(1)]);
         end_short_tasks(&mut claims, 100);
         assert_eq!((claims.batch_size(ARRAY), claims.poll_timeout()), (0, None));
+    }
+
+    #[test]
+    fn sequence_needs_a_stored_claim_and_a_very_short_task() {
+        let mut claims = EarlyClaims::new(1);
+        claims.add_array(ARRAY);
+        claims.handle_run_time(ARRAY, MAX_SEQUENCE_RUN_TIME);
+        claims.insert(NOW, key(1), ARRAY);
+        assert_eq!(claims.next_in_sequence(ARRAY), None);
+        claims.confirm(key(1).claim);
+        assert_eq!(claims.next_in_sequence(ARRAY), Some(key(1)));
+        claims.handle_run_time(ARRAY, MAX_SEQUENCE_RUN_TIME * 2);
+        assert_eq!(claims.next_in_sequence(ARRAY), None);
     }
 }

@@ -52,6 +52,9 @@ pub enum Effect {
     ExchangeGossip { addr: SocketAddr },
     /// Start a pod.
     StartPod(PodStart),
+    /// Start processes that share one slot: each starts when the one before has ended. The executor starts the first
+    /// one in any case, and may report the others as [`PodEvent::Postponed`].
+    StartSequence(Vec<PodStart>),
     /// End a pod: send SIGTERM, and SIGKILL after the grace period.
     StopPod(AttemptKey),
     /// Revoke the pod's token for the pod API, because its job was stopped or continues elsewhere. The pod's later
@@ -129,6 +132,8 @@ pub enum PodEvent {
         /// When the process started.
         at: Timestamp,
     },
+    /// The pod is part of a sequence and does not start, because the pods before it took too long. No end is reported.
+    Postponed { key: AttemptKey },
     /// The pod used the pod API.
     Reported { key: AttemptKey, report: PodReport },
     /// The pod has ended, and no process of it is left.

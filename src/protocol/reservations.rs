@@ -3,11 +3,13 @@
 //! - An accepted offer reserves capacity for `RESERVATION_TIMEOUT`. The claim turns the reservation into use, and the
 //!   end of the attempt frees the capacity.
 //! - No capacity is given away twice, so accepted offers never overload the machine.
+//! - Attempts that run one after the other can share capacity. It is free when the last of them has ended.
 //! - A reservation or an attempt with GPUs has certain ones, and keeps them until its end.
 //! - A *growing reservation* serves a job that needs more than is ever free at once. Capacity that becomes free is kept
 //!   for this job until it fits, and other offers are declined meanwhile. A node has at most one growing reservation.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::id::{Dot, ObjectId};
@@ -25,7 +27,7 @@ const GROWING_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Reservations {
     capacity: Resources,
-    in_use: BTreeMap<Dot, (ObjectId, Resources)>,
+    in_use: BTreeMap<Dot, (ObjectId, Arc<Resources>)>,
     reserved: BTreeMap<ObjectId, (Resources, Moment)>,
     used: Resources,
     growing: Option<Growing>,
@@ -117,9 +119,16 @@ impl Reservations {
             self.growing.take_if(|growing| growing.job == job);
             self.was_taken = true;
             self.used = self.used.plus(&chosen);
-            self.in_use.insert(claim, (job, chosen));
+            self.in_use.insert(claim, (job, Arc::new(chosen)));
         }
         fits
+    }
+
+    /// Lets an attempt use the capacity of `holder`. The caller makes sure that their pods never run at the same time.
+    pub fn share(&mut self, job: ObjectId, claim: Dot, holder: Dot) {
+        if let Some((_, capacity)) = self.in_use.get(&holder) {
+            self.in_use.insert(claim, (job, Arc::clone(capacity)));
+        }
     }
 
     /// Returns whether an attempt has taken capacity since the last call.
@@ -127,10 +136,10 @@ impl Reservations {
         std::mem::take(&mut self.was_taken)
     }
 
-    /// Frees the capacity of an attempt that has ended. Returns whether the attempt had any.
+    /// Frees the capacity of an attempt that has ended. Returns whether any capacity became free.
     pub fn release(&mut self, claim: Dot) -> bool {
-        match self.in_use.remove(&claim) {
-            Some((_, need)) => {
+        match self.in_use.remove(&claim).and_then(|(_, shared)| Arc::into_inner(shared)) {
+            Some(need) => {
                 self.used = self.used.minus(&need);
                 true
             }

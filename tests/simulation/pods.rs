@@ -32,6 +32,9 @@ use crate::world::{SimEvent, World};
 /// How long a node may be paused before its guard ends the pods of exclusive jobs.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The pods of a sequence are postponed behind a pod that runs for longer.
+const MAX_POD_TIME_IN_SEQUENCE: Duration = Duration::from_millis(10);
+
 /// One pod, from its start to its end.
 #[derive(Debug, Clone)]
 pub struct Run {
@@ -66,6 +69,11 @@ pub struct Ledger {
     live: BTreeMap<AttemptKey, usize>,
     /// Attempts that were stopped before their pod started.
     stopped_before_start: BTreeSet<AttemptKey>,
+    /// The pods of a sequence that wait for the end of a run.
+    followers: BTreeMap<usize, Vec<PodStart>>,
+    /// How many pods have started after another one in a sequence, and how many were postponed.
+    pub followed: usize,
+    pub postponed: usize,
     /// Pairs of runs of one job that ran at the same time.
     pub overlaps: Vec<(usize, usize)>,
     /// The depth of every checkpoint, by its content.
@@ -190,6 +198,30 @@ impl World {
         self.schedule(takes, SimEvent::PodStarts { node, process, run });
     }
 
+    /// Starts the first pod. The others follow when it has ended.
+    pub fn start_sequence(&mut self, node: usize, mut starts: Vec<PodStart>) {
+        let run = self.ledger.runs.len();
+        self.start_pod(node, starts.remove(0));
+        if !starts.is_empty() && run < self.ledger.runs.len() {
+            self.ledger.followers.insert(run, starts);
+        }
+    }
+
+    /// Starts or postpones the pods that wait for this run.
+    fn continue_sequence(&mut self, node: usize, process: u64, run: usize) {
+        let Some(followers) = self.ledger.followers.remove(&run) else { return };
+        let is_in_time = self.ledger.runs[run].ended.is_some()
+            && self.process(node).is_some_and(|up| !up.paused)
+            && self.rng.chance(80.0);
+        if is_in_time && !self.ledger.stopped_before_start.contains(&followers[0].key) {
+            self.ledger.followed += 1;
+            return self.start_sequence(node, followers);
+        }
+        self.ledger.postponed += followers.len();
+        let events = followers.iter().map(|start| PodEvent::Postponed { key: start.key }).collect();
+        self.send_pod_events(node, process, events);
+    }
+
     pub fn stop_pod(&mut self, node: usize, key: AttemptKey) {
         let Some(run) = self.ledger.live.get(&key).copied() else {
             if !self.ledger.by_key.contains_key(&key) {
@@ -256,6 +288,9 @@ impl World {
         }
         let event = PodEvent::Started { key, at: self.local_wall(node) };
         self.send_pod_events(node, process, vec![event]);
+        if takes > MAX_POD_TIME_IN_SEQUENCE {
+            self.continue_sequence(node, process, run);
+        }
     }
 
     /// Ends a pod. `end` is `None` if the pod exits as planned.
@@ -278,6 +313,7 @@ impl World {
         };
         let event = PodEvent::Ended { key, at: self.local_wall(node), end, left: Box::new(left) };
         self.send_pod_events(node, process, vec![event]);
+        self.continue_sequence(node, process, run);
     }
 
     /// Lets a live pod report its progress, a checkpoint, a result and its output.

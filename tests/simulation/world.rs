@@ -659,6 +659,7 @@ impl World {
             Effect::Probe { to, addr, probe, by_link } => self.send_probe(node, to, addr, probe, by_link),
             Effect::Gossip { node_info, urgent } => self.gossip_own(node, *node_info, urgent),
             Effect::StartPod(start) => self.start_pod(node, start),
+            Effect::StartSequence(starts) => self.start_sequence(node, starts),
             Effect::StopPod(key) => self.stop_pod(node, key),
             Effect::RevokePodAccess(_) => {}
             Effect::AnswerPod { answer, result } => self.handle_pod_answer(node, answer, result),

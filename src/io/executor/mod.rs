@@ -7,7 +7,8 @@
 //!
 //! Invariants:
 //! - For every [`start_pod`](Executor::start_pod) there is one [`PodEvent::Ended`], even if the pod never ran or the
-//!   node shuts down. If [`PodEvent::Started`] is sent, it comes first.
+//!   node shuts down. If [`PodEvent::Started`] is sent, it comes first. A pod of a sequence (`sequence`) can be
+//!   postponed instead.
 //! - When the end is reported, no process of the pod's process group runs, its log is complete, and its work directory
 //!   is empty or removed.
 //! - No process group outlives its node. While the node runs, its tasks end the groups. If the node is killed, its
@@ -56,6 +57,7 @@ mod pod_marker;
 mod process;
 mod process_group_table;
 mod removal;
+mod sequence;
 mod service_checks;
 mod start_dir;
 mod starting;
@@ -119,6 +121,7 @@ use pod_access::ApiToken;
 use pod_cgroups::PodCgroups;
 use pod_deadlines::Cause;
 use pod_marker::{NodeRunMarker, PodMarker};
+use process::Spawned;
 use starting::StartingProcess;
 use work_dirs::{WorkDir, WorkDirPool};
 
@@ -411,24 +414,9 @@ impl Executor {
     /// Starts a pod without blocking. The executor reports its start and its end as events.
     pub fn start_pod(&self, start: PodStart) {
         let core = &self.core;
-        let key = start.key;
-        let pod = Arc::new(Pod::new(core, &start));
-        {
-            let mut registry = core.registry();
-            if registry.shutting_down {
-                pod.session.revoke();
-                let end = PodEnd::NodeCannotStart { reason: "this node is shutting down".to_owned() };
-                core.report(PodEvent::Ended { key, at: now(), end, left: Box::default() });
-                return;
-            }
-            if registry.pods.contains_key(&key) {
-                pod.session.revoke();
-                tracing::error!(?key, "ignored a second start of a running pod; the first one continues");
-                return;
-            }
-            registry.pods.insert(key, Arc::clone(&pod));
+        if let Some(pod) = core.register(&start) {
+            core.tracker.spawn_on(run_pod(Arc::clone(core), pod, start, None), &core.runtime);
         }
-        core.tracker.spawn_on(run_pod(Arc::clone(core), pod, start), &core.runtime);
     }
 
     /// Ends a pod: sends SIGTERM to its group, and SIGKILL after the grace period. Does nothing if the pod has ended.
@@ -608,6 +596,26 @@ impl Core {
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Adds a pod to the registry. Returns `None` if the pod must not start.
+    fn register(&self, start: &PodStart) -> Option<Arc<Pod>> {
+        let key = start.key;
+        let pod = Arc::new(Pod::new(self, start));
+        let mut registry = self.registry();
+        if registry.shutting_down {
+            pod.session.revoke();
+            let end = PodEnd::NodeCannotStart { reason: "this node is shutting down".to_owned() };
+            self.report(PodEvent::Ended { key, at: now(), end, left: Box::default() });
+            return None;
+        }
+        if registry.pods.contains_key(&key) {
+            pod.session.revoke();
+            tracing::error!(?key, "ignored a second start of a running pod; the first one continues");
+            return None;
+        }
+        registry.pods.insert(key, Arc::clone(&pod));
+        Some(pod)
+    }
+
     fn guard_adds(&self, group: Pid, leased: Option<&PodMarker>) {
         if let Some(guard) = &self.guard {
             guard.add(group, leased);
@@ -626,7 +634,7 @@ impl Core {
         let looking = tokio::task::spawn_blocking(move || core.guard_reports.end_of(key));
         let noted = looking.await.ok().flatten();
         if let Some(at) = noted {
-            // `ended_at` is set only here.
+            // Only sequences set `ended_at` too, and they have no leased pods.
             let _ = pod.ended_at.set(at);
         }
         (noted.is_some() || cause.is_none()).then_some(PodEnd::KilledByGuard)
@@ -706,17 +714,21 @@ fn find_pod_cgroups(own: OwnGroups, origin: &NodeRunMarker) -> Option<PodCgroups
     }
 }
 
-/// Supervises one pod from its start to its end.
-async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart) {
+/// Supervises one pod from its start to its end. `begun` is the result of the start, if a sequence has made it already.
+async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, begun: Option<Result<Spawned, PodEnd>>) {
     let key = start.key;
     let spec = &start.submission.spec;
     let driver = spec.driver;
-    let mut end = if pod.stop.is_cancelled() {
+    let mut end = if begun.is_none() && pod.stop.is_cancelled() {
         Cause::Stopped.before_start()
     } else {
         let running = async {
             match driver {
-                Driver::Process => process::run(&core, &pod, &start).await,
+                Driver::Process => match begun {
+                    None => process::run(&core, &pod, &start).await,
+                    Some(Ok(spawned)) => process::supervise(&core, &pod, &start, spawned).await,
+                    Some(Err(end)) => end,
+                },
                 // This future is large, and would be copied for each pod of the other drivers.
                 Driver::Container => Box::pin(container::run(&core, &pod, &start)).await,
                 Driver::Handler => handler::run(&core, &pod, &start).await,

@@ -80,7 +80,7 @@ const QUICK_EXIT_OF_TASK: Duration = Duration::from_millis(500);
 
 /// How long the thread that started a process waits for its end. This saves several changes of threads for the shortest
 /// commands. The first output of other commands is read so much later.
-const INSTANT_EXIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 4_000_000 };
+const INSTANT_EXIT: Duration = Duration::from_millis(4);
 
 /// How long a process of another user may take to execute its program. While it hangs, a node in a container cannot reap
 /// processes (`children`).
@@ -135,30 +135,62 @@ pub(super) fn inherited_environment() -> Vec<(&'static str, OsString)> {
 }
 
 /// A pod whose process has just started.
-struct Spawned {
+pub(super) struct Spawned {
     child: Child,
     /// Process id of the leader, which is also the id of the group.
     group: Pid,
     stdin: Option<OwnedFd>,
-    stdout: Option<OwnedFd>,
-    stderr: Option<OwnedFd>,
+    stdout: Output,
+    stderr: Output,
     control: Option<PodCgroup>,
-    has_exited: bool,
+    /// Whether the leader has ended, and the rest of its group was killed.
+    pub(super) has_exited: bool,
 }
 
 impl Spawned {
-    /// Waits up to [`INSTANT_EXIT`] for the end of the process, and then closes the outputs that stayed empty. Blocks.
-    fn wait_briefly(&mut self) {
-        let events = |file: &OwnedFd, timeout: Timespec| {
-            let mut polled = [PollFd::new(file, PollFlags::IN)];
-            rustix::event::poll(&mut polled, Some(&timeout)).ok().map(|_| polled[0].revents())
-        };
+    /// Waits up to `timeout` for the end of the process, and then kills the rest of its group. Blocks.
+    pub(super) fn wait_briefly(&mut self, timeout: Duration) {
         let pidfd = rustix::process::pidfd_open(self.group, PidfdFlags::empty());
-        self.has_exited = pidfd.is_ok_and(|pidfd| events(&pidfd, INSTANT_EXIT) == Some(PollFlags::IN));
-        for output in [&mut self.stdout, &mut self.stderr] {
-            output.take_if(|pipe| self.has_exited && events(pipe, Timespec::default()) == Some(PollFlags::HUP));
+        self.has_exited = pidfd.is_ok_and(|pidfd| poll_input(&pidfd, timeout) == Some(PollFlags::IN));
+        if self.has_exited {
+            let _ = rustix::process::kill_process_group(self.group, Signal::KILL);
+            self.stdout.read_if_complete();
+            self.stderr.read_if_complete();
         }
     }
+}
+
+/// The node's end of an output of a pod.
+enum Output {
+    Open(OwnedFd),
+    /// The pod has closed its end after these bytes.
+    Complete(Vec<u8>),
+}
+
+impl Output {
+    /// Reads and closes the pipe, if no process can write to it any more.
+    fn read_if_complete(&mut self) {
+        let Self::Open(pipe) = self else { return };
+        match poll_input(pipe, Duration::ZERO) {
+            Some(PollFlags::HUP) => *self = Self::Complete(Vec::new()),
+            Some(events) if events.contains(PollFlags::HUP) => {
+                let Ok(length) = rustix::io::ioctl_fionread(&*pipe) else { return };
+                let mut bytes = vec![0; length as usize];
+                // One read returns all bytes of a pipe.
+                if rustix::io::read(&*pipe, &mut bytes[..]).is_ok() {
+                    *self = Self::Complete(bytes);
+                }
+            }
+            Some(_) | None => {}
+        }
+    }
+}
+
+/// Waits up to `timeout` until a file can be read. Returns its events.
+fn poll_input(file: &OwnedFd, timeout: Duration) -> Option<PollFlags> {
+    let mut polled = [PollFd::new(file, PollFlags::IN)];
+    rustix::event::poll(&mut polled, Some(&Timespec::try_from(timeout).ok()?)).ok()?;
+    Some(polled[0].revents())
 }
 
 /// Why an exclusive job does not start: another node may run it already.
@@ -184,7 +216,7 @@ pub(super) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> P
             let mut spawned = spawn(&core, &own_pod, &start, saved.as_ref(), work_dir)?;
             own_pod.session.mark_started();
             if spawned.stdin.is_none() {
-                spawned.wait_briefly();
+                spawned.wait_briefly(INSTANT_EXIT);
             }
             Ok(spawned)
         });
@@ -220,11 +252,12 @@ async fn finish_start<T>(pod: &Pod, start: impl Future<Output = T>) -> T {
     }
 }
 
-async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart, mut spawned: Spawned) -> PodEnd {
+/// Supervises a process that has started, until its end.
+pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart, mut spawned: Spawned) -> PodEnd {
     let group = spawned.group;
     let spec = &start.submission.spec;
     let input = spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0);
-    let (stdin, stdout, stderr) = (spawned.stdin.take(), spawned.stdout.take(), spawned.stderr.take());
+    let (stdin, stdout, stderr) = (spawned.stdin, spawned.stdout, spawned.stderr);
     let mut outputs = std::pin::pin!(async {
         let log = &pod.log;
         tokio::join!(store_output(stdout, log, Stream::Stdout), store_output(stderr, log, Stream::Stderr));
@@ -264,7 +297,9 @@ async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart, mut spawn
         }
     }
     let cause = deadlines.cause();
-    kill(group);
+    if !spawned.has_exited {
+        kill(group);
+    }
     core.guard_removes(group);
     let exit = match reap(core, pod, group, spawned.child).await {
         Ok(status) => exit_of(status),
@@ -349,7 +384,7 @@ pub(super) async fn read_checkpoint(core: &Core, start: &PodStart) -> Result<Opt
 }
 
 /// Creates the pod's work directory, unless it exists already, and starts the pod's process. Blocks.
-fn spawn(
+pub(super) fn spawn(
     core: &Core,
     pod: &Pod,
     start: &PodStart,
@@ -550,8 +585,8 @@ impl Launch<'_> {
         Ok(Spawned {
             group,
             stdin: child.stdin.take().map(OwnedFd::from),
-            stdout: Some(stdout),
-            stderr: Some(stderr),
+            stdout: Output::Open(stdout),
+            stderr: Output::Open(stderr),
             has_exited: false,
             child,
             control,
@@ -854,8 +889,14 @@ fn exit_of(status: ExitStatus) -> Exit {
 }
 
 /// Stores the pod's output in the log until the last writer closes the pipe.
-async fn store_output(pipe: Option<OwnedFd>, log: &Arc<AttemptLog>, stream: Stream) {
-    let Some(pipe) = pipe.and_then(|pipe| non_blocking(pipe, Receiver::from_owned_fd_unchecked)) else { return };
+async fn store_output(output: Output, log: &Arc<AttemptLog>, stream: Stream) {
+    let warn = |error: io::Error| tracing::warn!(%error, "cannot write the output of a pod to disk");
+    let pipe = match output {
+        Output::Open(pipe) => pipe,
+        Output::Complete(bytes) if bytes.is_empty() => return,
+        Output::Complete(bytes) => return log.write(stream, bytes).await.0.unwrap_or_else(warn),
+    };
+    let Some(pipe) = non_blocking(pipe, Receiver::from_owned_fd_unchecked) else { return };
     let mut buffer = Vec::new();
     let mut has_warned = false;
     loop {
@@ -874,7 +915,7 @@ async fn store_output(pipe: Option<OwnedFd>, log: &Arc<AttemptLog>, stream: Stre
         }
         let (outcome, mut filled) = log.write(stream, std::mem::take(&mut buffer)).await;
         if let (Err(error), false) = (outcome, has_warned) {
-            tracing::warn!(%error, "cannot write the output of a pod to disk");
+            warn(error);
             has_warned = true;
         }
         let was_full = filled.len() == filled.capacity();

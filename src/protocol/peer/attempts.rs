@@ -118,55 +118,60 @@ impl Peer {
 
     /// Starts the pod of a claim that enough nodes have stored. Does nothing if the pod was started already.
     pub(super) fn start_pod(&mut self, now: Now, job: ObjectId, claim: Dot) {
-        let Some(held) = self.records.get(job) else {
-            return;
-        };
-        let record = held.record();
-        let Some(attempt) = record.attempts.get(&claim) else {
-            return;
-        };
+        if let Some(start) = self.prepare_pod(now, job, claim) {
+            self.send_start(start);
+        }
+    }
+
+    pub(super) fn send_start(&mut self, start: PodStart) {
+        // The pod needs only its own claim and checkpoint on disk.
+        if self.storage_queue.is_stored(start.key.job) && start.checkpoint.is_none() {
+            self.storage_queue.send(Effect::StartPod(start));
+        } else {
+            self.storage_queue.send_when_stored(Effect::StartPod(start));
+        }
+    }
+
+    /// Takes the capacity for the pod of a claim, and counts the pod as running. Returns `None` if it may not start now.
+    pub(super) fn prepare_pod(&mut self, now: Now, job: ObjectId, claim: Dot) -> Option<PodStart> {
+        let record = self.records.get(job)?.record();
+        let attempt = record.attempts.get(&claim)?;
         let startable = attempt.claim.executor == self.me
             && (attempt.outcome.phase == Phase::Claimed || self.sabotage.has(Bug::StartTwice))
             && (self.pods.get(claim).is_none() || self.sabotage.has(Bug::StartTwice))
             && executor_decides(&record, claim, attempt, self.me, PodState::None, self.membership.view())
                 == ExecutorAction::Wait;
         if !startable || !self.view_is_fresh_enough_to_start(now, &record) {
-            return;
+            return None;
         }
         if self.status() != Status::Serving {
             self.reservations.release(claim);
             self.return_attempt(now, job, claim, "the node takes no new work");
-            return;
+            return None;
         }
         if self.early_claims.confirm(claim) {
-            return;
+            return None;
         }
         if !self.reservations.take(job, claim, &record.spec().need()) && !self.sabotage.has(Bug::ExceedCapacity) {
-            return self.return_attempt(now, job, claim, NO_FREE_CAPACITY);
+            self.return_attempt(now, job, claim, NO_FREE_CAPACITY);
+            return None;
         }
         let key = AttemptKey { job, claim };
         if self.waits_for_checkpoint(now, &record, key) {
-            return;
+            return None;
         }
         let saved = record.checkpoint();
         let has_content = saved.is_some_and(|saved| !self.blobs.is_missing(saved.blob.id))
             && !self.sabotage.has(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
-        self.counters.started += 1;
-        let start = Effect::StartPod(PodStart {
+        Some(PodStart {
             key,
             number: attempt.claim.number,
             fence: attempt.claim.queue_fence.map_or_else(|| attempt.fence(), Fence::of_queue),
             submission: Arc::clone(&record.submission),
             checkpoint: saved.filter(|_| has_content).map(|checkpoint| checkpoint.blob),
             gpus: self.gpus_of(claim),
-        });
-        // The pod needs only its own claim and checkpoint on disk.
-        if self.storage_queue.is_stored(job) && saved.is_none() {
-            self.storage_queue.send(start);
-        } else {
-            self.storage_queue.send_when_stored(start);
-        }
+        })
     }
 
     /// Returns the GPUs that an attempt may use, or `None` if this node does not assign GPUs.
@@ -220,7 +225,9 @@ impl Peer {
 
     pub fn handle_pod(&mut self, now: Now, event: PodEvent) {
         match event {
+            PodEvent::Postponed { key } => self.handle_postponed_pod(now, key),
             PodEvent::Started { key, at } => {
+                self.counters.started += 1;
                 self.release_start_checkpoint(key);
                 let remark = self.pods.start_note(key.claim);
                 self.write(now, key.job, |record, dot| record.start_with_note(dot, key.claim, at, remark));
@@ -230,9 +237,8 @@ impl Peer {
                 self.release_start_checkpoint(key);
                 let pod = self.pods.remove(key.claim);
                 let because = pod.as_ref().map_or("", |pod| pod.ended_because);
-                let task = self.records.get(key.job).and_then(|held| held.record().submission.task_of);
-                if let (Some(pod), Some(task)) = (&pod, task) {
-                    self.early_claims.handle_run_time(task.array, now.moment.since(pod.decided));
+                if let Some(pod) = &pod {
+                    self.note_run_time(now, key, pod.decided, at);
                 }
                 self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
                 self.scheduler.is_due |= self.reservations.release(key.claim);

@@ -50,8 +50,9 @@ const MAX_EXPIRED_PER_ROUND: usize = 4_096;
 struct Lookups {
     /// The nodes that gossip that they hold records of a partition.
     holders: BTreeMap<Partition, Vec<NodeId>>,
-    /// Whether an array has ended. Its record can have 65,536 lines, so unpacking it for each task would stall the node.
-    ended_arrays: BTreeMap<ObjectId, bool>,
+    /// Whether an array has ended, by the part of the ID that its tasks share. Unpacking each task would slow the array
+    /// down, and unpacking an array with 65,536 lines for each task would stall the node.
+    ended_arrays: BTreeMap<u128, bool>,
 }
 
 impl Peer {
@@ -69,6 +70,7 @@ impl Peer {
             };
             let others = match self.sabotage.has(Bug::SealWithoutAsking) {
                 true => Some(BTreeSet::new()),
+                false if lookups.ended_arrays.get(&job.without_task_number()) == Some(&false) => None,
                 false => self.nodes_that_must_agree(&held.record(), &mut lookups),
             };
             if others.is_some_and(|others| self.agreement.ask(job, held.version, &others)) {
@@ -95,7 +97,7 @@ impl Peer {
         }
         // The tasks of an array expire after it has ended, because its owner would create them again.
         let mut array_has_ended = |array: ObjectId| {
-            *lookups.ended_arrays.entry(array).or_insert_with(|| {
+            *lookups.ended_arrays.entry(record.id.without_task_number()).or_insert_with(|| {
                 let held = self.records.get(array);
                 held.is_none_or(|held| held.state().is_terminal() || held.record().spec().schedule.is_some())
             })

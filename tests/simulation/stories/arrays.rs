@@ -162,3 +162,14 @@ fn early_claims_do_not_start_after_a_cancel() {
     world.wait_for(id, JobState::Cancelled);
     assert_eq!(pods_of_tasks(&world.assert_recovers(), id, 400), started);
 }
+
+#[test]
+fn tasks_of_sequences_run_once_although_some_are_postponed() {
+    let mut world = cluster_of(Options { slots: 2, ..Options::new(1, 1) });
+    let id = world.submit(0, array(400, 1));
+    world.wait_for(id, JobState::Succeeded);
+    assert!(world.ledger.followed > 100 && world.ledger.postponed > 10);
+    assert_eq!(pods_of_tasks(&world, id, 400), [1; 400]);
+    assert!((1..=400).all(|number| world.merged(id.of_task(number)).unwrap().attempts.len() == 1));
+    world.assert_recovers();
+}
