@@ -59,7 +59,7 @@ struct RunningArray {
 /// The state of the cluster on which the number of tasks depends.
 #[derive(Debug, Clone, Copy)]
 pub struct ArrayContext {
-    /// The slots of all nodes that take work.
+    /// The slots of all nodes that take work. Each early claim that they may have counts as a further slot.
     pub slots: u32,
     /// Whether a majority of the members is in reach.
     pub has_majority: bool,

@@ -1,74 +1,60 @@
-//! Lets the owner of an array claim short tasks for itself before a slot is free.
+//! Lets the owner of an array claim short tasks before their executors have a free slot.
 //!
 //! A pod starts only when its claim is on disk, and this takes longer than a very short task runs. An *early claim* is
 //! stored while other tasks still use the slots. So the next task starts as soon as one ends.
 //!
-//! - An early claim has no capacity until its pod starts. The node never runs more pods than it has slots.
+//! [`TaskRates`] decides for the owner:
+//!
 //! - Only arrays whose latest tasks were all short get early claims.
-//! - An early claim that gets no slot within `SLOT_TIMEOUT` is returned, so that another node can run the task. Its array
-//!   then gets no further early claims.
-//! - Early claims are made in batches, so that many claims and outcomes share one commit.
+//! - An executor has at most as many early claims as it has ended tasks of the array within `LOOKAHEAD`.
+//! - Early claims need no offer. They are made in batches, which share messages and commits.
+//! - An executor that returns a task gets no further early claims of that array.
+//!
+//! [`EarlyClaims`] decides for the executor:
+//!
+//! - An early claim has no capacity until its pod starts. The node never runs more pods than it has slots.
+//! - An early claim that gets no slot within `SLOT_TIMEOUT` is returned, so that another node can run the task.
 //! - The shortest tasks get a slot as a *sequence*: the executor starts each when the one before has ended, and reports
 //!   them together. Otherwise the node would spend more time between two such tasks than they run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::model::id::{AttemptKey, Dot, ObjectId};
+use crate::model::attempt::{Attempt, Phase};
+use crate::model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use crate::model::job::Job;
 use crate::model::spec::{Driver, OnPartition, Spec};
 use crate::model::time::Moment;
 
-/// The longest run time of a short task. Longer tasks gain little, because a commit takes about a millisecond.
-const MAX_SHORT_RUN_TIME: Duration = Duration::from_millis(30);
+/// The longest run time of a short task. Longer tasks gain less than 1%.
+const MAX_SHORT_RUN_TIME: Duration = Duration::from_millis(750);
 /// How many short tasks in a row allow one more early claim. So arrays with many long tasks get few early claims.
 const SHORT_TASKS_PER_CLAIM: usize = 8;
-/// The maximum number of early claims for each slot. A job with a higher priority waits until they have started.
-const MAX_CLAIMS_PER_SLOT: usize = 32;
+/// For how long the early claims of an executor keep it busy. A job with a higher priority waits until they have started.
+const LOOKAHEAD: Duration = Duration::from_millis(600);
+/// The next batch is due when the early claims that are left last for only this long. It must be stored by then.
+const BATCH_LEAD: Duration = Duration::from_millis(100);
+/// The maximum number of early claims for each slot: one sequence runs, the next one is ready, and a third is stored.
+const MAX_CLAIMS_PER_SLOT: usize = 3 * MAX_SEQUENCE_PODS;
 /// The longest run time of a task after which the next tasks start as a sequence.
-const MAX_SEQUENCE_RUN_TIME: Duration = Duration::from_millis(4);
-/// The maximum number of pods in a sequence. The other early claims of the slot are stored meanwhile.
-pub const MAX_SEQUENCE_PODS: usize = MAX_CLAIMS_PER_SLOT / 2;
+const MAX_SEQUENCE_RUN_TIME: Duration = Duration::from_millis(5);
+/// The maximum number of pods in a sequence.
+pub const MAX_SEQUENCE_PODS: usize = 24;
 /// How long an early claim may wait for a slot.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The early claims of this node, and the run times that allow them.
-#[derive(Debug)]
-pub struct EarlyClaims {
-    slots: usize,
-    run_times: BTreeMap<ObjectId, RunTimes>,
-    /// The claims without a slot. Their order is the order in which they were made.
-    waiting: BTreeMap<Dot, EarlyClaim>,
-}
-
-/// The run times of an array's tasks on this node.
-#[derive(Debug, Clone, Copy)]
-enum RunTimes {
-    /// The last `count` tasks were short. The last task ran for `latest`.
-    Short { count: usize, latest: Duration },
-    /// An early claim of the array got no slot in time.
-    Unpredictable,
-}
-
-#[derive(Debug)]
-struct EarlyClaim {
-    job: ObjectId,
-    array: ObjectId,
-    until: Moment,
-    /// Whether enough nodes have stored the claim.
-    is_confirmed: bool,
-}
 
 /// Returns the array of a task that may be claimed early.
 ///
 /// An early claim counts as a running attempt. Therefore tasks are left out if that would take a place in a queue, delay
-/// an exclusive job, or fail the job when the node dies.
+/// an exclusive job, or fail the job when the node dies. Input files and containers take time that the run time does not
+/// show.
 pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
     let spec = task.spec();
-    let is_eligible = task.attempts.is_empty()
-        && spec.queue.is_none()
+    let is_eligible = spec.queue.is_none()
         && spec.on_partition == OnPartition::Run
-        && spec.lost_limit > 0;
+        && spec.lost_limit > 0
+        && !spec.has_input_files()
+        && spec.driver != Driver::Container;
     task.submission.task_of.filter(|_| is_eligible).map(|task| task.array)
 }
 
@@ -78,142 +64,251 @@ pub fn fits_into_sequence(spec: &Spec) -> bool {
     spec.driver == Driver::Process && spec.user.is_none() && spec.stdin.is_none() && !spec.has_input_files()
 }
 
-impl EarlyClaims {
-    /// Creates the state of a node with this number of slots.
-    pub fn new(slots: u32) -> Self {
-        Self { slots: slots as usize, run_times: BTreeMap::new(), waiting: BTreeMap::new() }
-    }
+/// Returns for how long the pod of an ended attempt ran. `None` if it never started.
+pub fn run_time(attempt: &Attempt) -> Option<Duration> {
+    attempt.started_at.map(|started_at| attempt.outcome.at.since(started_at))
+}
 
-    /// Begins to observe the run times of an array that this node owns. Does nothing for a known array.
+/// How fast each executor ends the tasks of the arrays that this node owns.
+#[derive(Debug, Default)]
+pub struct TaskRates(BTreeMap<ObjectId, ArrayRates>);
+
+#[derive(Debug, Default)]
+struct ArrayRates {
+    short_in_a_row: usize,
+    executors: BTreeMap<NodeId, ExecutorRate>,
+}
+
+#[derive(Debug, Default)]
+struct ExecutorRate {
+    /// When the latest tasks ended, oldest first.
+    ends: VecDeque<Moment>,
+    /// The estimated number of early claims without a slot. Each end gives a slot to one of them.
+    waiting: usize,
+    has_returned_task: bool,
+}
+
+impl ExecutorRate {
+    fn recent_ends(&self, now: Moment) -> usize {
+        self.ends.len() - self.ends.partition_point(|at| now.since(*at) > LOOKAHEAD)
+    }
+}
+
+impl ArrayRates {
+    fn allowed_claims(&self, now: Moment, rate: &ExecutorRate, slots: u32) -> usize {
+        let most = if rate.has_returned_task { 0 } else { slots as usize * MAX_CLAIMS_PER_SLOT };
+        rate.recent_ends(now).min(self.short_in_a_row / SHORT_TASKS_PER_CLAIM).min(most)
+    }
+}
+
+impl TaskRates {
+    /// Begins to observe an array that this node owns. Does nothing for a known array.
     pub fn add_array(&mut self, array: ObjectId) {
-        self.run_times.entry(array).or_insert(RunTimes::Short { count: 0, latest: Duration::MAX });
+        self.0.entry(array).or_default();
     }
 
-    /// Forgets the run times of an array. Its claims still start.
+    /// Forgets an array. Its early claims still start.
     pub fn remove_array(&mut self, array: ObjectId) {
-        self.run_times.remove(&array);
+        self.0.remove(&array);
     }
 
-    /// Handles the end of a task that ran on this node.
-    pub fn handle_run_time(&mut self, array: ObjectId, run_time: Duration) {
-        if let Some(RunTimes::Short { count, latest }) = self.run_times.get_mut(&array) {
-            *latest = run_time;
-            *count = if run_time <= MAX_SHORT_RUN_TIME { *count + 1 } else { 0 };
+    /// Handles the end of an attempt of a task. Returns whether an early claim gets its capacity.
+    pub fn handle_end(&mut self, now: Moment, array: ObjectId, attempt: &Attempt) -> bool {
+        let Some(rates) = self.0.get_mut(&array) else { return false };
+        let is_short = run_time(attempt).is_some_and(|time| time <= MAX_SHORT_RUN_TIME);
+        rates.short_in_a_row = if is_short { rates.short_in_a_row + 1 } else { 0 };
+        let rate = rates.executors.entry(attempt.claim.executor.node).or_default();
+        rate.has_returned_task |= attempt.outcome.phase == Phase::Returned;
+        rate.ends.drain(..rate.ends.len() - rate.recent_ends(now));
+        rate.ends.push_back(now);
+        let has_successor = rate.waiting > 0;
+        rate.waiting -= usize::from(has_successor);
+        has_successor
+    }
+
+    /// Notes that `executor` has got an early claim.
+    pub fn handle_claim(&mut self, array: ObjectId, executor: NodeId) {
+        if let Some(rates) = self.0.get_mut(&array) {
+            rates.executors.entry(executor).or_default().waiting += 1;
         }
     }
 
-    /// Returns how many tasks of the array to claim now. This is 0 until half of the allowed claims have started.
-    pub fn batch_size(&self, array: ObjectId) -> usize {
-        let Some(RunTimes::Short { count, .. }) = self.run_times.get(&array) else { return 0 };
-        let allowed = (count / SHORT_TASKS_PER_CLAIM).min(self.slots * MAX_CLAIMS_PER_SLOT);
-        if self.waiting.len() <= allowed / 2 { allowed - self.waiting.len() } else { 0 }
+    /// Returns the executors whose next batch is due, with its size. `slots_of` returns the slots of a node.
+    pub fn due_batches(&self, now: Moment, array: ObjectId, slots_of: impl Fn(NodeId) -> u32) -> Vec<(NodeId, usize)> {
+        let Some(rates) = self.0.get(&array) else { return Vec::new() };
+        let batch = |(node, rate): (&NodeId, &ExecutorRate)| {
+            let allowed = rates.allowed_claims(now, rate, slots_of(*node));
+            let lead = (rate.recent_ends(now) as f64 * BATCH_LEAD.div_duration_f64(LOOKAHEAD)) as usize;
+            (allowed > 0 && rate.waiting <= lead.min(allowed * 2 / 3)).then(|| (*node, allowed - rate.waiting))
+        };
+        rates.executors.iter().filter_map(batch).collect()
     }
 
-    /// Adds a claim that this node has just written, or whose pod was postponed.
+    /// Returns how many early claims of the array all executors together may have.
+    pub fn allowed_claims(&self, now: Moment, array: ObjectId, slots_of: impl Fn(NodeId) -> u32) -> usize {
+        let Some(rates) = self.0.get(&array) else { return 0 };
+        rates.executors.iter().map(|(node, rate)| rates.allowed_claims(now, rate, slots_of(*node))).sum()
+    }
+}
+
+/// The claims that wait for a slot of this node.
+#[derive(Debug, Default)]
+pub struct EarlyClaims {
+    /// The claims by their deadlines. They get slots in this order.
+    waiting: BTreeMap<(Moment, Dot), EarlyClaim>,
+    deadlines: BTreeMap<Dot, Moment>,
+    /// The array of the task that ended last, if that task was short enough for a sequence.
+    fast_array: Option<ObjectId>,
+}
+
+#[derive(Debug)]
+struct EarlyClaim {
+    job: ObjectId,
+    array: ObjectId,
+    /// Whether enough nodes have stored the claim.
+    is_confirmed: bool,
+}
+
+impl EarlyClaims {
+    /// Handles the end of a task that ran on this node.
+    pub fn handle_run_time(&mut self, array: ObjectId, run_time: Duration) {
+        self.fast_array = (run_time <= MAX_SEQUENCE_RUN_TIME).then_some(array);
+    }
+
+    /// Adds a new claim behind the others.
     pub fn insert(&mut self, now: Moment, key: AttemptKey, array: ObjectId) {
-        let claim = EarlyClaim { job: key.job, array, until: now + SLOT_TIMEOUT, is_confirmed: false };
-        self.waiting.insert(key.claim, claim);
+        self.insert_until(now + SLOT_TIMEOUT, key.claim, EarlyClaim { job: key.job, array, is_confirmed: false });
+    }
+
+    /// Adds the claim of a postponed pod before the younger ones.
+    pub fn put_back(&mut self, now: Moment, key: AttemptKey, array: ObjectId) {
+        let until = self.poll_timeout().unwrap_or(now + SLOT_TIMEOUT);
+        self.insert_until(until, key.claim, EarlyClaim { job: key.job, array, is_confirmed: true });
+    }
+
+    fn insert_until(&mut self, until: Moment, claim: Dot, early: EarlyClaim) {
+        let until = *self.deadlines.entry(claim).or_insert(until);
+        self.waiting.insert((until, claim), early);
     }
 
     /// Whether this claim waits for a slot.
     pub fn contains(&self, claim: Dot) -> bool {
-        self.waiting.contains_key(&claim)
+        self.deadlines.contains_key(&claim)
     }
 
     /// Notes that enough nodes have stored the claim. Returns `false` if the claim does not wait for a slot.
     pub fn confirm(&mut self, claim: Dot) -> bool {
-        self.waiting.get_mut(&claim).map(|early| early.is_confirmed = true).is_some()
+        let early = self.deadlines.get(&claim).and_then(|until| self.waiting.get_mut(&(*until, claim)));
+        early.map(|early| early.is_confirmed = true).is_some()
     }
 
     /// Returns the claim that gets the next slot.
     pub fn first(&self) -> Option<AttemptKey> {
-        self.waiting.first_key_value().map(|(claim, early)| AttemptKey { job: early.job, claim: *claim })
+        self.waiting.first_key_value().map(|((_, claim), early)| AttemptKey { job: early.job, claim: *claim })
     }
 
     /// Returns the first claim, if its pod may follow another task of `array` in a sequence.
     pub fn next_in_sequence(&self, array: ObjectId) -> Option<AttemptKey> {
-        let RunTimes::Short { latest, .. } = self.run_times.get(&array)? else { return None };
         let early = self.waiting.values().next()?;
-        self.first().filter(|_| *latest <= MAX_SEQUENCE_RUN_TIME && early.array == array && early.is_confirmed)
+        self.first().filter(|_| self.fast_array == Some(array) && early.array == array && early.is_confirmed)
     }
 
     /// Removes a claim that got a slot, or needs none any more. Returns whether enough nodes have stored the claim.
     pub fn remove(&mut self, claim: Dot) -> bool {
-        self.waiting.remove(&claim).is_some_and(|early| early.is_confirmed)
+        let early = self.deadlines.remove(&claim).and_then(|until| self.waiting.remove(&(until, claim)));
+        early.is_some_and(|early| early.is_confirmed)
     }
 
     /// Returns when the next claim is overdue.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        self.waiting.values().next().map(|early| early.until)
+        self.waiting.keys().next().map(|(until, _)| *until)
     }
 
-    /// Removes the claims that got no slot in time. The caller returns their attempts.
-    pub fn handle_timeout(&mut self, now: Moment) -> Vec<AttemptKey> {
-        let mut overdue = Vec::new();
-        while let Some(first) = self.waiting.first_entry().filter(|first| first.get().until <= now) {
-            let (claim, EarlyClaim { job, array, .. }) = first.remove_entry();
-            self.run_times.entry(array).and_modify(|run_times| *run_times = RunTimes::Unpredictable);
-            overdue.push(AttemptKey { job, claim });
-        }
-        overdue
+    /// Removes a claim that got no slot in time. The caller returns its attempt.
+    pub fn take_overdue(&mut self, now: Moment) -> Option<AttemptKey> {
+        let key = self.first().filter(|_| self.poll_timeout() <= Some(now))?;
+        self.remove(key.claim);
+        Some(key)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
-    use crate::model::id::{Actor, Generation, NodeId};
+    use crate::model::id::{Actor, Generation};
+    use crate::model::job::Submission;
+    use crate::model::time::Timestamp;
 
     const NOW: Moment = Moment::START;
     const ARRAY: ObjectId = ObjectId(7);
+    const NODE: NodeId = NodeId(1);
 
     fn key(number: u32) -> AttemptKey {
-        let actor = Actor { node: NodeId(1), generation: Generation(1) };
+        let actor = Actor { node: NODE, generation: Generation(1) };
         AttemptKey { job: ARRAY.of_task(number), claim: Dot { actor, counter: number.into() } }
     }
 
-    fn end_short_tasks(claims: &mut EarlyClaims, count: usize) {
-        claims.add_array(ARRAY);
-        (0..count).for_each(|_| claims.handle_run_time(ARRAY, MAX_SHORT_RUN_TIME));
+    fn ended(phase: Phase, run_time: Duration) -> Attempt {
+        let (AttemptKey { job, claim }, at) = (key(1), Timestamp(0));
+        let mut task = Job::new(job, Arc::new(Submission::new(Spec::default(), at, NODE, Vec::new())), claim);
+        task.claim(claim, claim.actor, at);
+        let mut attempt = *task.attempts.remove(&claim).unwrap();
+        (attempt.started_at, attempt.outcome.phase, attempt.outcome.at) = (Some(at), phase, at + run_time);
+        attempt
+    }
+
+    /// Returns how many of the ends give their capacity to an early claim.
+    fn end_short_tasks(rates: &mut TaskRates, now: Moment, count: usize) -> usize {
+        rates.add_array(ARRAY);
+        let short = ended(Phase::Succeeded, MAX_SHORT_RUN_TIME);
+        (0..count).filter(|_| rates.handle_end(now, ARRAY, &short)).count()
     }
 
     #[test]
     fn batches_grow_with_short_tasks_and_end_with_a_long_one() {
-        let mut claims = EarlyClaims::new(2);
-        end_short_tasks(&mut claims, SHORT_TASKS_PER_CLAIM - 1);
-        assert_eq!(claims.batch_size(ARRAY), 0);
-        end_short_tasks(&mut claims, 1_000);
-        assert_eq!((claims.batch_size(ARRAY), claims.batch_size(ObjectId(8))), (2 * MAX_CLAIMS_PER_SLOT, 0));
-        claims.handle_run_time(ARRAY, MAX_SHORT_RUN_TIME * 2);
-        assert_eq!(claims.batch_size(ARRAY), 0);
+        let mut rates = TaskRates::default();
+        end_short_tasks(&mut rates, NOW, SHORT_TASKS_PER_CLAIM - 1);
+        assert_eq!(rates.due_batches(NOW, ARRAY, |_| 2), []);
+        end_short_tasks(&mut rates, NOW, 2_000);
+        assert_eq!(rates.due_batches(NOW, ARRAY, |_| 2), [(NODE, 2 * MAX_CLAIMS_PER_SLOT)]);
+        rates.handle_end(NOW, ARRAY, &ended(Phase::Succeeded, MAX_SHORT_RUN_TIME * 2));
+        assert_eq!(rates.due_batches(NOW, ARRAY, |_| 2), []);
     }
 
     #[test]
-    fn next_batch_is_due_when_half_of_the_claims_have_started() {
-        let mut claims = EarlyClaims::new(1);
-        end_short_tasks(&mut claims, 4 * SHORT_TASKS_PER_CLAIM);
-        (1..=4).for_each(|number| claims.insert(NOW, key(number), ARRAY));
-        assert!(claims.confirm(key(1).claim) && claims.remove(key(1).claim));
-        assert_eq!((claims.first(), claims.batch_size(ARRAY)), (Some(key(2)), 0));
-        assert!(!claims.remove(key(2).claim), "this claim is not stored yet");
-        assert_eq!(claims.batch_size(ARRAY), 2);
+    fn slow_executor_gets_a_small_batch_when_its_last_claim_has_started() {
+        let (mut rates, later) = (TaskRates::default(), NOW + LOOKAHEAD * 2);
+        end_short_tasks(&mut rates, NOW, 100);
+        (0..3).for_each(|_| rates.handle_claim(ARRAY, NODE));
+        assert_eq!(end_short_tasks(&mut rates, later, 2), 2);
+        assert_eq!(rates.due_batches(later, ARRAY, |_| 64), []);
+        assert_eq!(end_short_tasks(&mut rates, later, 2), 1);
+        assert_eq!(rates.due_batches(later, ARRAY, |_| 64), [(NODE, 4)]);
     }
 
     #[test]
-    fn claim_without_a_slot_ends_the_early_claims_of_its_array() {
-        let mut claims = EarlyClaims::new(1);
-        end_short_tasks(&mut claims, 100);
-        claims.insert(NOW, key(1), ARRAY);
-        assert_eq!((claims.handle_timeout(NOW), claims.poll_timeout()), (Vec::new(), Some(NOW + SLOT_TIMEOUT)));
-        assert_eq!(claims.handle_timeout(NOW + SLOT_TIMEOUT), [key(1)]);
-        end_short_tasks(&mut claims, 100);
-        assert_eq!((claims.batch_size(ARRAY), claims.poll_timeout()), (0, None));
+    fn executor_that_returned_a_task_gets_no_more_early_claims() {
+        let mut rates = TaskRates::default();
+        rates.add_array(ARRAY);
+        rates.handle_end(NOW, ARRAY, &ended(Phase::Returned, Duration::ZERO));
+        end_short_tasks(&mut rates, NOW, 100);
+        assert_eq!(rates.allowed_claims(NOW, ARRAY, |_| 2), 0);
+    }
+
+    #[test]
+    fn postponed_claim_comes_first_and_waits_no_longer_than_the_others() {
+        let (mut claims, deadline) = (EarlyClaims::default(), NOW + SLOT_TIMEOUT);
+        claims.insert(NOW, key(2), ARRAY);
+        claims.put_back(NOW + LOOKAHEAD, key(1), ARRAY);
+        assert_eq!((claims.take_overdue(NOW), claims.poll_timeout()), (None, Some(deadline)));
+        assert_eq!([(); 3].map(|()| claims.take_overdue(deadline)), [Some(key(1)), Some(key(2)), None]);
     }
 
     #[test]
     fn sequence_needs_a_stored_claim_and_a_very_short_task() {
-        let mut claims = EarlyClaims::new(1);
-        claims.add_array(ARRAY);
+        let mut claims = EarlyClaims::default();
         claims.handle_run_time(ARRAY, MAX_SEQUENCE_RUN_TIME);
         claims.insert(NOW, key(1), ARRAY);
         assert_eq!(claims.next_in_sequence(ARRAY), None);

@@ -32,7 +32,7 @@ pub struct Pod {
     job: ObjectId,
     state: PodState,
     /// When this node decided to start the pod.
-    pub decided: Moment,
+    decided: Moment,
     /// Why the pod was told to end; empty if it was not.
     pub ended_because: &'static str,
     /// The chain length of the checkpoint with which the pod started.

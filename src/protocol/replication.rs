@@ -31,7 +31,7 @@ use super::sequence_numbers::SequenceNumbers;
 
 /// A push is full when its records and blobs have this many bytes. It may exceed the limit by its last record.
 const MAX_PUSH_BYTES: usize = 1 << 20;
-const MAX_UNCONFIRMED_PUSHES: usize = 4;
+pub(super) const MAX_UNCONFIRMED_PUSHES: usize = 4;
 /// The timeout of a push doubles after each unanswered push, up to this factor.
 const MAX_TIMEOUT_FACTOR: u32 = 8;
 /// The maximum number of repeated pushes whose first answer is still accepted.

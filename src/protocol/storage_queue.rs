@@ -4,11 +4,10 @@
 //! - An effect that promises that something is stored waits for the commit that contains this change.
 //! - At most one commit is in progress. All changes that happen meanwhile go into the next one. This is group commit
 //!   without a timer.
-//! - Only changes of tasks that hold up no other work wait for a timer, see [`StorageQueue::save_soon`].
+//! - Only changes of tasks that hold up no other work wait for a timer, see [`StorageQueue::save_by`].
 //! - A failed commit loses nothing: its changes join the next one.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use crate::model::blob::BlobId;
 use crate::model::id::{NodeId, ObjectId};
@@ -20,10 +19,10 @@ use crate::model::time::{Moment, Now};
 use super::blobs::{BlobWrite, Blobs};
 use super::effect::{Commit, Effect};
 use super::records::Records;
+use super::replication::MAX_UNCONFIRMED_PUSHES;
 
-/// How long [`StorageQueue::save_soon`] waits for other changes. If a single node dies, the tasks that ended within this
-/// time run again.
-const MAX_COMMIT_DELAY: Duration = Duration::from_millis(20);
+/// A commit with this many records waits for no more.
+const MAX_DELAYED_RECORDS: usize = 128;
 
 /// Something that waits to leave the `Peer`. Answers and acknowledgements are completed only when they leave, because
 /// the records that they describe may change while they wait.
@@ -84,6 +83,19 @@ struct CommitBatch {
 }
 
 impl CommitBatch {
+    /// Whether nothing else waits for `outgoing`.
+    fn may_delay(&self, outgoing: &Outgoing) -> bool {
+        match outgoing {
+            // The sender must be able to push a further record, which may be urgent.
+            Outgoing::Stored { to: sender, .. } => {
+                let is_to_sender = |other: &&Outgoing| matches!(other, Outgoing::Stored { to, .. } if to == sender);
+                self.waiting.iter().filter(is_to_sender).count() + 1 < MAX_UNCONFIRMED_PUSHES
+            }
+            Outgoing::Effect(effect) => matches!(effect, Effect::LogEvent(_) | Effect::ReleaseLog { .. }),
+            Outgoing::Answer { .. } => false,
+        }
+    }
+
     fn is_empty(&self) -> bool {
         self.changed.is_empty() && self.blobs.is_empty() && self.members.is_none()
     }
@@ -107,11 +119,7 @@ impl StorageQueue {
     pub fn send_when_stored(&mut self, outgoing: impl Into<Outgoing>) {
         let outgoing = outgoing.into();
         if !self.next_batch.is_empty() {
-            // An acknowledgement is urgent only if its records are.
-            if !matches!(
-                outgoing,
-                Outgoing::Stored { .. } | Outgoing::Effect(Effect::LogEvent(_) | Effect::ReleaseLog { .. })
-            ) {
+            if self.next_batch.delayed_until.is_some() && !self.next_batch.may_delay(&outgoing) {
                 self.end_delay();
             }
             self.next_batch.waiting.push(outgoing);
@@ -128,14 +136,16 @@ impl StorageQueue {
         self.end_delay();
     }
 
-    /// Like [`save`](Self::save), but the commit waits up to `MAX_COMMIT_DELAY` for a change or an answer that is urgent.
-    /// So the outcome of a task shares a commit with the claim of the next task.
-    pub fn save_soon(&mut self, now: Moment, job: ObjectId) {
+    /// Like [`save`](Self::save), but the commit waits until `deadline` for a change or an answer that is urgent. So the
+    /// outcomes of tasks share a commit with the claims of the next tasks.
+    pub fn save_by(&mut self, deadline: Moment, job: ObjectId) {
         let batch = &mut self.next_batch;
-        if batch.changed.is_empty() && batch.waiting.is_empty() {
-            batch.delayed_until = Some(now + MAX_COMMIT_DELAY);
-        }
+        let is_first = batch.changed.is_empty() && batch.waiting.is_empty();
+        batch.delayed_until = if is_first { Some(deadline) } else { batch.delayed_until.min(Some(deadline)) };
         batch.changed.insert(job, 0);
+        if batch.changed.len() >= MAX_DELAYED_RECORDS {
+            self.end_delay();
+        }
     }
 
     /// Lets the next commit leave without waiting for more changes.
@@ -263,17 +273,22 @@ mod tests {
     #[test]
     fn delayed_commit_leaves_with_an_urgent_change_an_answer_or_its_timer() {
         let now = Now::default();
-        let causes: [fn(&mut StorageQueue); 3] = [
+        let causes: [fn(&mut StorageQueue); 4] = [
+            |queue| {
+                for seq in 0..MAX_UNCONFIRMED_PUSHES as u64 {
+                    queue.send_when_stored(Outgoing::Stored { to: NodeId(2), seq, copies: Vec::new() });
+                }
+            },
             |queue| queue.save(ObjectId(2)),
             |queue| queue.send_when_stored(Outgoing::Answer { call: 1, response: Response::NotOwner }),
             |queue| queue.handle_timeout(queue.poll_timeout().unwrap()),
         ];
         for cause in causes {
             let (mut queue, records, blobs) = (StorageQueue::default(), Records::new(1), Blobs::new());
-            queue.save_soon(now.moment, ObjectId(1));
+            queue.save_by(now.moment, ObjectId(1));
             assert_eq!(queue.poll_commit(now, &records, &blobs), None);
             cause(&mut queue);
-            queue.save_soon(now.moment, ObjectId(3));
+            queue.save_by(now.moment, ObjectId(3));
             assert!(queue.poll_commit(now, &records, &blobs).is_some());
         }
     }

@@ -226,7 +226,7 @@ impl World {
         } else if self.rng.chance(0.5) && spec.require.is_empty() {
             // The owner claims such short tasks early.
             let array = Some(Box::new(Array::of_range(format!("1-{}", self.rng.number(60..150)))));
-            spec = Spec { array, slots: spec.slots, ..work(1, 0) };
+            spec = Spec { array, slots: spec.slots, ..work(if self.rng.chance(70.0) { 1 } else { 60 }, 0) };
         }
         if self.rng.chance(6.0) {
             let limit = self.rng.number(1..4) as u32;

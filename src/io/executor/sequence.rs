@@ -23,7 +23,7 @@ use crate::protocol::effect::{PodEnd, PodEvent, PodStart};
 const MAX_POD_TIME: Duration = Duration::from_millis(10);
 
 /// How long a sequence starts pods. The end of its first pod is reported up to this much later.
-const MAX_SEQUENCE_TIME: Duration = Duration::from_millis(50);
+const MAX_SEQUENCE_TIME: Duration = Duration::from_millis(80);
 
 /// The pods of a sequence, except for the one that starts or runs.
 #[derive(Default)]

@@ -18,7 +18,11 @@ impl Peer {
     pub(super) fn run_array(&mut self, now: Now, array: ObjectId) {
         let view = self.membership.view();
         let slots = view.values().filter(|member| Member::takes_work(member)).map(|member| member.info.capacity.slots);
-        let context = ArrayContext { slots: slots.sum(), has_majority: majority_in_reach(view) };
+        let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.slots_of(node));
+        let context = ArrayContext {
+            slots: slots.sum::<u32>().saturating_add(early_claims as u32),
+            has_majority: majority_in_reach(view),
+        };
         let (tasks, exists) = (self.records.task_counts(array), |task| self.records.get(task).is_some());
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
         for (id, submission) in create {

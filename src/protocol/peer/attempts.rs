@@ -69,9 +69,7 @@ impl Peer {
                 ExecutorAction::Wait => {
                     if attempt.is_live()
                         && attempt.claim.executor == self.me
-                        && !self.early_claims.contains(*claim)
-                        && !self.reservations.take(job, *claim, &record.spec().need())
-                        && !self.sabotage.has(Bug::ExceedCapacity)
+                        && !self.take_or_await_capacity(now, &record, *claim)
                         && self.may_decide(job)
                     {
                         self.return_attempt(now, job, *claim, NO_FREE_CAPACITY);
@@ -99,6 +97,7 @@ impl Peer {
             let (phase, at, reason) = (Phase::Returned, now.wall, reason.to_owned());
             record.advance(claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });
         });
+        self.note_end_of_task(now, AttemptKey { job, claim });
     }
 
     /// Reports an attempt of an earlier run of this node as lost, with the time of its end if that is known.
@@ -149,11 +148,11 @@ impl Peer {
             self.return_attempt(now, job, claim, "the node takes no new work");
             return None;
         }
-        if self.early_claims.confirm(claim) {
+        if !self.take_or_await_capacity(now, &record, claim) {
+            self.return_attempt(now, job, claim, NO_FREE_CAPACITY);
             return None;
         }
-        if !self.reservations.take(job, claim, &record.spec().need()) && !self.sabotage.has(Bug::ExceedCapacity) {
-            self.return_attempt(now, job, claim, NO_FREE_CAPACITY);
+        if self.early_claims.confirm(claim) {
             return None;
         }
         let key = AttemptKey { job, claim };
@@ -237,9 +236,6 @@ impl Peer {
                 self.release_start_checkpoint(key);
                 let pod = self.pods.remove(key.claim);
                 let because = pod.as_ref().map_or("", |pod| pod.ended_because);
-                if let Some(pod) = &pod {
-                    self.note_run_time(now, key, pod.decided, at);
-                }
                 self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
                 self.scheduler.is_due |= self.reservations.release(key.claim);
                 if self.sabotage.has(Bug::IgnoreLateReports)
@@ -248,6 +244,7 @@ impl Peer {
                     return;
                 }
                 self.handle_end(now, key, EndedPod { at, end, because }, *left);
+                self.note_end_of_task(now, key);
                 self.jobs_to_reconcile.insert(key.job);
             }
         }

@@ -1,41 +1,76 @@
 //! `Peer` claims short tasks before a slot is free, and starts each when it gets a slot.
 //!
-//! [`EarlyClaims`](crate::protocol::early_claims::EarlyClaims) decides how many tasks are claimed, and how long they wait.
+//! [`early_claims`](crate::protocol::early_claims) decides how many tasks are claimed, and how long they wait.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::model::attempt::Phase;
-use crate::model::id::{AttemptKey, ObjectId};
+use crate::model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
 use crate::model::job::Job;
-use crate::model::member::Status;
-use crate::model::time::{Moment, Now, Timestamp};
+use crate::model::member::{Member, MemberState};
+use crate::model::time::Now;
 
-use super::super::early_claims::{MAX_SEQUENCE_PODS, array_of_eligible, fits_into_sequence};
+use super::super::early_claims::{MAX_SEQUENCE_PODS, array_of_eligible, fits_into_sequence, run_time};
 use super::super::effect::{Effect, PodStart};
+use super::super::sabotage::Bug;
 use super::Peer;
 
 impl Peer {
-    /// Claims a batch of tasks that no node has a slot for. Returns whether any task was claimed.
+    /// Claims batches of tasks that no node has a slot for. Returns whether any task was claimed.
     pub(super) fn claim_early(&mut self, now: Now) -> bool {
-        let Some((_, array)) = self.next_early_task(now) else { return false };
-        let count = self.early_claims.batch_size(array);
-        for _ in 0..count {
-            let Some((job, _)) = self.next_early_task(now).filter(|(_, of)| *of == array) else { break };
-            let claim = self.write_claim(now, job, self.me);
-            self.early_claims.insert(now.moment, AttemptKey { job, claim }, array);
+        let Some((_, array)) = self.next_early_task() else { return false };
+        // Early claims would take every slot that becomes free, and leave none for the jobs of other owners.
+        let has_backlog = |member: &Member| member.is_live() && member.info.load.backlog > 0;
+        let me = self.me.node;
+        let others_wait = self.membership.view().iter().any(|(node, member)| *node != me && has_backlog(member));
+        let mut progress = false;
+        for (node, size) in self.task_rates.due_batches(now.moment, array, |node| self.slots_of(node)) {
+            if node == me || !others_wait {
+                progress |= (0..size).map_while(|_| self.claim_next_task(now, array, node)).count() > 0;
+            }
         }
-        count > 0
+        progress
+    }
+
+    /// Claims the first waiting job early, if it is a task of `array` that `node` can run.
+    fn claim_next_task(&mut self, now: Now, array: ObjectId, node: NodeId) -> Option<Dot> {
+        let view = self.membership.view();
+        let member = view.get(&node).filter(|member| member.state == MemberState::Alive)?;
+        let (job, _) = self.next_early_task().filter(|(job, of)| {
+            *of == array
+                && self.scheduler.may_run_on(now.moment, *job, node, view)
+                && (node != self.me.node || self.reservations.passes_on_to(*job))
+        })?;
+        let executor = Actor { node, generation: member.info.generation };
+        self.task_rates.handle_claim(array, node);
+        Some(self.write_claim(now, job, executor))
     }
 
     /// Returns the first waiting job and its array, if the job may be claimed early. So no task overtakes another job.
-    fn next_early_task(&self, now: Now) -> Option<(ObjectId, ObjectId)> {
-        let job = self.scheduler.first().filter(|job| {
-            self.status() == Status::Serving
-                && self.reservations.passes_on_to(*job)
-                && !self.jobs_to_reconcile.contains(job)
-                && self.scheduler.may_run_on(now.moment, *job, self.me.node, self.membership.view())
-        })?;
-        Some((job, array_of_eligible(&self.records.get(job)?.record())?))
+    fn next_early_task(&self) -> Option<(ObjectId, ObjectId)> {
+        let job = self.scheduler.first().filter(|job| !self.jobs_to_reconcile.contains(job))?;
+        let held = self.records.get(job).filter(|held| held.summary.is_task() && !held.summary.has_attempts())?;
+        Some((job, array_of_eligible(&held.record())?))
+    }
+
+    pub(super) fn slots_of(&self, node: NodeId) -> u32 {
+        self.membership.view().get(&node).map_or(0, |member| member.info.capacity.slots)
+    }
+
+    /// Takes the capacity for a claim of this node, or lets an early claim wait for it. Returns `false` if the attempt
+    /// must be returned.
+    pub(super) fn take_or_await_capacity(&mut self, now: Now, record: &Job, claim: Dot) -> bool {
+        let job = record.id;
+        if self.early_claims.contains(claim)
+            || self.reservations.take(job, claim, &record.spec().need())
+            || self.sabotage.has(Bug::ExceedCapacity)
+        {
+            return true;
+        }
+        let Some(array) = array_of_eligible(record).filter(|_| record.attempts.len() == 1) else { return false };
+        self.early_claims.insert(now.moment, AttemptKey { job, claim }, array);
+        true
     }
 
     /// Gives free capacity to early claims, and starts those that are stored. Returns whether any got capacity.
@@ -100,29 +135,22 @@ impl Peer {
         self.scheduler.is_due = true;
         self.jobs_to_reconcile.insert(key.job);
         if let Some(task) = self.record_if_claimed(key).and_then(|record| record.submission.task_of) {
-            self.early_claims.insert(now.moment, key, task.array);
-            self.early_claims.confirm(key.claim);
+            self.early_claims.put_back(now.moment, key, task.array);
         }
     }
 
-    /// Notes how long a task has used its slot. Its pod got the slot at `decided`, and ended at `ended_at`.
-    pub(super) fn note_run_time(&mut self, now: Now, key: AttemptKey, decided: Moment, ended_at: Timestamp) {
-        let Some(record) = self.records.get(key.job).filter(|held| held.summary.is_task()).map(|held| held.record())
-        else {
-            return;
-        };
-        let run_time = match record.attempts.get(&key.claim).and_then(|attempt| attempt.started_at) {
-            // The pod may have waited for others in a sequence.
-            Some(started_at) if fits_into_sequence(record.spec()) => ended_at.since(started_at),
-            Some(_) | None => now.moment.since(decided),
-        };
-        if let Some(task) = record.submission.task_of {
-            self.early_claims.handle_run_time(task.array, run_time);
+    /// Notes the run time of an attempt that has ended on this node, if its job is a task.
+    pub(super) fn note_end_of_task(&mut self, now: Now, key: AttemptKey) {
+        let Some(held) = self.records.get(key.job).filter(|held| held.summary.is_task()) else { return };
+        let record = held.record();
+        if let (Some(task), Some(attempt)) = (record.submission.task_of, record.attempts.get(&key.claim)) {
+            self.task_rates.handle_end(now.moment, task.array, attempt);
+            self.early_claims.handle_run_time(task.array, run_time(attempt).unwrap_or(Duration::MAX));
         }
     }
 
     pub(super) fn return_overdue_early_claims(&mut self, now: Now) {
-        for key in self.early_claims.handle_timeout(now.moment) {
+        while let Some(key) = self.early_claims.take_overdue(now.moment) {
             if self.record_if_claimed(key).is_some() {
                 self.return_attempt(now, key.job, key.claim, "no slot of the node became free in time");
             }

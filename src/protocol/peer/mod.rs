@@ -22,7 +22,7 @@
 //! | [`UnlistedHolders`] | which nodes hold records, although gossip does not say so yet |
 //! | [`Handoff`] | which nodes have the same records as this node, while it leaves |
 //! | [`Scheduler`], [`Reservations`] | which jobs wait, and which node has free capacity for them |
-//! | [`EarlyClaims`] | which short tasks are claimed, and wait for a slot of this node |
+//! | [`TaskRates`], [`EarlyClaims`] | how many short tasks are claimed early, and which wait for a slot of this node |
 //! | [`Pods`] | the attempts that run on this node |
 //! | [`Arrays`] | which tasks of an array exist, and how far it is |
 //! | [`ClientRequests`] | the requests of this node's clients |
@@ -84,7 +84,7 @@ use super::client_requests::{ClientRequests, RequestId, Requester};
 use super::comparison::{Comparison, ComparisonAction, ComparisonAnswer};
 use super::convergence::{ConvergenceTimer, Rebalance};
 use super::dependencies::Dependencies;
-use super::early_claims::EarlyClaims;
+use super::early_claims::{EarlyClaims, TaskRates};
 use super::effect::Effect;
 use super::event_follower::EventFollower;
 use super::event_log::EventLog;
@@ -152,6 +152,7 @@ pub struct Peer {
     comparison: Comparison,
     scheduler: Scheduler,
     reservations: Reservations,
+    task_rates: TaskRates,
     early_claims: EarlyClaims,
     arrays: Arrays,
     /// By how many milliseconds the clock of this node is ahead of the median clock of the members.
@@ -300,7 +301,8 @@ impl Peer {
             comparison: Comparison::new(me.generation, timing.resend_after * 4),
             scheduler: Scheduler::default(),
             reservations: Reservations::new(config.capacity.clone()),
-            early_claims: EarlyClaims::new(config.capacity.slots),
+            task_rates: TaskRates::default(),
+            early_claims: EarlyClaims::default(),
             arrays: Arrays::default(),
             clock_lead_ms: 0,
             client_requests: ClientRequests::new(me.generation, timing.resend_after, timing.acknowledge_within),

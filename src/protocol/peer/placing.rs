@@ -161,21 +161,29 @@ impl Peer {
         }
     }
 
-    /// Handles new ends of attempts that node `from` ran: it has free capacity again. Gossip would bring this later.
-    pub(super) fn handle_ends_on(&mut self, from: NodeId, before: &Job, after: &Job) {
+    /// Handles new ends of attempts that node `from` ran: it has free capacity again, unless an early claim takes it.
+    /// Gossip would bring this later.
+    pub(super) fn handle_ends_on(&mut self, now: Now, from: NodeId, before: &Job, after: &Job) {
         let was_live = |claim: &Dot| before.attempts.get(claim).is_some_and(|attempt| attempt.is_live());
         let ended = after
             .attempts
             .iter()
             .filter(|(claim, attempt)| attempt.claim.executor.node == from && !attempt.is_live() && was_live(claim));
-        let ended = ended.count();
-        if ended > 0
+        let mut freed = 0;
+        for (_, attempt) in ended {
+            let has_successor = after
+                .submission
+                .task_of
+                .is_some_and(|task| self.task_rates.handle_end(now.moment, task.array, attempt));
+            freed += usize::from(!has_successor);
+            self.scheduler.is_due = true;
+        }
+        if freed > 0
             && let Some(member) = self.membership.view().get(&from)
         {
             let (mut load, need) = (member.info.load.clone(), after.spec().need());
-            load.used = (0..ended).fold(load.used, |used, _| used.minus(&used.choose(&need)));
+            load.used = (0..freed).fold(load.used, |used, _| used.minus(&used.choose(&need)));
             self.membership.update_load(from, load);
-            self.scheduler.is_due = true;
         }
     }
 

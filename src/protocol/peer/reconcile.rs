@@ -30,6 +30,9 @@ use super::{CopyWaiter, Peer, PendingClaim};
 /// Longest time in which a pod ends after it was told to, including the time to kill it.
 const POD_STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// How long a commit waits if no other node has the change, or if a pod waits for it.
+const SHORT_COMMIT_DELAY: Duration = Duration::from_millis(20);
+
 impl Peer {
     /// Changes a record of this node. If the change has an effect, saves the record and pushes it to the other
     /// replicas.
@@ -93,12 +96,20 @@ impl Peer {
         if is_urgent {
             self.storage_queue.save(job);
         } else {
-            self.storage_queue.save_soon(now.moment, job);
+            self.storage_queue.save_by(now.moment + self.commit_delay(job, is_running), job);
         }
         self.jobs_to_reconcile.insert(job);
         self.serve_waiting(now, Topic::Job(job));
         self.publish_state_change(now, job, before);
         put
+    }
+
+    /// Returns how long the commit of a task may wait for other changes. If all replicas die at once, the tasks that ended
+    /// within this time run again.
+    fn commit_delay(&self, task: ObjectId, is_running: bool) -> Duration {
+        let is_alone = self.ring.other_replicas(self.records.partition_of(task)).next().is_none();
+        // A pod may wait for the copies of its report. Other pushes must only be acknowledged before they are repeated.
+        if is_running || is_alone { SHORT_COMMIT_DELAY } else { self.config.timing.resend_after / 2 }
     }
 
     /// Merges a record that node `from` sent. Returns the version of the merged record, or `None` if the received
@@ -154,7 +165,7 @@ impl Peer {
                     return Some(version);
                 }
                 self.publish_attempts_missing_in_seal(now, &merged, &before);
-                self.handle_ends_on(from, &before, &merged);
+                self.handle_ends_on(now, from, &before, &merged);
                 Arc::new(merged)
             }
         };
@@ -216,7 +227,7 @@ impl Peer {
         } else {
             self.stop_deciding(job);
         }
-        self.drop_if_confirmed(job);
+        self.drop_if_confirmed(now, job);
     }
 
     fn decide_as_owner(&mut self, now: Now, job: ObjectId) {
@@ -237,7 +248,7 @@ impl Peer {
             OwnerAction::Nothing => {
                 self.pending_claims.remove(&job);
                 self.arrays.remove(job);
-                self.early_claims.remove_array(job);
+                self.task_rates.remove_array(job);
             }
             OwnerAction::Wait(at) => {
                 self.pending_claims.remove(&job);
@@ -271,7 +282,7 @@ impl Peer {
                 self.arrays.update(now.moment, &record);
                 // No task may start after `halt` has ended the array.
                 if record.spec().halt.is_none() {
-                    self.early_claims.add_array(job);
+                    self.task_rates.add_array(job);
                 }
                 self.run_array(now, job);
             }
@@ -360,7 +371,7 @@ impl Peer {
     fn stop_deciding(&mut self, job: ObjectId) {
         self.unqueue(job);
         self.arrays.remove(job);
-        self.early_claims.remove_array(job);
+        self.task_rates.remove_array(job);
         self.dependencies.remove(job);
         self.records.schedule_review(job, None);
         self.pending_claims.remove(&job);
@@ -368,7 +379,7 @@ impl Peer {
 
     /// Ends the replication of a record when all its targets have confirmed it. Also drops this node's copy if the ring
     /// gives the record to other nodes, they have enough copies, and no attempt runs here.
-    fn drop_if_confirmed(&mut self, job: ObjectId) {
+    fn drop_if_confirmed(&mut self, now: Now, job: ObjectId) {
         if !self.replication.is_spreading(job) || !self.replication.is_complete(job) {
             return;
         }
@@ -391,11 +402,15 @@ impl Peer {
             if held.summary.has_attempts() && !held.is_final() {
                 self.reported_outcomes.remember(&held.record(), self.me.node);
             }
+            if held.summary.is_task() {
+                self.storage_queue.save_by(now.moment + self.commit_delay(job, false), job);
+            } else {
+                self.storage_queue.save(job);
+            }
             self.counters.misplaced_copies_handed_off += 1;
             self.rebalance.handle_handoff();
             self.remove_blob_references(job);
             self.records.remove(job);
-            self.storage_queue.save(job);
         }
     }
 

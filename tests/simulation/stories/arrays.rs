@@ -173,3 +173,26 @@ fn tasks_of_sequences_run_once_although_some_are_postponed() {
     assert!((1..=400).all(|number| world.merged(id.of_task(number)).unwrap().attempts.len() == 1));
     world.assert_recovers();
 }
+
+#[test]
+fn early_claims_of_a_dead_executor_run_elsewhere() {
+    let mut world = cluster_of(Options { slots: 2, ..Options::new(1, 3) });
+    let id = world.submit(0, array(400, 50));
+    let executor = (world.owner(id) + 1) % 3;
+    wait_for_early_claims(&mut world, executor);
+    world.kill(executor);
+    assert_eq!(world.wait_for(id, JobState::Succeeded).tasks.unwrap().tasks.succeeded, 400);
+    world.assert_recovers();
+}
+
+#[test]
+fn early_claims_delay_other_jobs_only_briefly() {
+    let mut world = cluster_of(Options { slots: 2, ..Options::new(1, 3) });
+    world.submit(0, array(2_000, 100));
+    for node in [0, 1, 2, 0, 1, 2] {
+        wait_for_early_claims(&mut world, node);
+        let (begun, job) = (world.now, world.submit(node, work(1, 0)));
+        world.wait_for(job, JobState::Succeeded);
+        assert!((world.now - begun).as_secs_f64() < 2.5, "{:?}", world.now - begun);
+    }
+}
