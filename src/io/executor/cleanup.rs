@@ -160,7 +160,8 @@ impl Core {
     pub(super) async fn kill_escaped_processes(self: &Arc<Self>) {
         let core = Arc::clone(self);
         let killing = tokio::task::spawn_blocking(move || {
-            let found = pod_marker::kill_marked(|mark| {
+            let younger = pod_marker::processes().filter(|process| !core.older_processes.contains(process));
+            let found = pod_marker::kill_marked_among(younger, |mark| {
                 mark.origin == core.origin && !core.registry().pods.contains_key(&mark.key)
             });
             // The clock must be read before the registry: all processes of a pod that starts later are younger.

@@ -50,6 +50,7 @@ mod log;
 mod log_tail_upload;
 mod memory;
 mod node_cgroup;
+mod planted_paths;
 mod pod_access;
 mod pod_cgroups;
 mod pod_deadlines;
@@ -64,7 +65,7 @@ mod starting;
 mod streams;
 mod work_dirs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, ErrorKind, Read};
@@ -120,7 +121,7 @@ use node_cgroup::{NodeCgroup, Tick};
 use pod_access::ApiToken;
 use pod_cgroups::PodCgroups;
 use pod_deadlines::Cause;
-use pod_marker::{NodeRunMarker, PodMarker};
+use pod_marker::{ListedProcess, NodeRunMarker, PodMarker};
 use process::Spawned;
 use starting::StartingProcess;
 use work_dirs::{WorkDir, WorkDirPool};
@@ -232,6 +233,8 @@ struct Core {
     files: OnceLock<Arc<dyn FileStore>>,
     children: Arc<Children>,
     leftovers: Leftovers,
+    /// The processes that existed before this executor, so that they belong to none of its pods.
+    older_processes: HashSet<ListedProcess>,
     /// How many processes and threads a job of another user can have.
     share_of_processes: u64,
     spawning: Semaphore,
@@ -384,6 +387,7 @@ impl Executor {
             files: OnceLock::new(),
             children,
             leftovers: Leftovers::default(),
+            older_processes: pod_marker::processes().collect(),
             share_of_processes,
             spawning: Semaphore::new(MAX_PARALLEL_SPAWNS),
             sweeping: Semaphore::new(1),

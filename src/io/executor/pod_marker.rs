@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::fs;
+use std::os::unix::fs::DirEntryExt;
 
 use rustix::process::{Pid, PidfdFlags, Signal};
 
@@ -89,13 +90,27 @@ fn parse_claim(text: &str) -> Option<Dot> {
 /// Kills every process on this machine whose marker fulfils `doomed`. If such a process leads a group, the whole group
 /// is killed. Returns one marker for each process found. Blocks, because it reads the environment of every process.
 pub(super) fn kill_marked(doomed: impl Fn(&PodMarker) -> bool) -> Vec<PodMarker> {
-    let Ok(processes) = fs::read_dir("/proc") else { return Vec::new() };
+    kill_marked_among(processes(), doomed)
+}
+
+/// A process, with the inode of its directory in `/proc`. A later process with the same id gets another inode.
+pub(super) type ListedProcess = (Pid, u64);
+
+/// Lists the processes of this machine. Blocks.
+pub(super) fn processes() -> impl Iterator<Item = ListedProcess> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?, entry.ino())))
+}
+
+/// Like [`kill_marked`], but reads only the environments of these processes.
+pub(super) fn kill_marked_among(
+    processes: impl Iterator<Item = ListedProcess>,
+    doomed: impl Fn(&PodMarker) -> bool,
+) -> Vec<PodMarker> {
     // The node itself can have a marker, if a job of its previous run restarted it.
     let myself = rustix::process::getpid();
     let (mut found, mut environments) = (Vec::new(), EnvironmentReader::default());
-    for entry in processes.flatten() {
-        let pid = entry.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
-        let Some(pid) = pid else { continue };
+    for (pid, _) in processes {
         if pid != myself && mark_of(pid, &mut environments).is_some_and(|mark| doomed(&mark)) {
             found.extend(kill_if(pid, &mut environments, &doomed));
         }

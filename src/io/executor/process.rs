@@ -39,11 +39,12 @@ use tokio::sync::oneshot;
 use super::gpu_access::GpuVariables;
 use super::identity::{self, Account, Identity};
 use super::log::AttemptLog;
+use super::planted_paths::OtherUsers;
 use super::pod_access;
 use super::pod_cgroups::{self, CgroupLimits, PodCgroup, PodCgroups};
 use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
-use super::start_dir::{self, StartDir};
+use super::start_dir::{self, MAX_PATH_DIRS, StartDir};
 use super::work_dirs::{WorkDir, paths_below};
 use super::{Core, GuardProgram, Pod, files, job_tasks, streams, with_permit};
 use crate::io::crash_points::{self, CrashPoint};
@@ -101,9 +102,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often the node looks whether it can read the exit status of a process that is traced.
 const REAP_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
-const MAX_PATH_DIRS: usize = 256;
 
 /// How often a killed group is checked until it is empty. The waits between the checks double, from one millisecond.
 /// Usually the leader was alone, and the first check succeeds.
@@ -427,8 +425,10 @@ pub(super) fn spawn(
         }
     }
     let node = &core.config.node_name;
-    let choose = || StartDir::choose(spec, &own, node);
-    let chosen = match &account {
+    let uid = account.as_ref().map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.identity.uid);
+    let others = core.config.credentials.as_ref().and_then(|credentials| OtherUsers::new(uid, credentials.tokens()));
+    let choose = || (StartDir::choose(spec, &own, node, others.as_ref()), search_path(core, spec, others.as_ref()));
+    let (chosen, path) = match &account {
         Some(account) => account
             .identity
             .look_up(choose)
@@ -436,7 +436,7 @@ pub(super) fn spawn(
         None => choose(),
     };
     let mut start_dir = chosen.map_err(|why| could_not_start(126, why))?;
-    let launch = Launch { core, pod, start, account, variables, access, own: &own };
+    let launch = Launch { core, pod, start, account, variables, access, path, own: &own };
     let mut launched = launch.start_in(&start_dir.path);
     if let (Err(NotStarted::NoEntry(user)), Some(cwd)) = (&launched, &spec.cwd)
         && spec.cwd_optional
@@ -492,6 +492,8 @@ struct Launch<'a> {
     variables: Vec<(&'static str, OsString)>,
     /// Secrets, and the token for the HTTP interface.
     access: Vec<(String, String)>,
+    /// The value of `PATH`.
+    path: OsString,
     /// The job's directory within the attempt's work directory.
     own: &'a Path,
 }
@@ -520,9 +522,9 @@ impl Launch<'_> {
         let Some((name, arguments)) = runs_tasks.as_ref().unwrap_or(&spec.command).split_first() else {
             return Err(could_not_start(126, "there is no command to run".to_owned()).into());
         };
-        let path = self.search_path();
+        let path = &self.path;
         // A path is checked only if it cannot be executed, which is rare.
-        let program = if name.contains('/') { cwd.join(name) } else { self.find_program(name, &path, cwd)? };
+        let program = if name.contains('/') { cwd.join(name) } else { self.find_program(name, path, cwd)? };
 
         // The node may be allowed to execute a program that the user may not. So the user's process searches `PATH`
         // itself.
@@ -533,7 +535,7 @@ impl Launch<'_> {
             // A process of another user leads a session, and with it a group.
             command.process_group(0);
         }
-        self.set_environment(&mut command, &path);
+        self.set_environment(&mut command, path);
         let cannot = |error| node_cannot_start(&format!("this node cannot start another process: {error}"));
         if identity.is_some() {
             pod.starting.watch(&mut command).map_err(cannot)?;
@@ -566,12 +568,7 @@ impl Launch<'_> {
                     _ => spawn_failure(&error, name, &program),
                 };
                 let is_the_jobs = matches!(failure, PodEnd::CouldNotStart { .. });
-                return Err(self
-                    .find_program(name, &path, cwd)
-                    .err()
-                    .filter(|_| is_the_jobs)
-                    .unwrap_or(failure)
-                    .into());
+                return Err(self.find_program(name, path, cwd).err().filter(|_| is_the_jobs).unwrap_or(failure).into());
             }
         };
         crash_points::pass(CrashPoint::Spawn);
@@ -618,17 +615,6 @@ impl Launch<'_> {
         account.identity.look_up(find).unwrap_or_else(cannot)
     }
 
-    /// The job's own `PATH`. Without one, the submitter's directories followed by those of this node.
-    fn search_path(&self) -> OsString {
-        let spec = &self.start.submission.spec;
-        if let Some(path) = spec.env.get("PATH") {
-            return path.into();
-        }
-        let nodes_path =
-            self.core.inherited_environment.iter().find(|(name, _)| *name == "PATH").map(|(_, path)| path.as_os_str());
-        start_dir::search_path(spec.submitter_env.get("PATH").map(String::as_str), nodes_path.unwrap_or_default())
-    }
-
     /// Sets the environment. If a variable is set twice, the later value counts.
     fn set_environment(&self, command: &mut Command, path: &OsStr) {
         let spec = &self.start.submission.spec;
@@ -647,6 +633,15 @@ impl Launch<'_> {
         command.envs(self.access.iter().map(|(name, value)| (name, value)));
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
     }
+}
+
+/// The job's own `PATH`. Without one, the submitter's directories followed by those of this node. Blocks.
+fn search_path(core: &Core, spec: &Spec, others: Option<&OtherUsers>) -> OsString {
+    if let Some(path) = spec.env.get("PATH") {
+        return path.into();
+    }
+    let of_node = core.inherited_environment.iter().find(|(name, _)| *name == "PATH").map(|(_, path)| path.as_os_str());
+    start_dir::search_path(spec.submitter_env.get("PATH").map(String::as_str), of_node.unwrap_or_default(), others)
 }
 
 /// Creates the pod's control group if the job has limits that need one. `command` will start in it.

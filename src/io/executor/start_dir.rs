@@ -4,6 +4,7 @@
 //! - A job that was submitted from a directory (`cwd_optional`) starts there if this node has the directory. Otherwise
 //!   the job starts in the attempt's own directory, and a failure names the reason.
 //! - Every other job starts in the attempt's own directory.
+//! - A directory that another person may have planted counts as missing (`planted_paths`).
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -12,7 +13,11 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use super::identity::may_execute;
+use super::planted_paths::OtherUsers;
 use crate::model::spec::Spec;
+
+/// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
+pub(super) const MAX_PATH_DIRS: usize = 256;
 
 /// The directory in which a process starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,9 +33,15 @@ impl StartDir {
     ///
     /// # Errors
     /// A text for people, if the node does not have the directory that the job needs.
-    pub(super) fn choose(spec: &Spec, own: &Path, node: &str) -> Result<Self, String> {
+    pub(super) fn choose(spec: &Spec, own: &Path, node: &str, others: Option<&OtherUsers>) -> Result<Self, String> {
         let Some(cwd) = &spec.cwd else { return Ok(Self { path: own.to_owned(), instead_because: None }) };
-        match check(Path::new(cwd)) {
+        let checked = match check(Path::new(cwd)) {
+            Ok(()) | Err(DirError::Forbidden) if others.is_some_and(|others| others.may_control(Path::new(cwd))) => {
+                Err(DirError::Planted)
+            }
+            checked => checked,
+        };
+        match checked {
             Ok(()) => Ok(Self { path: cwd.into(), instead_because: None }),
             // The job's user may be allowed to enter it even if root is not: network file systems can refuse root.
             Err(DirError::Forbidden) if spec.user.is_some() => Ok(Self { path: cwd.into(), instead_because: None }),
@@ -51,6 +62,7 @@ enum DirError {
     Missing,
     NoDirectory,
     Forbidden,
+    Planted,
 }
 
 impl DirError {
@@ -59,6 +71,7 @@ impl DirError {
             Self::Missing => "does not exist",
             Self::NoDirectory => "is not a directory",
             Self::Forbidden => "cannot be entered",
+            Self::Planted => "belongs to the jobs of another person",
         }
     }
 }
@@ -76,16 +89,17 @@ fn check(dir: &Path) -> Result<(), DirError> {
 }
 
 /// Joins two search paths: the submitter's directories, followed by those of the node that are not among them.
-pub(super) fn search_path(submitter: Option<&str>, node: &OsStr) -> OsString {
+/// Blocks if there are `others`.
+pub(super) fn search_path(submitter: Option<&str>, node: &OsStr, others: Option<&OtherUsers>) -> OsString {
     let Some(submitter) = submitter.filter(|path| !path.is_empty()) else { return node.to_owned() };
-    let mut path = submitter.as_bytes().to_vec();
+    let is_safe = |dir: &&str| !others.is_some_and(|others| others.may_control(Path::new(dir)));
+    let mut dirs: Vec<&[u8]> = submitter.split(':').take(MAX_PATH_DIRS).filter(is_safe).map(str::as_bytes).collect();
     for dir in node.as_bytes().split(|byte| *byte == b':') {
-        if !submitter.as_bytes().split(|byte| *byte == b':').any(|known| known == dir) {
-            path.push(b':');
-            path.extend_from_slice(dir);
+        if !dirs.contains(&dir) {
+            dirs.push(dir);
         }
     }
-    OsString::from_vec(path)
+    OsString::from_vec(dirs.join(&b':'))
 }
 
 #[cfg(test)]
@@ -98,7 +112,7 @@ mod tests {
         let own = Path::new("/own");
         let (there, missing) = (dir.path().to_str().unwrap().to_owned(), "/no/such/dir".to_owned());
         let choose = |cwd: &str, cwd_optional| {
-            StartDir::choose(&Spec { cwd: Some(cwd.to_owned()), cwd_optional, ..Spec::default() }, own, "b")
+            StartDir::choose(&Spec { cwd: Some(cwd.to_owned()), cwd_optional, ..Spec::default() }, own, "b", None)
         };
         assert_eq!(choose(&there, true), Ok(StartDir { path: there.clone().into(), instead_because: None }));
         let because = "/no/such/dir does not exist on node b".to_owned();
@@ -107,14 +121,17 @@ mod tests {
         for wrong in [&missing, "/dev/null"] {
             assert!(choose(wrong, false).unwrap_err().contains(wrong));
         }
-        assert_eq!(StartDir::choose(&Spec::default(), own, "b").unwrap().path, own);
+        assert_eq!(StartDir::choose(&Spec::default(), own, "b", None).unwrap().path, own);
     }
 
     #[test]
     fn joined_search_path_has_no_duplicates() {
         let node = OsStr::new("/opt/bin:/usr/bin:/bin");
-        assert_eq!(search_path(Some("/home/ana/venv/bin:/usr/bin"), node), "/home/ana/venv/bin:/usr/bin:/opt/bin:/bin");
-        assert_eq!(search_path(None, node), node);
-        assert_eq!(search_path(Some(""), node), node);
+        assert_eq!(
+            search_path(Some("/home/ana/venv/bin:/usr/bin"), node, None),
+            "/home/ana/venv/bin:/usr/bin:/opt/bin:/bin"
+        );
+        assert_eq!(search_path(None, node, None), node);
+        assert_eq!(search_path(Some(""), node, None), node);
     }
 }

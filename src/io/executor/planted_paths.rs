@@ -1,0 +1,81 @@
+//! Finds directories that the job of one person has created to catch the jobs of others.
+//!
+//! A job brings the working directory and the `PATH` of its submitter. If such a path is below a directory like `/tmp` and
+//! missing on a node, any job can create it there, and put its own programs into it. Therefore a node ignores a path if
+//! both of these hold for one of its parts:
+//!
+//! - Everyone may write to the directory above the part.
+//! - The part belongs to the OS user of other people's jobs, or is missing and could be created later.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use super::identity::{Account, is_isolated_user};
+use crate::model::roster::{Permission, Role};
+
+/// Paths with more parts are not used, because their check would take too long.
+const MAX_DEPTH: usize = 64;
+
+/// The OS users whose directories a job must not use.
+#[derive(Debug)]
+pub(super) struct OtherUsers {
+    /// The user of the job.
+    own: u32,
+    /// The users that tokens name. Isolated users count in any case.
+    named: Vec<String>,
+}
+
+impl OtherUsers {
+    /// Returns `None` if only administrators can submit jobs. `own` is the user id of the job.
+    pub(super) fn new(own: u32, mut tokens: Vec<Permission>) -> Option<Self> {
+        tokens.retain(|token| token.role == Role::Submit);
+        (!tokens.is_empty())
+            .then(|| Self { own, named: tokens.into_iter().filter_map(|token| token.os_user).collect() })
+    }
+
+    /// Whether one of the users has created the absolute `path` or its target, or could do so. Blocks.
+    pub(super) fn may_control(&self, path: &Path) -> bool {
+        let has_planted_part = |path: &Path| {
+            path.ancestors().nth(MAX_DEPTH).is_some() || path.ancestors().any(|part| self.is_planted(part))
+        };
+        path.is_absolute()
+            && (has_planted_part(path)
+                || fs::canonicalize(path).is_ok_and(|target| target != path && has_planted_part(&target)))
+    }
+
+    fn is_planted(&self, part: &Path) -> bool {
+        let is_public = |dir: &Path| fs::metadata(dir).is_ok_and(|found| found.mode() & 0o002 != 0);
+        part.parent().is_some_and(is_public)
+            && fs::symlink_metadata(part).ok().is_none_or(|found| self.contains(found.uid()))
+    }
+
+    fn contains(&self, uid: u32) -> bool {
+        let has_uid = |user: &String| Account::of(user).is_ok_and(|account| account.identity.uid == uid);
+        uid != self.own && (is_isolated_user(uid) || self.named.iter().any(has_uid))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn directory_of_another_person_in_a_public_one_is_not_used() {
+        let public = tempfile::tempdir().unwrap();
+        fs::set_permissions(&public, fs::Permissions::from_mode(0o1777)).unwrap();
+        let [made, missing, link] = ["venv/bin", "other/bin", "link"].map(|path| public.path().join(path));
+        fs::create_dir_all(&made).unwrap();
+        symlink("/usr", &link).unwrap();
+        let maker = rustix::process::geteuid().as_raw();
+        let controlled = |own, named: u32| {
+            let others = OtherUsers { own, named: vec![named.to_string()] };
+            [&made, &link, &missing, Path::new("/usr/missing")].map(|path| others.may_control(path))
+        };
+        assert_eq!(controlled(maker + 1, maker), [true, true, true, false]);
+        assert_eq!(controlled(maker, maker), [false, false, true, false]);
+        assert_eq!(controlled(maker + 1, maker + 2), [false, false, true, false]);
+    }
+}
