@@ -89,7 +89,7 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     if let [id] = ids.as_slice() {
         let answer = client.ask(&cancel_request(id, args.reason.as_deref())).await?;
         let job: Job = answer.read()?;
-        print_cancelled(session, &job.id, job.state, &answer.body)?;
+        session.printer.line(&cancelled_text(session, &job.id, job.state, &answer.body))?;
         return Ok(exit::SUCCESS);
     }
     if ids.is_empty() {
@@ -110,11 +110,15 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     let mut code = exit::SUCCESS;
     for ids in ids.chunks(MAX_JOBS_PER_REQUEST) {
         let body = json!({"jobs": ids, "reason": args.reason});
+        let mut lines = Vec::new();
         for raw in ask_for_many(&client, Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body)).await? {
-            match serde_json::from_value(raw.clone())? {
-                CancelOutcome::Cancelled { id, state } => print_cancelled(session, &id, state, &raw)?,
+            match CancelOutcome::deserialize(&raw)? {
+                CancelOutcome::Cancelled { id, state } => lines.push(cancelled_text(session, &id, state, &raw)),
                 CancelOutcome::Refused { error } => code = report_refusal(error.into_failure()),
             }
+        }
+        if !lines.is_empty() {
+            session.printer.line(&lines.join("\n"))?;
         }
     }
     Ok(code)
@@ -200,16 +204,14 @@ enum CancelOutcome {
     Cancelled { id: String, state: JobState },
 }
 
-fn print_cancelled(session: &Session, id: &str, state: JobState, raw: &Value) -> Result<(), Failure> {
+fn cancelled_text(session: &Session, id: &str, state: JobState, raw: &Value) -> String {
     match session.printer.form {
-        OutputForm::Table | OutputForm::Wide if state.is_terminal() => {
-            session.printer.line(&format!("{id}  {}", state.as_str()))?;
-        }
-        OutputForm::Table | OutputForm::Wide => session.printer.line(&format!("{id}  is being cancelled"))?,
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(raw)?,
-        OutputForm::Id => session.printer.line(id)?,
+        OutputForm::Table | OutputForm::Wide if state.is_terminal() => format!("{id}  {}", state.as_str()),
+        OutputForm::Table | OutputForm::Wide => format!("{id}  is being cancelled"),
+        OutputForm::Json => format!("{raw:#}"),
+        OutputForm::Jsonl => raw.to_string(),
+        OutputForm::Id => id.to_owned(),
     }
-    Ok(())
 }
 
 /// Prints the new job, and returns its id.
@@ -257,11 +259,22 @@ async fn matching(client: &Client, states: &[JobState], name: Option<&str>) -> R
     Ok(ids)
 }
 
-/// Returns the jobs that did not succeed, of all jobs that `--after` connects with these.
+/// Returns the jobs that did not succeed, of all jobs that `--after` connects with these. Only the jobs of the
+/// same people count: anybody can submit a job that connects two unrelated ones.
 async fn unsuccessful_in_flow(session: &Session, client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
+    let (mut next, mut submitters) = (Vec::new(), Vec::new());
+    for job in jobs {
+        let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(job)?))).await?;
+        submitters.push(job.spec["submitted_by"].clone());
+        next.push(job.id);
+    }
+    let is_of_submitters = |job: &Job| submitters.contains(&job.spec["submitted_by"]);
     let mut dependents: BTreeMap<String, Job> = BTreeMap::new();
     let mut connected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let missing = for_each_job(client, Request::get("/v1/jobs").query("dependent", "true"), |job: Job| {
+        if !is_of_submitters(&job) {
+            return;
+        }
         for after in job.spec["after"].as_array().into_iter().flatten().filter_map(Value::as_str) {
             let after = after.split(':').next().unwrap_or(after).to_owned();
             connected.entry(after.clone()).or_default().insert(job.id.clone());
@@ -274,10 +287,7 @@ async fn unsuccessful_in_flow(session: &Session, client: &Client, jobs: &[String
         let message = format!("no node answered for the jobs of {}", missing.join(", "));
         return Err(Failure::new(Kind::Unreachable, message).with_hint("wait until these nodes are back"));
     }
-    let (mut flow, mut next) = (BTreeSet::new(), Vec::new());
-    for job in jobs {
-        next.push(session.resolve(client, job).await?);
-    }
+    let mut flow = BTreeSet::new();
     while let Some(job) = next.pop() {
         if flow.insert(job.clone()) {
             next.extend(connected.get(&job).into_iter().flatten().cloned());
@@ -288,7 +298,8 @@ async fn unsuccessful_in_flow(session: &Session, client: &Client, jobs: &[String
         let job = match dependents.remove(&id) {
             Some(job) => job,
             None => match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
-                Ok(job) => job,
+                Ok(job) if is_of_submitters(&job) => job,
+                Ok(_) => continue,
                 // The job has expired. The new jobs do not wait for it.
                 Err(failure) if failure.kind == Kind::NotFound => continue,
                 Err(failure) => return Err(failure),
