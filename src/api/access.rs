@@ -222,6 +222,8 @@ fn check_caller(app: &App, needed: Option<Role>, request: &Request) -> Result<Re
         Requester::Trusted
     } else if let Some(token) = token_in(request.headers())?.filter(|_| needed.is_some()) {
         Requester::Token(check_token(app, connection, &token)?)
+    } else if pulls_image(request.headers()) {
+        return Err(ApiError::forbidden("this node is no registry of container images"));
     } else if connection.client.is_trusted(own) {
         Requester::Trusted
     } else {
@@ -241,6 +243,13 @@ fn check_caller(app: &App, needed: Option<Role>, request: &Request) -> Result<Re
         }
         Requester::Trusted | Requester::Stranger => Err(refuse_without_token(app, connection, own)),
     }
+}
+
+/// Whether a container engine sends the request. The engine runs as root, but the registry of any job can redirect it to this
+/// node. A registry cannot change the header `User-Agent`.
+fn pulls_image(headers: &HeaderMap) -> bool {
+    let agent = headers.get(header::USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
+    ["docker/", "containerd/", "containers/"].iter().any(|engine| agent.starts_with(engine.as_bytes()))
 }
 
 fn refuse_without_token(app: &App, connection: Connection, own: u32) -> ApiError {

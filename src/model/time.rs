@@ -231,8 +231,12 @@ pub mod duration {
         if let Ok(seconds) = text.parse::<f64>() {
             return from_seconds(seconds);
         }
-        humantime::parse_duration(text)
-            .map_err(|_| format!("`{text}` is not a duration: write \"1m30s\", \"500ms\" or a number of seconds"))
+        // Version 2.4 of the library panics if the sum is exactly 2^64 seconds.
+        let parsed = std::panic::catch_unwind(|| humantime::parse_duration(text).ok());
+        parsed
+            .ok()
+            .flatten()
+            .ok_or_else(|| format!("`{text}` is not a duration: write \"1m30s\", \"500ms\" or a number of seconds"))
     }
 
     fn from_seconds(seconds: f64) -> Result<Duration, String> {
@@ -324,6 +328,7 @@ mod tests {
         assert!(duration::parse("soon").is_err());
         assert!(duration::parse("NaN").is_err());
         assert!(duration::parse("1e300").is_err());
+        assert!(duration::parse("18446744073709551615s 1000000000ns").is_err());
     }
 
     #[test]

@@ -220,3 +220,15 @@ async fn docker_daemon_restart_costs_at_most_one_attempt() {
     assert!(sleepers(&sleep).is_empty());
     wait_until_no_containers(&docker).await;
 }
+
+#[tokio::test]
+async fn health_check_of_an_image_is_turned_off() {
+    let Some(docker) = Docker::start() else { return };
+    let cluster = cluster_with(&docker, 1).await;
+    let sleep = long_sleep();
+    cluster.submit(0, container_spec(&format!("exec sleep {sleep}"))).await;
+    wait_for_one(&sleep, seconds(30)).await;
+    let id = docker.ask(&["ps", "--quiet"]).unwrap();
+    let check = docker.ask(&["inspect", "--format", "{{.Config.Healthcheck.Test}}", id.trim()]).unwrap();
+    assert_eq!(check.trim(), "[NONE]");
+}

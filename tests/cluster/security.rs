@@ -568,3 +568,10 @@ async fn unencrypted_connections_get_no_answer() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn docker_that_was_redirected_to_a_node_gets_no_answer() {
+    let cluster = Cluster::of(1).await;
+    let request = cluster.request(0, Method::GET, "/v1/jobs").header("User-Agent", "docker/28.2.2 go/go1.24.3");
+    assert_eq!(request.send().await.unwrap().status(), 403);
+}
