@@ -127,7 +127,9 @@ impl TestExecutor {
         loop {
             match self.next_event().await {
                 // On a slow machine, a log tail may be reported in between.
-                PodEvent::Started { .. } | PodEvent::Postponed { .. } | PodEvent::Reported { report: PodReport::Output { .. }, .. } => {}
+                PodEvent::Started { .. }
+                | PodEvent::Postponed { .. }
+                | PodEvent::Reported { report: PodReport::Output { .. }, .. } => {}
                 PodEvent::Reported { key, report } => {
                     assert_eq!(key, KEY);
                     return report;

@@ -60,6 +60,14 @@ pub(super) struct ListView {
     jobs: Vec<ListedJobView>,
 }
 
+/// The values of the parameter `fields`.
+#[derive(Debug, Clone, Copy)]
+enum Fields {
+    All,
+    Short,
+    Row,
+}
+
 /// Jobs as JSON, each followed by a comma.
 struct WrittenJobs {
     json: Vec<u8>,
@@ -76,7 +84,7 @@ struct WrittenJobs {
         ("name" = Option<String>, Query, description = "Only jobs whose name matches this pattern: `*` stands for any text, `?` for one character"),
         ("node" = Option<String>, Query, description = "Only jobs whose latest attempt is on this node (id or name)"),
         ("overlapped" = Option<bool>, Query, description = "Only jobs with attempts that ran, or may have run, at the same time, also tasks of arrays"),
-        ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job"),
+        ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest"),
         ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
         ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs"),
@@ -115,9 +123,10 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         queue: query.take("queue", |text| Ok(text.to_owned()))?,
         dependent: query.take_flag("dependent")?,
     };
-    let is_short = query.take("fields", |text| match text {
-        "short" => Ok(true),
-        _ => Err(format!("`{text}` is invalid: use `short`, or leave it out")),
+    let fields = query.take("fields", |text| match text {
+        "short" => Ok(Fields::Short),
+        "row" => Ok(Fields::Row),
+        _ => Err(format!("`{text}` is invalid: use `short` or `row`, or leave it out")),
     })?;
     let limit = query.take("limit", |text| match text.parse::<u32>() {
         Ok(limit) if (1..=MAX_LIMIT).contains(&limit) => Ok(limit),
@@ -130,7 +139,7 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let _turn = app.turn(Work::ManyJobs).await;
     let listing =
         Arc::new(app.in_time(app.handle().list_encoded(filter, after, limit.unwrap_or(DEFAULT_LIMIT))).await?);
-    let jobs = write_page(&listing, &snapshot, is_short == Some(true)).await?;
+    let jobs = write_page(&listing, &snapshot, fields.unwrap_or(Fields::All)).await?;
     let is_cut = jobs.count < listing.records.len();
     let next = if is_cut { Some(listing.records[jobs.count - 1].position()) } else { listing.next() };
     let missing: Vec<NodeId> = listing.missing.iter().copied().collect();
@@ -146,11 +155,11 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
 async fn write_page(
     page: &Arc<JobPage<EncodedJob>>,
     snapshot: &Arc<Snapshot>,
-    are_short: bool,
+    fields: Fields,
 ) -> Result<WrittenJobs, ApiError> {
     let write = async |range: Range<usize>| {
         let (page, snapshot, requester) = (Arc::clone(page), Arc::clone(snapshot), Requester::current());
-        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, are_short));
+        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields));
         tokio::task::spawn_blocking(writing).await.map_err(cannot_write)?
     };
     let count = page.records.len();
@@ -166,13 +175,14 @@ async fn write_page(
 }
 
 /// Writes jobs until they exceed [`MAX_LIST_BYTES`].
-fn write_jobs(records: &[EncodedJob], snapshot: &Snapshot, are_short: bool) -> Result<WrittenJobs, ApiError> {
+fn write_jobs(records: &[EncodedJob], snapshot: &Snapshot, fields: Fields) -> Result<WrittenJobs, ApiError> {
     let mut written = WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0 };
     while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
         let record = record.decode()?;
-        let view = match are_short {
-            true => ListedJobView::Short(Box::new(ShortJobView::new(&record, snapshot))),
-            false => ListedJobView::Full(Box::new(JobView::of_listed(&record, snapshot))),
+        let view = match fields {
+            Fields::Row => ListedJobView::Short(Box::new(ShortJobView::without_reason(&record, snapshot))),
+            Fields::Short => ListedJobView::Short(Box::new(ShortJobView::new(&record, snapshot))),
+            Fields::All => ListedJobView::Full(Box::new(JobView::of_listed(&record, snapshot))),
         };
         serde_json::to_writer(&mut written.json, &view).map_err(cannot_write)?;
         written.json.push(b',');

@@ -155,11 +155,11 @@ pub(super) struct JobView {
 pub(super) enum ListedJobView {
     /// The default.
     Full(Box<JobView>),
-    /// With `fields=short`.
+    /// With `fields=short` or `fields=row`.
     Short(Box<ShortJobView>),
 }
 
-/// The most important fields of a job, for long lists.
+/// The most important fields of a job, for long lists. Fields without a value are left out.
 #[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
 pub(super) struct ShortJobView {
     /// ID of the job.
@@ -169,18 +169,23 @@ pub(super) struct ShortJobView {
     title: String,
     /// State of the job.
     state: JobState,
-    /// Why the job is in this state, in a sentence.
+    /// Why the job is in this state, in a sentence. `fields=row` leaves it out.
     #[schema(example = "attempt 2 runs on node-b")]
-    reason: String,
-    /// The condition that a pending job waits for. Null in every other state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// The condition that a pending job waits for. `fields=row` leaves it out.
+    #[serde(skip_serializing_if = "Option::is_none")]
     waiting_for: Option<WaitingFor>,
-    /// The node of the latest attempt. Null if there is none.
+    /// The node of the latest attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<NodeRef>,
     /// Number of attempts.
     attempts: usize,
-    /// Number of the attempt on `node`. Null if there is none.
+    /// Number of the attempt on `node`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
     /// The progress that the job last reported.
+    #[serde(skip_serializing_if = "Option::is_none")]
     progress: Option<ProgressView>,
     /// The tasks of an array, by state.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -205,25 +210,36 @@ pub(super) struct ShortJobView {
     /// Time of the submit.
     #[schema(value_type = String, format = DateTime)]
     submitted_at: Timestamp,
-    /// Start of the first attempt. Null if no attempt has started.
+    /// Start of the first attempt.
     #[schema(value_type = Option<String>, format = DateTime)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     started_at: Option<Timestamp>,
-    /// End of the job. Null if the job has not ended.
+    /// End of the job.
     #[schema(value_type = Option<String>, format = DateTime)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     ended_at: Option<Timestamp>,
 }
 
 impl ShortJobView {
     pub(super) fn new(record: &Job, snapshot: &Snapshot) -> Self {
         let (names, now) = (Names(&snapshot.view), snapshot.now.wall);
-        let latest = record.representative_attempt();
         let pending = pending_reason(record, names.0, now, None);
+        Self {
+            reason: Some(reason::of(record, pending.as_ref(), names, now)),
+            waiting_for: pending.map(|reason| reason.waiting_for),
+            ..Self::without_reason(record, snapshot)
+        }
+    }
+
+    pub(super) fn without_reason(record: &Job, snapshot: &Snapshot) -> Self {
+        let (names, now) = (Names(&snapshot.view), snapshot.now.wall);
+        let latest = record.representative_attempt();
         Self {
             id: record.id,
             title: record.spec().title(),
             state: record.state(),
-            reason: reason::of(record, pending.as_ref(), names, now),
-            waiting_for: pending.map(|reason| reason.waiting_for),
+            reason: None,
+            waiting_for: None,
             node: latest.map(|attempt| NodeRef::new(attempt.claim.executor.node, names)),
             attempts: record.attempts.len(),
             attempt: latest.map(|attempt| attempt.claim.number),

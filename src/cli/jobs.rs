@@ -138,7 +138,7 @@ async fn list(
             ("node", args.node.as_deref()),
             ("array", array),
             ("queue", args.queue.as_deref()),
-            ("fields", is_short.then_some("short")),
+            ("fields", is_short.then_some("row")),
             ("cursor", cursor),
         ] {
             if let Some(value) = value {

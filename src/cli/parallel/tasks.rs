@@ -149,7 +149,7 @@ struct ListedTask {
 /// Returns the numbers of the tasks that have ended. With `is_live`, also those that run.
 async fn listed_tasks(client: &Client, array: ObjectId, is_live: bool) -> Result<Vec<u32>, Failure> {
     let mut numbers = Vec::new();
-    let list = Request::get("/v1/jobs").query("array", array).query("fields", "short");
+    let list = Request::get("/v1/jobs").query("array", array).query("fields", "row");
     for_each_job(client, list, |task: ListedTask| {
         let has_output = match task.state {
             JobState::Pending | JobState::Cancelled => false,
