@@ -31,6 +31,9 @@ const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of jobs on one page of a list.
 const PAGE_SIZE: u32 = 1_000;
 
+/// A list reserves space for up to so many jobs, so that it is not copied while it grows. Unused space takes no memory.
+const MAX_RESERVED_ENTRIES: usize = 1 << 18;
+
 /// `flockwork ps`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PsArgs {
@@ -147,7 +150,7 @@ async fn list(
         }
         request
     };
-    let (mut entries, mut missing) = (Vec::new(), Vec::new());
+    let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
     let mut body = client.read_body(&request(None, wanted)).await?;
     loop {
         // The node writes the next page while this one is read.
@@ -190,7 +193,7 @@ fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> 
             return Ok(entry_of(printer, now, ListedJob::from(Job::deserialize(&raw)?), raw));
         }
         let id = raw["id"].as_str().unwrap_or_default().to_owned();
-        Ok(Entry { id, raw, row: Vec::new(), state: 0 })
+        Ok(Entry { id, raw, row: String::new(), state: 0 })
     };
     read_page(body, entry)
 }
@@ -221,7 +224,7 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
     let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then_some(now));
     let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
     let state = state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run));
-    let row = vec![
+    let row = [
         job.short_id(),
         printer.paint(job.state.as_str(), Tone::of_job(job.state)),
         place,
@@ -230,7 +233,7 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
         span_between(job.started_at, ran_until),
         if printer.form == OutputForm::Wide { printable(&job.title).into_owned() } else { shortened(&job.title, 48) },
     ];
-    Entry { id: job.id, raw, row, state }
+    Entry { id: job.id, raw, row: row.join("\t"), state }
 }
 
 pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {

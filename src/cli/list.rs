@@ -35,8 +35,8 @@ pub(crate) struct Entry {
     pub(crate) id: String,
     /// The answer of the node, for the output as JSON.
     pub(crate) raw: Value,
-    /// The cells of the table.
-    pub(crate) row: Vec<String>,
+    /// The cells of the table, separated by tabs. One text takes a fifth of the memory of seven.
+    pub(crate) row: String,
     /// Differs after a change that `--watch` shows in a pipe. The ages in `row` do not count.
     pub(crate) state: u64,
 }
@@ -53,11 +53,13 @@ impl List {
                 printer.json(&Value::Array(self.entries.into_iter().map(|entry| entry.raw).collect()))?;
             }
             OutputForm::Jsonl | OutputForm::Id => print_entries(printer, self.entries.iter())?,
-            OutputForm::Table | OutputForm::Wide => {
-                printer.table(&self.header, self.texts, self.entries.into_iter().map(|entry| entry.row).collect())?;
-            }
+            OutputForm::Table | OutputForm::Wide => printer.line(&self.table(printer))?,
         }
         Ok(())
+    }
+
+    fn table(&self, printer: Printer) -> String {
+        printer.format_rows(&self.header, self.texts, self.entries.iter().map(|entry| entry.row.split(['\t'])))
     }
 }
 
@@ -66,7 +68,7 @@ fn print_entries<'a>(printer: Printer, entries: impl Iterator<Item = &'a Entry>)
     let line = |entry: &Entry| match printer.form {
         OutputForm::Json | OutputForm::Jsonl => entry.raw.to_string(),
         OutputForm::Id => entry.id.clone(),
-        OutputForm::Table | OutputForm::Wide => entry.row.join("  "),
+        OutputForm::Table | OutputForm::Wide => entry.row.replace('\t', "  "),
     };
     let lines: Vec<String> = entries.map(line).collect();
     if !lines.is_empty() {
@@ -113,8 +115,7 @@ pub(crate) async fn watch(
 
 /// Replaces the table on the terminal. Leaves out what does not fit.
 fn draw(printer: Printer, list: List) -> Result<(), Failure> {
-    let rows = list.entries.into_iter().map(|entry| entry.row).collect();
-    let table = printer.format_table(&list.header, list.texts, rows);
+    let table = list.table(printer);
     let height = usize::from(Term::stdout().size().0).saturating_sub(1);
     // `\x1b[H` moves the cursor to the top left corner, `\x1b[K` clears the rest of a line and `\x1b[J` that of the
     // screen. So the table does not flicker.

@@ -208,7 +208,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
             if printer.form == OutputForm::Wide { printable(&labels).into_owned() } else { shortened(&labels, 40) },
             printable(&node.version).into_owned(),
         ]);
-        Entry { id: node.id, raw, row, state: state_hash(&state) }
+        Entry { id: node.id, raw, row: row.join("\t"), state: state_hash(&state) }
     };
     let entries = nodes.into_iter().map(entry).collect();
     let mut header = vec!["NAME", "ID", "STATE", "STATUS", "SLOTS", "CPUS", "MEMORY"];

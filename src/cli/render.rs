@@ -162,13 +162,21 @@ impl Printer {
 
     /// Returns a table as text. No cell takes two lines. On a narrow terminal, columns of free text are cut first, with
     /// `…`. Then other columns are left out, from the right, and the header ends with `…`.
-    pub(crate) fn format_table(self, header: &[&str], texts: &[&str], mut rows: Vec<Vec<String>>) -> String {
-        if header.iter().any(|title| !title.is_empty()) {
-            rows.insert(0, header.iter().map(|title| self.paint(title, Tone::Faint)).collect());
-        }
-        let column = |(at, title)| Column { at, width: 0, is_text: texts.contains(title) };
+    pub(crate) fn format_table(self, header: &[&str], texts: &[&str], rows: Vec<Vec<String>>) -> String {
+        self.format_rows(header, texts, rows.iter().map(|row| row.iter().map(String::as_str)))
+    }
+
+    /// Like [`format_table`](Self::format_table), for rows in any form.
+    pub(crate) fn format_rows<'a>(
+        self,
+        header: &[&str],
+        texts: &[&str],
+        mut rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>> + Clone,
+    ) -> String {
+        let column =
+            |(at, title): (usize, &&str)| Column { at, width: text_width(title), is_text: texts.contains(title) };
         let mut columns: Vec<Column> = header.iter().enumerate().map(column).collect();
-        for row in &rows {
+        for row in rows.clone() {
             for (column, cell) in columns.iter_mut().zip(row) {
                 column.width = column.width.max(text_width(cell));
             }
@@ -177,15 +185,19 @@ impl Printer {
             Some(total_width) => fit_columns(columns, total_width),
             None => columns,
         };
-        let (mut table, mut rows) = (String::new(), rows.into_iter());
-        let Some(first) = rows.next() else { return table };
-        push_row(&mut table, &shown, &first);
+        let mut table =
+            String::with_capacity(rows.len() * shown.iter().map(|column| column.width + GAP).sum::<usize>());
+        if header.iter().any(|title| !title.is_empty()) {
+            push_row(&mut table, &shown, header.iter().map(|title| self.paint(title, Tone::Faint)));
+        } else if let Some(first) = rows.next() {
+            push_row(&mut table, &shown, first);
+        }
         if shown.len() < header.len() && self.columns.is_some_and(|width| measure_text_width(&table) + GAP < width) {
             table.push_str("  …");
         }
         for row in rows {
             table.push('\n');
-            push_row(&mut table, &shown, &row);
+            push_row(&mut table, &shown, row);
         }
         table
     }
@@ -244,9 +256,11 @@ fn text_width(text: &str) -> usize {
     if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) { text.len() } else { measure_text_width(text) }
 }
 
-fn push_row(table: &mut String, columns: &[Column], row: &[String]) {
+fn push_row(table: &mut String, columns: &[Column], row: impl Iterator<Item = impl AsRef<str>>) {
+    let mut cells = row.enumerate();
     for column in columns {
-        let cell = row.get(column.at).map_or("", String::as_str);
+        let Some((_, cell)) = cells.find(|(at, _)| *at == column.at) else { break };
+        let cell = cell.as_ref();
         let mut width = text_width(cell);
         if width <= column.width {
             table.push_str(cell);
