@@ -203,10 +203,22 @@ pub(super) async fn take_slot(State(app): State<App>, request: Request, next: Ne
         let body = input::read_body(&app, &parts, body).await?;
         Ok::<_, ApiError>((body, app.short_slot()?))
     };
-    match admitted.await {
-        Ok((body, _slot)) => next.run(Request::from_parts(parts, body.bytes.clone().into())).await,
-        Err(error) => error.into_response(),
+    let (body, slot) = match admitted.await {
+        Ok(admitted) => admitted,
+        Err(error) => return error.into_response(),
+    };
+    let answering = async move {
+        let response = next.run(Request::from_parts(parts, body.bytes.clone().into())).await;
+        drop((body, slot));
+        response
+    };
+    let requester = Requester::current();
+    if requester.role() == Some(Role::Admin) {
+        return answering.await;
     }
+    // If the client closes its connection, the node still does the work. So the request must keep its slot and its turns.
+    let answered = tokio::spawn(requester.handles(answering)).await;
+    answered.unwrap_or_else(|error| ApiError::internal(error.to_string()).into_response())
 }
 
 fn connection_of(request: &Request) -> Connection {

@@ -20,6 +20,7 @@ use super::errors::{ApiError, ErrorView};
 use super::input::{JobPath, NoQuery};
 use super::nodes::{since, state_word};
 use super::reason::Names;
+use super::turns::Work;
 use super::views::{JobView, NodeRef, clock_as_text};
 use crate::model::id::{Generation, Incarnation, NodeId, ObjectId, Partition};
 use crate::model::job::Job;
@@ -590,6 +591,7 @@ pub(super) async fn copies(
 type ReplicaCopy = Result<Option<Arc<Job>>, RequestError>;
 
 async fn read_copy(app: &App, node: NodeId, job: ObjectId) -> (NodeId, ReplicaCopy) {
+    let _turn = app.turn(Work::OneJob).await;
     let copy = match app.handle().ask_node(node, Request::Copy(job.into())).await {
         Ok(Response::Copy(copy)) => Ok(copy),
         Ok(_) => Err(RequestError::new(ErrorCode::Internal, "the node sent no copy of a job")),

@@ -71,6 +71,10 @@ impl SpecBudget {
         let bytes = spec.memory_bytes();
         self.subtract(bytes + if spec.array.is_some() || spec.schedule.is_some() { COST_OF_CHECK } else { 0 });
         check(&spec)?;
+        if spec.array.as_ref().is_some_and(|array| array.has_many_repeats()) {
+            self.subtract(BUDGET_OF_OTHERS / 4);
+            return Err(ApiError::invalid("array.range", "repeats most of its numbers: name each number once"));
+        }
         let TaskMemory { largest, total } = match spec.schedule {
             Some(_) => TaskMemory { largest: bytes, total: 0 },
             // An invalid task may be found only after a second.

@@ -35,6 +35,9 @@ const LARGE_ARRAY_TASKS_PER_JOB: u32 = 100;
 /// The maximum size of the standard input of all tasks together, in bytes. Each task has a copy of its own.
 const MAX_STDIN_BYTES: usize = 256 << 20;
 
+/// A range may repeat its numbers at will if it names at most so many.
+const FEW_NUMBERS: u64 = 1_000;
+
 /// The longest text for the numbers of a job with several tasks: two numbers with ten digits, and a dash.
 const MAX_NUMBERS_TEXT: usize = 21;
 
@@ -104,6 +107,13 @@ impl Array {
         if self.tasks_per_job.is_none() && self.parts().is_ok_and(|parts| length_of(&parts) > MAX_TASKS as u64) {
             self.tasks_per_job = Some(LARGE_ARRAY_TASKS_PER_JOB);
         }
+    }
+
+    /// Whether `range` names its numbers more than twice on average. Reading it then takes far longer than its size shows.
+    pub fn has_many_repeats(&self) -> bool {
+        let named = self.parts().map_or(0, |parts| length_of(&parts));
+        let most = |jobs: ArrayJobs| 2 * jobs.numbers.len() as u64 * u64::from(self.tasks_per_job());
+        named > FEW_NUMBERS && self.jobs().is_ok_and(|jobs| named > most(jobs))
     }
 
     /// The numbers of the jobs, in ascending order. A job has the number of its first task.
@@ -745,5 +755,11 @@ mod tests {
         assert_eq!((task.name.as_deref(), task.env["FILE"].as_str()), (Some("zip a {#} b"), "a {#} b"));
         assert_eq!((task.env["FLOCKWORK_TASK"].as_str(), &task.payload.unwrap()["file"][0]), ("2", &"a {#} b".into()));
         assert_eq!((task.key, task.array, task.parallel), (None, None, None));
+    }
+
+    #[test]
+    fn long_range_may_repeat_only_some_numbers() {
+        let ranges = ["1,1,1".to_owned(), "1-5000,4000-9000".to_owned(), ["1-256"; 256].join(",")];
+        assert_eq!(ranges.map(|range| Array::of_range(range).has_many_repeats()), [false, false, true]);
     }
 }

@@ -23,6 +23,7 @@ use super::job::{Job, JobState, Seal, StopKind, StopRequest, Submission, Version
 use super::request::JobFilter;
 use super::spec::{Driver, Spec};
 use super::time::Timestamp;
+use super::wire::memory_for;
 
 /// The values of a record that can be read without unpacking it. A summary takes six bytes, because there may be
 /// millions.
@@ -183,6 +184,18 @@ thread_local! {
 /// The size of the hints in front of the compressed bytes, see [`Packed::may_match`].
 const HINT_BYTES: usize = 4;
 
+/// Records up to this length have the weight 1, in bytes.
+const MAX_UNWEIGHED_BYTES: usize = 768;
+
+/// The memory of a typical unpacked record as [`memory_for`] estimates it, in bytes.
+pub const BYTES_PER_WEIGHT: usize = 4 << 10;
+
+/// Returns the *weight* of an encoded record: how many typical records take as long to decode, compare or encode. The length
+/// does not show this, because many short texts take far longer than one long text.
+pub fn weight_of(encoded: &[u8]) -> usize {
+    if encoded.len() <= MAX_UNWEIGHED_BYTES { 1 } else { (memory_for(encoded) / BYTES_PER_WEIGHT).max(1) }
+}
+
 impl Packer {
     /// Encodes the record and returns its canonical bytes. They are valid until the next call.
     pub fn encode(&mut self, record: &Job) -> &[u8] {
@@ -196,24 +209,24 @@ impl Packer {
         self.pack_encoded(record)
     }
 
-    /// Packs the record whose encoded bytes are in `self.encoded`.
-    fn pack_encoded(&mut self, record: &Job) -> Packed {
+    /// Packs the record of the last call of [`encode`](Self::encode).
+    pub fn pack_encoded(&mut self, record: &Job) -> Packed {
         // A random id does not compress, and `unpack` gets the id as an argument. Zeros are in the dictionary.
         if self.encoded.get(1..ID_AT) == Some(ID_PREFIX)
             && let Some(id) = self.encoded.get_mut(ID_AT..ID_AT + ID_BYTES)
         {
             id.fill(0);
         }
-        let mut size = [0; 10];
-        let size = written_size(self.encoded.len() as u64, &mut size);
-        let head = HINT_BYTES + size.len();
-        self.compressed.resize(head + lz4_flex::block::get_maximum_output_size(self.encoded.len()), 0);
-        let (hints, rest) = self.compressed.split_at_mut(HINT_BYTES);
-        hints[..2].copy_from_slice(&name_hint(record.spec().name.as_deref()).to_le_bytes());
-        hints[2..].copy_from_slice(&node_hint(node_of(record)).to_le_bytes());
-        rest[..size.len()].copy_from_slice(size);
+        let packed = &mut self.compressed;
+        packed.clear();
+        packed.extend(name_hint(record.spec().name.as_deref()).to_le_bytes());
+        packed.extend(node_hint(node_of(record)).to_le_bytes());
+        packed.extend(written_size(self.encoded.len() as u64, &mut [0; 10]));
+        packed.extend(written_size(weight_of(&self.encoded) as u64, &mut [0; 10]));
+        let head = packed.len();
+        packed.resize(head + lz4_flex::block::get_maximum_output_size(self.encoded.len()), 0);
         let length =
-            lz4_flex::block::compress_into_with_dict(&self.encoded, &mut rest[size.len()..], &COMPRESSION_DICTIONARY)
+            lz4_flex::block::compress_into_with_dict(&self.encoded, &mut packed[head..], &COMPRESSION_DICTIONARY)
                 .expect("the output has room for the worst case");
         Packed(Box::from(&self.compressed[..head + length]))
     }
@@ -270,7 +283,7 @@ impl Packed {
     }
 
     fn decompress_into(&self, buffer: &mut [u8]) {
-        let (_, compressed) = read_size(&self.0[HINT_BYTES..]);
+        let (_, compressed) = self.weight_and_content();
         lz4_flex::block::decompress_into_with_dict(compressed, buffer, &COMPRESSION_DICTIONARY)
             .expect("these bytes were compressed in this process and never left it");
     }
@@ -286,6 +299,15 @@ impl Packed {
     /// The size of the encoded record before compression, in bytes.
     pub fn unpacked_len(&self) -> usize {
         read_size(&self.0[HINT_BYTES..]).0
+    }
+
+    /// See [`weight_of`].
+    pub fn weight(&self) -> usize {
+        self.weight_and_content().0
+    }
+
+    fn weight_and_content(&self) -> (usize, &[u8]) {
+        read_size(read_size(&self.0[HINT_BYTES..]).1)
     }
 
     /// The size of the packed record, in bytes.

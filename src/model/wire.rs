@@ -54,8 +54,6 @@ pub const MAX_PROOF_STATEMENTS: usize = 128;
 /// Statements in one [`Frame::Roster`]. They take about 15 MiB.
 pub const MAX_ROSTER_STATEMENTS: usize = 50_000;
 
-/// Total size of the records in one message, in bytes. A single record may be larger.
-pub const MAX_RECORD_BYTES: usize = 4 << 20;
 /// The typical length of an encoded record, in bytes.
 pub const TYPICAL_RECORD_BYTES: usize = 512;
 

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::sync::Semaphore;
 
 use super::handle::Handle;
 use crate::io::executor::{FileReader, FileStore, InputCount};
@@ -20,7 +21,7 @@ use crate::model::blob::Blob;
 use crate::model::file::{FileContent, FileRef, MAX_INPUT_FILES, MAX_PIECES, PIECE_BYTES, check_path};
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::Job;
-use crate::model::request::{ErrorCode, JobFilter, Request, RequestError, Response};
+use crate::model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
 use crate::model::wire::MAX_LIST_RECORDS;
 
 /// The number of pieces of one file that are stored or read at the same time.
@@ -32,16 +33,27 @@ const MAX_DIRECTORY_PATH_BYTES: usize = 2 << 20;
 /// The number of files of a directory that are read at the same time.
 const MAX_PARALLEL_FILES: usize = 8;
 
-/// Stores and reads files. Cheap to clone.
+/// The number of records that are requested at the same time. Each can be a heavy one.
+const MAX_PARALLEL_LOOKUPS: usize = 32;
+
+/// Stores and reads files. Cheap to clone. Clones share their limit of parallel requests.
 #[derive(Debug, Clone)]
 pub struct ClusterFiles {
     handle: Handle,
+    lookups: Arc<Semaphore>,
+    /// Allows one page of tasks in memory at a time.
+    task_list: Arc<Semaphore>,
 }
 
 impl ClusterFiles {
     /// Uses the node behind `handle`.
     pub fn new(handle: Handle) -> Self {
-        Self { handle }
+        Self { handle, lookups: Arc::new(Semaphore::new(MAX_PARALLEL_LOOKUPS)), task_list: Arc::new(Semaphore::new(1)) }
+    }
+
+    async fn look_up(&self, id: ObjectId) -> Result<JobSnapshot, RequestError> {
+        let _turn = self.lookups.acquire().await;
+        self.handle.job(JobIdPrefix::from(id)).await
     }
 
     /// Stores a file. It is kept for a day, and longer while a job refers to it.
@@ -94,7 +106,7 @@ impl ClusterFiles {
     /// # Errors
     /// There is no such file, or no node that has it can be reached.
     pub async fn content(&self, file: FileRef) -> Result<(FileContent, Vec<NodeId>), RequestError> {
-        let (record, holders) = match self.handle.job(JobIdPrefix::from(file.id)).await {
+        let (record, holders) = match self.look_up(file.id).await {
             Ok(found) => (found.record, found.replicas.into_iter().map(|(node, _)| node).collect()),
             Err(error) if error.code == ErrorCode::NotFound => self.find_copy(file).await?,
             Err(error) => return Err(error),
@@ -195,7 +207,7 @@ impl ClusterFiles {
 
     /// Writes the files that a job, or all tasks of an array, left into `dir`.
     async fn write_left(&self, job: ObjectId, dir: &Path, inputs: &InputCount) -> Result<(), RequestError> {
-        let found = self.handle.job(JobIdPrefix::from(job)).await?;
+        let found = self.look_up(job).await?;
         if !found.record.state().is_terminal() {
             // The owner has seen the end of the job, but this replica has not.
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
@@ -229,6 +241,7 @@ impl ClusterFiles {
         let (mut left, mut after) = (BTreeSet::new(), None);
         loop {
             let filter = JobFilter { array: Some(array), ..JobFilter::default() };
+            let _turn = self.task_list.acquire().await;
             let page = self.handle.list(filter, after, MAX_LIST_RECORDS as u32).await?;
             if !page.missing.is_empty() {
                 let message = format!("no node answered for some tasks of the array {array}");

@@ -208,9 +208,10 @@ impl NodeLoop {
                 tokio::task::yield_now().await;
                 yielded_at = Instant::now();
             }
-            let wake = self.wake_at();
+            let (wake, has_backlog) = (self.wake_at(), !incoming.is_empty());
             tokio::select! {
-                taken = inputs.incoming.recv_many(&mut incoming, MAX_INPUTS_PER_ROUND) => {
+                () = std::future::ready(()), if has_backlog => {}
+                taken = inputs.incoming.recv_many(&mut incoming, MAX_INPUTS_PER_ROUND), if !has_backlog => {
                     if taken == 0 { break Stopped::Failed("the transport task has stopped".to_owned()); }
                 }
                 taken = inputs.probes.recv_many(&mut probes, MAX_INPUTS_PER_ROUND) => {
@@ -246,6 +247,8 @@ impl NodeLoop {
             // Handle all inputs that arrived in the meantime in the same round.
             drain_waiting(&mut inputs.incoming, &mut incoming);
             drain_waiting(&mut inputs.probes, &mut probes);
+            drain_waiting(&mut inputs.commands, &mut commands);
+            done.extend(inputs.commits_done.try_recv());
             let now = self.services.clock.now();
             for done in done.drain(..) {
                 if let LoopAction::Stop(why) = self.handle_commit_done(done) {
@@ -256,9 +259,7 @@ impl NodeLoop {
             for (from, probe) in probes.drain(..) {
                 self.peer.handle_probe(now, from, probe, false);
             }
-            for arrived in incoming.drain(..) {
-                self.handle_incoming(arrived);
-            }
+            self.handle_some_incoming(&mut incoming);
             for event in pods.drain(..) {
                 log_pod_event(&event);
                 pass_pod_crash_point(&event);
@@ -286,6 +287,18 @@ impl NodeLoop {
         let wake = [self.peer.poll_timeout(), logs, self.leave_deadline].into_iter().flatten().min();
         let latest = Instant::now() + SNAPSHOT_INTERVAL;
         wake.map_or(latest, |moment| self.services.clock.instant(moment).min(latest))
+    }
+
+    /// Handles messages of other nodes for [`YIELD_INTERVAL`]. The others stay for the next round, so that heavy records
+    /// delay no probe.
+    fn handle_some_incoming(&mut self, incoming: &mut Vec<Incoming>) {
+        let begun = Instant::now();
+        for arrived in incoming.extract_if(.., |_| true) {
+            self.handle_incoming(arrived);
+            if begun.elapsed() >= YIELD_INTERVAL {
+                return;
+            }
+        }
     }
 
     fn handle_incoming(&mut self, arrived: Incoming) {

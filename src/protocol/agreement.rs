@@ -12,15 +12,15 @@ use crate::model::job::Version;
 use crate::model::time::Moment;
 use crate::model::wire::{MAX_CHECK_RECORDS, Message};
 
+use super::records::MAX_LIGHT_WEIGHT;
 use super::sequence_numbers::SequenceNumbers;
 
 /// Maximum number of ended records that one round checks. This bounds the cost when a million of them wait for a
 /// replica that is down.
 const MAX_CHECKED_PER_ROUND: usize = 16_384;
 
-/// A round also ends when its records exceed the usual size by so many bytes in all. A large record takes milliseconds.
-const MAX_EXTRA_BYTES_PER_ROUND: usize = 1 << 20;
-const USUAL_RECORD_BYTES: usize = 4 << 10;
+/// A round also ends when its records exceed the weight of light ones by so much in all.
+const MAX_EXTRA_WEIGHT_PER_ROUND: usize = 2_048;
 
 /// The open questions of an owner, and the answers to earlier ones.
 #[derive(Debug)]
@@ -57,22 +57,22 @@ impl Agreement {
         Self { rounds, next_job, asked: BTreeMap::new(), to_ask: BTreeMap::new(), confirmed: BTreeMap::new() }
     }
 
-    /// Begins a round. Returns the records to [`ask`](Self::ask) about. `bytes_of` returns the size of a record.
+    /// Begins a round. Returns the records to [`ask`](Self::ask) about. `weight_of` returns the weight of a record.
     pub fn begin_round(
         &mut self,
         now: Moment,
         to_seal: &BTreeSet<ObjectId>,
-        bytes_of: impl Fn(ObjectId) -> usize,
+        weight_of: impl Fn(ObjectId) -> usize,
     ) -> Vec<ObjectId> {
         self.asked.retain(|_, question| question.until > now);
         self.confirmed.retain(|job, _| to_seal.contains(job));
         let mut in_turn = to_seal.range(self.next_job..).chain(to_seal.range(..self.next_job)).copied();
-        let (mut jobs, mut extra_bytes) = (Vec::new(), 0);
+        let (mut jobs, mut extra_weight) = (Vec::new(), 0);
         while jobs.len() < MAX_CHECKED_PER_ROUND
-            && extra_bytes < MAX_EXTRA_BYTES_PER_ROUND
+            && extra_weight < MAX_EXTRA_WEIGHT_PER_ROUND
             && let Some(job) = in_turn.next()
         {
-            extra_bytes += bytes_of(job).saturating_sub(USUAL_RECORD_BYTES);
+            extra_weight += weight_of(job).saturating_sub(MAX_LIGHT_WEIGHT);
             jobs.push(job);
         }
         self.next_job = in_turn.next().unwrap_or(ObjectId(0));
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn large_records_are_checked_in_several_rounds() {
         let (mut agreement, to_seal) = (Agreement::new(Generation(1)), [1, 2, 3].map(ObjectId).into());
-        let mut round = || agreement.begin_round(Moment::START, &to_seal, |_| MAX_EXTRA_BYTES_PER_ROUND);
+        let mut round = || agreement.begin_round(Moment::START, &to_seal, |_| MAX_EXTRA_WEIGHT_PER_ROUND);
         assert_eq!([round(), round()], [[1, 2].map(ObjectId), [3, 1].map(ObjectId)]);
     }
 }

@@ -28,6 +28,10 @@ const TASKS_PER_SLOT: u32 = 2;
 const RATE_PERIOD: Duration = Duration::from_millis(100);
 /// How often the counts of an array that runs are stored.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often an array or a schedule checks whether its owner has memory for large tasks again.
+pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The memory for the specs of the tasks that are created at once, in bytes. Their creation causes the next steps.
+const MAX_CREATED_BYTES: usize = 2 << 20;
 
 /// The arrays that this node runs as their owner.
 #[derive(Debug, Default)]
@@ -63,6 +67,8 @@ pub struct ArrayContext {
     pub slots: u32,
     /// Whether a majority of the members is in reach.
     pub has_majority: bool,
+    /// Whether the owner has memory for more tasks.
+    pub has_memory: bool,
 }
 
 /// The next steps of the owner for an array.
@@ -74,7 +80,7 @@ pub struct ArraySteps {
     pub stop: Option<TasksToStop>,
     /// Store these counts in the record of the array.
     pub count: Option<ArrayProgress>,
-    /// When the counts have to be stored.
+    /// When the counts have to be stored, or the memory has to be checked.
     pub again_at: Option<Moment>,
 }
 
@@ -191,6 +197,8 @@ impl Arrays {
         } else if uncreated > 0 && array.stored.is_some_and(|stored| stored.tasks.unfinished() == 0) {
             // The missing tasks existed when the array ended.
             return steps;
+        } else if !context.has_memory {
+            steps.again_at = Some(now.moment + MEMORY_CHECK_INTERVAL);
         } else {
             steps.create = array.create_tasks(now.moment, id, tasks, context, exists);
         }
@@ -245,12 +253,15 @@ impl RunningArray {
         if tasks.unfinished() > wanted - wanted.saturating_sub(context.slots) / 2 {
             return created;
         }
-        while (created.len() as u32) < wanted.saturating_sub(tasks.unfinished()) {
+        let mut bytes = 0;
+        while (created.len() as u32) < wanted.saturating_sub(tasks.unfinished()) && bytes < MAX_CREATED_BYTES {
             let next = if context.has_majority { self.missing.next() } else { self.missing.next_back() };
             let Some(at) = next else { break };
             let task = id.of_task(self.jobs.numbers[at]);
             if !exists(task) {
-                created.push((task, self.submission_of(id, at)));
+                let submission = self.submission_of(id, at);
+                bytes += submission.spec.memory_bytes();
+                created.push((task, submission));
             }
         }
         created
@@ -278,7 +289,7 @@ mod tests {
     use crate::model::time::Timestamp;
 
     const ID: ObjectId = ObjectId(7 << 120);
-    const CONTEXT: ArrayContext = ArrayContext { slots: 2, has_majority: true };
+    const CONTEXT: ArrayContext = ArrayContext { slots: 2, has_majority: true, has_memory: true };
 
     fn dot(counter: u64) -> Dot {
         Dot { actor: Actor { node: NodeId(1), generation: Generation(1) }, counter }

@@ -196,6 +196,11 @@ impl EarlyClaims {
         self.deadlines.contains_key(&claim)
     }
 
+    /// Whether the first claim belongs to the same array as this job.
+    pub fn is_busy_with(&self, job: &Job) -> bool {
+        self.waiting.values().next().zip(job.submission.task_of).is_some_and(|(early, task)| early.array == task.array)
+    }
+
     /// Notes that enough nodes have stored the claim. Returns `false` if the claim does not wait for a slot.
     pub fn confirm(&mut self, claim: Dot) -> bool {
         let early = self.deadlines.get(&claim).and_then(|until| self.waiting.get_mut(&(*until, claim)));

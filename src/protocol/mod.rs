@@ -19,6 +19,8 @@ pub mod event_follower;
 pub mod event_log;
 pub mod failure_detector;
 pub mod handoff;
+pub mod heavy_records;
+pub mod heavy_requests;
 pub mod histogram;
 pub mod job_statistics;
 pub mod lifecycle;

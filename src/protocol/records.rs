@@ -14,6 +14,7 @@
 //! - [`Records::unpack_cached`] puts the record into the cache. Call it before changing a record.
 //! - The cache holds up to `MAX_UNPACKED_RECORDS`. [`Records::evict_idle`] packs those that were not used since its
 //!   last call.
+//! - *Heavy* records are always packed. [`HeavyRecords`] keeps copies of a few.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,11 +24,12 @@ use crate::model::array::TaskCounts;
 use crate::model::id::{Actor, JobIdPrefix, ObjectId, Partition};
 use crate::model::job::{Job, JobState, Submission, Version};
 use crate::model::member::PartitionSet;
-use crate::model::packed::{Packed, PackedRecord, Packer, Summary};
+use crate::model::packed::{Packed, PackedRecord, Packer, Summary, weight_of};
 use crate::model::request::{EncodedJob, JobFilter, JobPage, ListCursor, NamePattern};
 use crate::model::time::{CoarseMoment, Moment, Timestamp};
 use crate::model::wire::TYPICAL_RECORD_BYTES;
 use crate::protocol::chunked_sorted_set::ChunkedSortedSet;
+use crate::protocol::heavy_records::HeavyRecords;
 use crate::protocol::queues::Queues;
 
 /// The maximum number of unpacked records in the cache. Each takes about 2 KiB of memory.
@@ -35,9 +37,14 @@ const MAX_UNPACKED_RECORDS: usize = 8_192;
 /// The number of records that stay unpacked even if they are idle. They take about half a megabyte. A node that stores
 /// few jobs thus never packs or unpacks.
 const MIN_UNPACKED_RECORDS: usize = 256;
-/// Records with a longer encoding than this are never cached, in bytes. Reading such a record takes as long as
-/// unpacking it.
+/// Records with a longer encoding count as [`Records::large_bytes`], and are heavy. In bytes.
 const MAX_UNPACKED_RECORD_BYTES: usize = 4 << 10;
+/// Records with a higher [weight](weight_of) are heavy.
+pub const MAX_LIGHT_WEIGHT: usize = 3;
+
+fn is_heavy(bytes: usize, weight: usize) -> bool {
+    bytes > MAX_UNPACKED_RECORD_BYTES || weight > MAX_LIGHT_WEIGHT
+}
 
 /// The review time of jobs that need no review until an event happens.
 const NEVER: CoarseMoment = CoarseMoment::LAST;
@@ -47,8 +54,6 @@ const NEVER: CoarseMoment = CoarseMoment::LAST;
 const MAX_LIST_EFFORT: usize = 40_000;
 /// How many records can be examined by their summaries in the time that unpacking one takes.
 const UNPACKING_EFFORT: usize = 20;
-/// How many bytes of a large record can be unpacked in the time that examining one summary takes.
-const UNPACKED_BYTES_PER_EFFORT: usize = 256;
 /// The size of the records after which a list ends early, in bytes.
 const MAX_LIST_BYTES: usize = 8 << 20;
 
@@ -64,6 +69,7 @@ pub struct Held<'a> {
     /// When this node saw the job's last attempt end.
     pub idle_since: Moment,
     entry: &'a Entry,
+    heavy: &'a HeavyRecords,
 }
 
 /// The stored form of a record. Read it through [`Held`].
@@ -129,9 +135,9 @@ impl std::ops::Deref for Held<'_> {
 }
 
 impl<'a> Held<'a> {
-    fn new(job: ObjectId, entry: &'a Entry) -> Self {
+    fn new(job: ObjectId, entry: &'a Entry, heavy: &'a HeavyRecords) -> Self {
         let (revision, known_since) = (entry.revision.number(), entry.known_since.moment());
-        Self { job, revision, known_since, idle_since: entry.idle_since.moment(), entry }
+        Self { job, revision, known_since, idle_since: entry.idle_since.moment(), entry, heavy }
     }
 }
 
@@ -143,7 +149,26 @@ impl Held<'_> {
 
     /// Returns the record. A cached record is shared; a packed one is unpacked into a copy, which takes microseconds.
     pub fn record(&self) -> Arc<Job> {
-        self.entry.body.record(self.job)
+        let unpack = || self.entry.body.record(self.job);
+        if self.is_heavy() { self.heavy.get_or_insert(self.version, self.weight(), unpack) } else { unpack() }
+    }
+
+    /// Returns the [weight](weight_of) of the record. It is 1 for cached records.
+    pub fn weight(&self) -> usize {
+        match &self.entry.body {
+            Body::Unpacked(_) => 1,
+            Body::Packed(packed) => packed.weight(),
+        }
+    }
+
+    /// Whether the record is too long or has too many values to stay unpacked.
+    pub fn is_heavy(&self) -> bool {
+        is_heavy(self.encoded_bytes(), self.weight())
+    }
+
+    /// Returns how many bytes of a message the record counts as: its length, or more if its weight is high.
+    pub fn load_bytes(&self) -> usize {
+        self.encoded_bytes().max(self.weight() * TYPICAL_RECORD_BYTES)
     }
 
     /// Returns the length of the encoded record in bytes: exact for packed records, a typical value for cached ones.
@@ -205,7 +230,7 @@ impl Entry {
         self.summary.expires_hour().is_some() && !self.summary.is_file()
     }
 
-    /// The size of this record without compression, in bytes, if it is too large for the cache. Otherwise 0.
+    /// The size of this record without compression, in bytes, if it is above 4 KiB. Otherwise 0.
     fn large_bytes(&self) -> u64 {
         match &self.body {
             Body::Packed(packed) if packed.unpacked_len() > MAX_UNPACKED_RECORD_BYTES => packed.unpacked_len() as u64,
@@ -326,6 +351,7 @@ pub struct Records {
     cached: VecDeque<ObjectId>,
     /// See [`Records::large_bytes`].
     large_bytes: u64,
+    heavy: HeavyRecords,
     packer: Packer,
 }
 
@@ -444,13 +470,14 @@ impl Records {
             next_revision,
             cached: VecDeque::new(),
             large_bytes,
+            heavy: HeavyRecords::default(),
             packer: Packer::default(),
         }
     }
 
     /// Returns the record of `job`, if this node holds it.
     pub fn get(&self, job: ObjectId) -> Option<Held<'_>> {
-        self.held.get(&job).map(|entry| Held::new(job, entry))
+        self.held.get(&job).map(|entry| Held::new(job, entry, &self.heavy))
     }
 
     /// Returns the record and keeps it unpacked from now on. Use this for a record that will be changed or read several
@@ -459,7 +486,7 @@ impl Records {
         let entry = self.held.get_mut(&job)?;
         entry.was_used = true;
         if let Body::Packed(packed) = &entry.body
-            && packed.unpacked_len() <= MAX_UNPACKED_RECORD_BYTES
+            && !is_heavy(packed.unpacked_len(), packed.weight())
         {
             entry.body = Body::Unpacked(Arc::new(packed.unpack(job)));
             self.cached.push_back(job);
@@ -490,7 +517,8 @@ impl Records {
     pub fn put(&mut self, now: Moment, record: Arc<Job>) -> (u64, Version) {
         let id = record.id;
         let encoded = self.packer.encode(&record);
-        let (version, is_small) = (Version::of(encoded), encoded.len() <= MAX_UNPACKED_RECORD_BYTES);
+        let (version, weight) = (Version::of(encoded), weight_of(encoded));
+        let is_small = !is_heavy(encoded.len(), weight);
         let summary = Summary::of(&record);
         let revision = self.next_revision;
         self.next_revision += 1;
@@ -510,7 +538,11 @@ impl Records {
         if summary.is_in_queue() {
             self.queues.insert(&record);
         }
-        let body = if is_small { Body::Unpacked(record) } else { Body::Packed(self.packer.pack(&record)) };
+        let body = if is_small {
+            Body::Unpacked(record)
+        } else {
+            Body::Packed(self.packer.pack_encoded(&self.heavy.get_or_insert(version, weight, || record)))
+        };
         let numbered = ChangeNumber::of(revision);
         let entry = Entry {
             body,
@@ -555,6 +587,7 @@ impl Records {
 
     /// Packs the cached records that were not used since the last call, except for `MIN_UNPACKED_RECORDS`.
     pub fn evict_idle(&mut self) {
+        self.heavy.evict_older();
         for _ in MIN_UNPACKED_RECORDS..self.cached.len() {
             self.refresh_cache_entry();
         }
@@ -748,12 +781,12 @@ impl Records {
                 (low, low | (u128::MAX >> bits))
             }
         };
-        self.held.range(ObjectId(low)..=ObjectId(high)).map(|(id, entry)| (*id, Held::new(*id, entry)))
+        self.held.range(ObjectId(low)..=ObjectId(high)).map(|(id, entry)| (*id, Held::new(*id, entry, &self.heavy)))
     }
 
     /// Returns the records whose IDs begin with this prefix.
     pub fn with_prefix(&self, prefix: JobIdPrefix) -> impl Iterator<Item = (ObjectId, Held<'_>)> + '_ {
-        self.held.range(prefix.low..=prefix.high).map(|(id, entry)| (*id, Held::new(*id, entry)))
+        self.held.range(prefix.low..=prefix.high).map(|(id, entry)| (*id, Held::new(*id, entry, &self.heavy)))
     }
 
     /// Returns the jobs that have not ended.
@@ -787,7 +820,7 @@ impl Records {
 
     /// Returns all records, ordered by ID.
     pub fn iter(&self) -> impl Iterator<Item = (ObjectId, Held<'_>)> + '_ {
-        self.held.iter().map(|(id, entry)| (*id, Held::new(*id, entry)))
+        self.held.iter().map(|(id, entry)| (*id, Held::new(*id, entry, &self.heavy)))
     }
 
     /// Returns up to `limit` records of `partitions` that `filter` accepts, the newest first, beginning behind `after`.
@@ -813,7 +846,7 @@ impl Records {
             let tasks = (first <= last).then(|| self.held.range(first..=last)).into_iter().flatten();
             let tasks = tasks.map(|(job, entry)| {
                 // Only the ID counts for the order of tasks.
-                (ListCursor { submitted_at: Timestamp(0), job: *job }, Some(Held::new(*job, entry)))
+                (ListCursor { submitted_at: Timestamp(0), job: *job }, Some(Held::new(*job, entry, &self.heavy)))
             });
             return if begins_with_last { page_of(filter, limit, tasks.rev()) } else { page_of(filter, limit, tasks) };
         }
@@ -846,13 +879,13 @@ fn page_of<'a>(
         }
         effort += 1;
         if let Some(held) = held.filter(|held| held.may_match(filter)) {
-            effort += UNPACKING_EFFORT.max(held.encoded_bytes() / UNPACKED_BYTES_PER_EFFORT);
+            effort += UNPACKING_EFFORT * held.weight();
             if is_decided_by_summary || matches(&held.record(), filter, pattern.as_ref()) {
                 if page.records.len() == limit {
                     page.more = true;
                     break;
                 }
-                bytes += held.encoded_bytes();
+                bytes += held.load_bytes();
                 page.records.push(match &held.entry.body {
                     Body::Unpacked(record) => EncodedJob::of(record),
                     Body::Packed(packed) => EncodedJob::new(position, packed.decompress()),
@@ -1087,5 +1120,19 @@ mod tests {
         let empty = Records::new(64);
         assert_eq!((records.len(), &records.lists), (0, &empty.lists));
         assert!((0..64).map(Partition).all(|partition| records.digest(partition, 0) == Version::default()));
+    }
+
+    #[test]
+    fn record_with_many_short_texts_is_heavy_and_unpacked_once() {
+        let mut heavy = record(1);
+        Arc::make_mut(&mut heavy.submission).spec.command = vec!["a".to_owned(); 1_500];
+        let mut records = held([heavy.clone()]);
+        let read = |records: &Records| records.get(heavy.id).unwrap().record();
+        let first = read(&records);
+        assert!(records.get(heavy.id).unwrap().weight() > 10 && Arc::ptr_eq(&first, &read(&records)));
+        records.evict_idle();
+        assert!(!Arc::ptr_eq(&first, &read(&records)));
+        records.put(NOW, Arc::new(cancelled(heavy.clone())));
+        assert_eq!(read(&records).state(), JobState::Cancelled);
     }
 }

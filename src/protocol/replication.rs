@@ -30,7 +30,7 @@ use super::records::Records;
 use super::sequence_numbers::SequenceNumbers;
 
 /// A push is full when its records and blobs have this many bytes. It may exceed the limit by its last record.
-const MAX_PUSH_BYTES: usize = 1 << 20;
+pub(super) const MAX_PUSH_BYTES: usize = 512 << 10;
 pub(super) const MAX_UNCONFIRMED_PUSHES: usize = 4;
 /// The timeout of a push doubles after each unanswered push, up to this factor.
 const MAX_TIMEOUT_FACTOR: u32 = 8;
@@ -63,6 +63,9 @@ pub struct Replication<W> {
 struct SendQueues {
     /// Records that this node has changed. Clients may wait for them.
     urgent: BTreeSet<ObjectId>,
+    /// Changed records that wait for the next urgent one, or until `later_until`.
+    later: BTreeSet<ObjectId>,
+    later_until: Option<Moment>,
     /// Records that the node lacks according to a comparison.
     handoff: BTreeSet<ObjectId>,
     /// The number of pushes that the node has not confirmed yet.
@@ -79,12 +82,17 @@ impl SendQueues {
     }
 
     fn is_busy(&self) -> bool {
-        !self.urgent.is_empty() || !self.handoff.is_empty() || self.unconfirmed > 0
+        !self.urgent.is_empty() || !self.later.is_empty() || !self.handoff.is_empty() || self.unconfirmed > 0
     }
 
     fn is_ready(&self, now: Moment) -> bool {
         self.unconfirmed < MAX_UNCONFIRMED_PUSHES
             && (!self.urgent.is_empty() || (self.can_hand_off() && self.next_handoff_at <= now))
+    }
+
+    fn end_delay(&mut self) {
+        self.urgent.extend(std::mem::take(&mut self.later));
+        self.later_until = None;
     }
 
     fn can_hand_off(&self) -> bool {
@@ -186,12 +194,31 @@ impl<W> Replication<W> {
 
     /// Pushes a record that this node has changed until all `targets` have `revision` or a later one.
     pub fn spread(&mut self, now: Moment, job: ObjectId, revision: u64, targets: BTreeSet<NodeId>) {
+        self.spread_first_to(None, now, job, revision, targets);
+    }
+
+    /// Like [`spread`](Self::spread). If `first` names a target, the others get the record with their next push, or after
+    /// `resend_after`.
+    pub fn spread_first_to(
+        &mut self,
+        first: Option<NodeId>,
+        now: Moment,
+        job: ObjectId,
+        revision: u64,
+        targets: BTreeSet<NodeId>,
+    ) {
         let spread = self.spreads.entry(job).or_insert_with(|| Spread::new(now, revision));
         spread.pushes_until_confirmed = true;
         spread.revision = revision;
         spread.set_targets(targets);
         for node in spread.missing() {
-            self.queues.entry(node).or_default().urgent.insert(job);
+            let queues = self.queues.entry(node).or_default();
+            if first.is_none_or(|first| first == node) {
+                queues.urgent.insert(job);
+            } else {
+                queues.later.insert(job);
+                queues.later_until.get_or_insert(now + self.resend_after);
+            }
         }
     }
 
@@ -383,11 +410,14 @@ impl<W> Replication<W> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let waits = |queues: &&SendQueues| queues.can_hand_off() && queues.unconfirmed < MAX_UNCONFIRMED_PUSHES;
         let handoff = self.queues.values().filter(waits).map(|queues| queues.next_handoff_at).min();
-        [resend, deadline, handoff].into_iter().flatten().min()
+        let later = self.queues.values().filter_map(|queues| queues.later_until).min();
+        [resend, deadline, handoff, later].into_iter().flatten().min()
     }
 
     /// Queues the records of unanswered pushes again. Returns the jobs with a waiter whose deadline has passed.
     pub fn handle_timeout(&mut self, now: Moment) -> Vec<ObjectId> {
+        let is_due = |queues: &&mut SendQueues| queues.later_until.is_some_and(|until| until <= now);
+        self.queues.values_mut().filter(is_due).for_each(SendQueues::end_delay);
         while let Some((at, seq)) = self.resends.first().copied().filter(|(at, _)| *at <= now) {
             self.resends.remove(&(at, seq));
             let Some(push) = self.take_unconfirmed(seq, |_| true) else { continue };
@@ -425,6 +455,9 @@ impl<W> Replication<W> {
             let (to, queues) = self.queues.iter_mut().find(|(_, queues)| queues.is_ready(now))?;
             let to = *to;
             let urgent = !queues.urgent.is_empty();
+            if urgent {
+                queues.end_delay();
+            }
             let waiting = if urgent { &mut queues.urgent } else { &mut queues.handoff };
             let mut batch: Vec<Arc<Job>> = Vec::new();
             let mut jobs = Vec::new();
@@ -439,7 +472,7 @@ impl<W> Replication<W> {
                 };
                 if let Some(held) = records.get(job).filter(|held| !has_it(held.revision)) {
                     let record = held.record();
-                    bytes += held.encoded_bytes();
+                    bytes += held.load_bytes();
                     let record_blobs = blobs.take_inline_blobs(to, &record.blobs());
                     bytes += record_blobs.iter().map(|blob| blob.bytes().len()).sum::<usize>();
                     inline_blobs.extend(record_blobs);

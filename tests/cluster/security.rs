@@ -575,3 +575,32 @@ async fn docker_that_was_redirected_to_a_node_gets_no_answer() {
     let request = cluster.request(0, Method::GET, "/v1/jobs").header("User-Agent", "docker/28.2.2 go/go1.24.3");
     assert_eq!(request.send().await.unwrap().status(), 403);
 }
+
+#[tokio::test]
+async fn job_of_another_person_does_not_extend_a_flow() {
+    let cluster = Cluster::of(1).await;
+    let bob = create_token(&cluster, "bob", "submit").await;
+    let failed = cluster.submit(0, json!({"command": ["false"]})).await;
+    let unrelated = cluster.submit(0, json!({"command": ["false"]})).await;
+    let link = json!({"command": ["true"], "after": [format!("{failed}:any"), format!("{unrelated}:any")]});
+    cluster.ended(0, &text(&submit_with(&cluster, &bob, link).await.1["id"])).await;
+    let home = tempfile::tempdir().unwrap();
+    let arguments = ["--addr", cluster.node(0).http_addr(), "retry", "--flow", &failed];
+    let retry = crate::program::Running::start(crate::program::program(home.path()), &arguments).finish().await;
+    assert_eq!(retry.success().lines().count(), 1);
+}
+
+#[tokio::test]
+async fn array_with_large_tasks_waits_when_their_memory_is_used_up() {
+    let cluster = Cluster::with(1, |_| "--slots 2 --memory 2MiB".to_owned()).await;
+    let bob = create_token(&cluster, "bob", "submit").await;
+    let spec = json!({"command": ["true"], "stdin": "x".repeat(100_000), "array": {"range": "1-50"}});
+    let path = format!("/v1/jobs/{}/explain", text(&submit_with(&cluster, &bob, spec).await.1["id"]));
+    eventually("the array waits", seconds(20), async || {
+        let (_, explained) = send_request(cluster.request(0, Method::GET, &path)).await;
+        let (_, array) = send_request(cluster.request(0, Method::GET, path.trim_end_matches("/explain"))).await;
+        let waits = text(&explained["reason"]).contains("no memory") && array["tasks"]["succeeded"] == 4;
+        if waits && array["tasks"]["running"] == 0 { Ok(()) } else { Err(format!("{explained} {}", array["tasks"])) }
+    })
+    .await;
+}

@@ -22,6 +22,7 @@ impl Peer {
         let context = ArrayContext {
             slots: slots.sum::<u32>().saturating_add(early_claims as u32),
             has_majority: majority_in_reach(view),
+            has_memory: !self.has_no_memory_for_tasks(array),
         };
         let (tasks, exists) = (self.records.task_counts(array), |task| self.records.get(task).is_some());
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
@@ -42,6 +43,7 @@ impl Peer {
         }
     }
 
+    /// Stops tasks, but only as many waiting ones as one step allows. Their changes cause another call.
     pub(super) fn stop_tasks(&mut self, now: Now, array: ObjectId, stop: &TasksToStop) {
         let is_meant = |task: &ObjectId| match self.records.get(*task).map(|held| held.state()) {
             Some(JobState::Pending) => true,
@@ -49,7 +51,14 @@ impl Peer {
             Some(JobState::Succeeded | JobState::Failed | JobState::Cancelled) | None => false,
         };
         let tasks: Vec<ObjectId> = self.records.open_tasks(array).filter(is_meant).collect();
+        let most_work = self.work + MAX_WORK_PER_STEP;
         for task in tasks {
+            if self.records.get(task).is_some_and(|held| held.state() == JobState::Pending) {
+                if self.work >= most_work {
+                    return;
+                }
+                self.count_work(task);
+            }
             self.stop_job(now, task, stop.kind, stop.reason.to_owned(), false);
         }
     }

@@ -10,15 +10,15 @@
 //! [`Comparison`](crate::protocol::comparison::Comparison) keeps track of the questions and answers. This file applies
 //! them to the records.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::model::id::{NodeId, ObjectId, Partition};
-use crate::model::job::{Job, Version};
+use crate::model::job::Version;
 use crate::model::time::{Moment, Now};
-use crate::model::wire::{MAX_FETCHED_RECORDS, MAX_RECORD_BYTES, Message};
+use crate::model::wire::{MAX_FETCHED_RECORDS, Message};
 
 use super::super::comparison::{ComparisonResult, Difference, Purpose};
+use super::super::replication::MAX_PUSH_BYTES;
 use super::super::sabotage::Bug;
 use super::Peer;
 
@@ -57,6 +57,14 @@ impl InSyncReplicas {
             self.0.remove(&other);
         }
     }
+}
+
+/// The records that another node has asked for in a comparison, and has not been sent yet.
+#[derive(Debug)]
+pub(super) struct OpenFetch {
+    from: NodeId,
+    round: u64,
+    jobs: VecDeque<ObjectId>,
 }
 
 impl Peer {
@@ -119,25 +127,31 @@ impl Peer {
         self.send(from, Message::Differences { round, horizon, partitions: differing, unsaved });
     }
 
-    /// Sends the records that a comparison found missing, in several messages if one would be too large.
-    pub(super) fn handle_fetch(&mut self, now: Moment, from: NodeId, round: u64, jobs: &[ObjectId]) {
-        let (mut part, mut bytes) = (Vec::new(), 0);
-        for job in jobs {
-            let Some(held) = self.records.get(*job) else { continue };
-            let (record, size) = (held.record(), held.encoded_bytes());
-            if part.len() == MAX_FETCHED_RECORDS || (bytes + size > MAX_RECORD_BYTES && !part.is_empty()) {
-                self.send_fetched(now, from, round, std::mem::take(&mut part), false);
-                bytes = 0;
-            }
-            part.push(record);
-            bytes += size;
-        }
-        self.send_fetched(now, from, round, part, true);
+    /// Notes the records that a comparison found missing on another node. They are sent in parts, over several steps.
+    pub(super) fn handle_fetch(&mut self, from: NodeId, round: u64, jobs: Vec<ObjectId>) {
+        // A node has one comparison with this node at a time.
+        self.fetches.retain(|fetch| fetch.from != from || fetch.round >= round);
+        self.fetches.push_back(OpenFetch { from, round, jobs: jobs.into() });
     }
 
-    fn send_fetched(&mut self, now: Moment, to: NodeId, round: u64, records: Vec<Arc<Job>>, last: bool) {
+    /// Sends the next part of the oldest fetch. Returns `false` if there is none.
+    pub(super) fn continue_fetch(&mut self, now: Moment) -> bool {
+        let Some(fetch) = self.fetches.front_mut() else { return false };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        while records.len() < MAX_FETCHED_RECORDS
+            && bytes < MAX_PUSH_BYTES
+            && let Some(job) = fetch.jobs.pop_front()
+        {
+            let Some(held) = self.records.get(job) else { continue };
+            records.push(held.record());
+            bytes += held.load_bytes();
+            self.work += held.weight();
+        }
+        let (to, round, last) = (fetch.from, fetch.round, fetch.jobs.is_empty());
+        self.fetches.pop_front_if(|_| last);
         let known_for = self.records.known_for(now, &records);
         self.send(to, Message::Fetched { round, records, known_for, last });
+        true
     }
 
     /// Applies what a comparison found in the partitions that differ: notes the equal copies, and which blobs the other

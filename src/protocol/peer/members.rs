@@ -7,6 +7,7 @@
 //! - A paused process does not trust its old view. It gives up its ownership of partitions and compares again.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use rand::Rng;
 
@@ -28,6 +29,8 @@ use super::Peer;
 const MIN_CPU_CHANGE_PERMILLE: u16 = 100;
 /// Smallest change of the free memory that is gossiped, as a divisor: 16 means a sixteenth of the last value.
 const MIN_MEMORY_CHANGE_DIVISOR: u64 = 16;
+/// How often the number of waiting jobs is gossiped while it stays above zero.
+const BACKLOG_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Peer {
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
@@ -245,9 +248,17 @@ impl Peer {
         if !due && !self.gossip_urgently {
             return false;
         }
-        let (load, held, ring) = (self.load(), self.held_or_on_disk(), self.ring.fingerprint());
+        let (mut load, held, ring) = (self.load(), self.held_or_on_disk(), self.ring.fingerprint());
         let (departed, dismissed) = (self.membership.departed(), self.membership.dismissed());
-        let (idle_since, waiting) = (self.idle_since(now), self.waiting_demands(now));
+        let idle_since = self.idle_since(now);
+        let known = self.membership.me();
+        let waiting = if load.backlog.min(known.load.backlog) > 0 && now.moment < self.next_backlog_update {
+            load.backlog = known.load.backlog;
+            known.waiting.clone()
+        } else {
+            self.next_backlog_update = now.moment + BACKLOG_UPDATE_INTERVAL;
+            self.waiting_demands(now)
+        };
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
         self.membership.update_own(|info| {
             info.departed = departed;

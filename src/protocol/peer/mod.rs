@@ -56,7 +56,7 @@ mod ring_changes;
 mod schedules;
 mod serve;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -89,6 +89,7 @@ use super::effect::Effect;
 use super::event_follower::EventFollower;
 use super::event_log::EventLog;
 use super::handoff::Handoff;
+use super::heavy_requests::HeavyRequests;
 use super::job_statistics::JobStatistics;
 use super::long_polls::LongPolls;
 use super::membership::Membership;
@@ -106,11 +107,11 @@ use super::scheduler::Scheduler;
 use super::storage_queue::{Outgoing, StorageQueue};
 use super::unlisted_holders::UnlistedHolders;
 
-use comparing::InSyncReplicas;
+use comparing::{InSyncReplicas, OpenFetch};
 use quarantine::Quarantine;
 use serve::Caller;
 
-/// How much a node works before it handles new inputs, in the unit of [`Peer::count_work`]. A node that becomes the owner of
+/// How much a node works before it handles new inputs, as the total weight of the records. A node that becomes the owner of
 /// a million jobs stays responsive.
 const MAX_WORK_PER_STEP: usize = 2_048;
 
@@ -191,6 +192,9 @@ pub struct Peer {
 
     pending_submits: PendingSubmits<Caller>,
     long_polls: LongPolls<Caller>,
+    heavy_requests: HeavyRequests<(Caller, Request)>,
+    /// The fetches of other nodes that are not answered completely, in the order of their arrival.
+    fetches: VecDeque<OpenFetch>,
     event_log: EventLog,
     event_follower: EventFollower,
     dependencies: Dependencies,
@@ -198,6 +202,7 @@ pub struct Peer {
     /// The node info that was gossiped last, and when.
     published: Option<(Moment, NodeInfo)>,
     gossip_urgently: bool,
+    next_backlog_update: Moment,
     full_disk: FullDisk,
     /// The progress of the handoff, while this node shuts down.
     leaving: Option<Handoff>,
@@ -323,11 +328,14 @@ impl Peer {
             quarantine: Quarantine::default(),
             pending_submits: PendingSubmits::default(),
             long_polls: LongPolls::default(),
+            heavy_requests: HeavyRequests::default(),
+            fetches: VecDeque::new(),
             event_log: EventLog::new(me.generation),
             event_follower: EventFollower::default(),
             dependencies: Dependencies::default(),
             published: None,
             gossip_urgently: true,
+            next_backlog_update: moment,
             full_disk: FullDisk::default(),
             leaving: None,
             counters: Counters::default(),
@@ -426,7 +434,7 @@ impl Peer {
                 let difference = self.comparison.handle_differences(now.moment, from, answer, records, wants);
                 self.apply_difference(now, from, &difference);
             }
-            Message::Fetch { round, jobs } => self.handle_fetch(now.moment, from, round, &jobs),
+            Message::Fetch { round, jobs } => self.handle_fetch(from, round, jobs),
             Message::Fetched { round, records, known_for, last } => {
                 let known_for: BTreeMap<ObjectId, Duration> = known_for.into_iter().collect();
                 let mut came = Vec::with_capacity(records.len());
@@ -515,8 +523,11 @@ impl Peer {
                 // The remaining jobs are reconciled in the next step, after the inputs that arrived in the meantime.
                 self.work = 0;
                 self.quarantine.end_step();
-                self.continue_at =
-                    (!self.jobs_to_reconcile.is_empty() || self.kept_files.has_work()).then_some(now.moment);
+                let has_work = self.heavy_requests.end_step()
+                    || !self.jobs_to_reconcile.is_empty()
+                    || !self.fetches.is_empty()
+                    || self.kept_files.has_work();
+                self.continue_at = has_work.then_some(now.moment);
                 if self.leaving.is_some() {
                     self.storage_queue.end_delay();
                 }
@@ -619,7 +630,11 @@ impl Peer {
                 self.send(node, Message::Request { call, request });
             }
         }
-        while self.work < MAX_WORK_PER_STEP / 2 && self.keep_next_file(now) {
+        while let Some((caller, request)) = self.heavy_requests.poll(now.moment) {
+            progress = true;
+            self.serve_now(now, caller, request);
+        }
+        while self.work < MAX_WORK_PER_STEP / 2 && (self.continue_fetch(now.moment) || self.keep_next_file(now)) {
             progress = true;
         }
         while self.work < MAX_WORK_PER_STEP
@@ -663,9 +678,8 @@ impl Peer {
         Some(job)
     }
 
-    /// Counts the work for one record: 1 for up to a KiB, and 4 more for each further KiB.
     fn count_work(&mut self, job: ObjectId) {
-        self.work += 1 + self.records.get(job).map_or(0, |held| 4 * (held.encoded_bytes() >> 10));
+        self.work += self.records.get(job).map_or(1, |held| held.weight());
     }
 
     fn status(&self) -> Status {

@@ -70,9 +70,13 @@ impl Peer {
     /// Saves a record and pushes it to the other replicas. Returns its new revision on this node.
     pub(super) fn save_and_push(&mut self, now: Now, record: Job) -> u64 {
         let job = record.id;
+        // While more short tasks follow, their outcomes go at once only to the owner or the next replica.
+        let may_wait = self.early_claims.is_busy_with(&record) && record.state() == JobState::Succeeded;
         let (revision, _) = self.save_record(now, Arc::new(record));
         let targets = self.targets(job);
-        self.replication.spread(now.moment, job, revision, targets);
+        let first =
+            self.ring.other_replicas(self.records.partition_of(job)).find(|node| may_wait && targets.contains(node));
+        self.replication.spread_first_to(first, now.moment, job, revision, targets);
         revision
     }
 

@@ -62,8 +62,8 @@ impl Peer {
         let mut ready = Vec::new();
         let mut lookups = Lookups::default();
         let submitting = self.client_requests.submitting();
-        let bytes_of = |job| self.records.get(job).map_or(0, |held| held.encoded_bytes());
-        for job in self.agreement.begin_round(now.moment, self.records.to_seal(), bytes_of) {
+        let weight_of = |job| self.records.get(job).map_or(0, |held| held.weight());
+        for job in self.agreement.begin_round(now.moment, self.records.to_seal(), weight_of) {
             let is_due = !submitting.contains(&job) && self.decides_for(self.records.partition_of(job));
             let Some(held) = self.records.get(job).filter(|_| is_due) else {
                 continue;

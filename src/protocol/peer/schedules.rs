@@ -16,10 +16,10 @@ use crate::model::request::{ErrorCode, RequestError, Response};
 use crate::model::schedule::{Overlap, run_spec};
 use crate::model::time::{Now, Timestamp};
 
-use super::super::arrays::TasksToStop;
+use super::super::arrays::{MEMORY_CHECK_INTERVAL, TasksToStop};
 use super::super::sabotage::Bug;
 use super::super::schedules::{DueRuns, due_runs};
-use super::Peer;
+use super::{MAX_WORK_PER_STEP, Peer};
 
 impl Peer {
     /// Sets by how much the clock of this node is ahead of the median clock of the members, in milliseconds. Schedules
@@ -65,6 +65,10 @@ impl Peer {
         if record.is_paused() {
             return self.save_schedule(now, record, None);
         }
+        if self.has_no_memory_for_tasks(id) {
+            self.records.schedule_review(id, Some(now.moment + MEMORY_CHECK_INTERVAL));
+            return self.save_schedule(now, record, None);
+        }
         let wall = self.schedule_time(now);
         let newest = self.records.newest_task(id).map(|(number, state)| (Timestamp::from_secs(number.into()), state));
         let handled = record.handled_until.unwrap_or(start).max(newest.map_or(start, |(time, _)| time));
@@ -87,6 +91,10 @@ impl Peer {
                 self.save_and_push(now, run);
             }
             self.count_work(id.of_task(number));
+            if self.work >= MAX_WORK_PER_STEP {
+                // The new run causes another call, which begins the others.
+                break;
+            }
         }
         let without_run = last.filter(|_| begin.is_empty() || self.sabotage.has(Bug::MarkHandledTooEarly));
         let ended = newest.filter(|(_, state)| state.is_terminal()).map(|(time, _)| time);

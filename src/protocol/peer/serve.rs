@@ -20,6 +20,7 @@ use crate::model::time::{Now, Timestamp};
 use crate::model::wire::{MAX_LIST_RECORDS, Message};
 
 use super::super::effect::Effect;
+use super::super::heavy_requests::MAX_WEIGHT_PER_STEP;
 use super::super::lifecycle::{OwnerAction, due_at, owner_decides};
 use super::super::long_polls::Topic;
 use super::super::membership::Protocol;
@@ -53,8 +54,34 @@ pub(super) enum Caller {
 }
 
 impl Peer {
-    /// Answers a request, or lets it wait for news.
+    /// Serves a request at once, or when it is its turn among the heavy ones.
     pub(super) fn serve(&mut self, now: Now, caller: Caller, request: Request) {
+        match self.weight_if_heavy(&request) {
+            Some(weight) => {
+                let deadline = now.moment + self.config.timing.resend_after * 2;
+                self.heavy_requests.insert(deadline, weight, (caller, request));
+            }
+            None => self.serve_now(now, caller, request),
+        }
+    }
+
+    fn weight_if_heavy(&self, request: &Request) -> Option<usize> {
+        let job = match request {
+            Request::List { .. } => return Some(MAX_WEIGHT_PER_STEP),
+            Request::Job(job) | Request::Cancel { job, .. } | Request::Pause { job, .. } | Request::Explain(job) => {
+                self.find(*job).ok()?
+            }
+            Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
+            Request::Watch { job, .. } => *job,
+            Request::Submit { .. } | Request::NodeImpact(_) | Request::Queues { .. } | Request::Events { .. } => {
+                return None;
+            }
+        };
+        self.records.get(job).filter(Held::is_heavy).map(|held| held.weight())
+    }
+
+    /// Answers a request, or lets it wait for news.
+    pub(super) fn serve_now(&mut self, now: Now, caller: Caller, request: Request) {
         let (Ok(response) | Err(response)) = match request {
             Request::Submit { jobs, accept_without_ownership } => {
                 return self.serve_submit(now, caller, jobs, accept_without_ownership);
@@ -300,6 +327,14 @@ impl Peer {
         limit > 0 && self.records.large_bytes() >= limit && Records::is_large(submission)
     }
 
+    /// Whether an array or a schedule of a person with a token must wait with further tasks, because they are large and this
+    /// node has no memory for them.
+    pub(super) fn has_no_memory_for_tasks(&self, array: ObjectId) -> bool {
+        let newest = self.records.newest_task(array).and_then(|(number, _)| self.records.get(array.of_task(number)));
+        let newest = newest.filter(Held::is_heavy).map(|held| held.record());
+        newest.is_some_and(|task| task.spec().submitted_by.is_some() && self.has_no_memory_for(&task.submission))
+    }
+
     pub(super) fn copies_wanted(&self, durability: Durability, partition: Partition) -> u32 {
         let replicas = self.ring.preference_list(partition).len();
         match durability {
@@ -380,6 +415,9 @@ impl Peer {
     fn reason_for_state(&self, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
         let record = &held.record();
         let view = self.membership.view();
+        if record.has_tasks() && !held.state().is_terminal() && self.has_no_memory_for_tasks(record.id) {
+            return "its owner has no memory for more large tasks: give their input as a file, with `--in FILE`".into();
+        }
         if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
             return reason.sentence;
         }
