@@ -185,7 +185,7 @@ fn leading_cursor(body: &[u8]) -> Option<String> {
 /// Reads a page, and converts its jobs to entries of the list.
 fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> Result<JobsPage<Entry>, Failure> {
     let now = now();
-    if is_short {
+    if is_short && has_rows {
         return read_page(body, |job| Ok(entry_of(printer, now, job, Value::Null)));
     }
     let entry = |raw: Value| {
