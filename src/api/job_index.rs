@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::App;
 use super::attention::AttentionKind;
 use super::reason::of_exit;
+use super::turns::Work;
 use crate::model::array::{ArrayProgress, TaskOf};
 use crate::model::attempt::{Attempt, Phase};
 use crate::model::id::{Dot, NodeId, ObjectId};
@@ -301,6 +302,8 @@ struct Shared {
     jobs: RwLock<Jobs>,
     /// Whether the task runs.
     is_maintained: Mutex<bool>,
+    /// Lets one reader compute at a time. Each can keep a thread of the runtime busy for a tenth of a second.
+    computing: tokio::sync::Mutex<()>,
     /// Wakes the task.
     wanted: Notify,
     /// Grows by one when the task begins to read, and again when it has read. So it is odd while the task reads.
@@ -313,6 +316,7 @@ impl Default for JobIndex {
         Self(Arc::new(Shared {
             jobs: RwLock::default(),
             is_maintained: Mutex::default(),
+            computing: tokio::sync::Mutex::default(),
             wanted: Notify::new(),
             reads,
         }))
@@ -333,6 +337,10 @@ impl JobIndex {
         // A read that has already begun may have missed the latest changes, so the next one counts.
         let next_read = before + 2 + before % 2;
         let _ = timeout(MAX_WAIT, reads.wait_for(|reads| *reads >= next_read)).await;
+        let _turn = app.turn(Work::ManyJobs).await;
+        let _computing = self.0.computing.lock().await;
+        // Other tasks and the sockets get this thread between two computations.
+        tokio::task::yield_now().await;
         compute(&self.0.jobs.read().unwrap_or_else(PoisonError::into_inner))
     }
 

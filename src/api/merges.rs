@@ -149,7 +149,7 @@ impl RunView {
 pub(super) async fn report(State(app): State<App>, _: NoQuery) -> Result<Json<MergesView>, ApiError> {
     let filter = JobFilter { overlapped: true, ..JobFilter::default() };
     let listing = app.list(filter, None, MAX_JOBS).await?;
-    let queues = app.answer(app.handle().queues()).await?;
+    let queues = app.answer_about_many(app.handle().queues()).await?;
     let members = app.answer(app.handle().members()).await?;
     let snapshot = app.handle().snapshot();
     let names = Names(&snapshot.view);

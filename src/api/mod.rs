@@ -323,8 +323,16 @@ impl App {
 
     /// Reads a page of jobs when it is the sender's turn.
     async fn list(&self, filter: JobFilter, after: Option<ListCursor>, limit: u32) -> Result<JobPage, ApiError> {
+        self.answer_about_many(self.handle().list(filter, after, limit)).await
+    }
+
+    /// Asks the node a question about many jobs when it is the sender's turn.
+    async fn answer_about_many<T>(
+        &self,
+        request: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, ApiError> {
         let _turn = self.turn(Work::ManyJobs).await;
-        self.in_time(self.handle().list(filter, after, limit)).await
+        self.in_time(request).await
     }
 
     /// Waits for an answer of the node, at most for `answer_timeout`.

@@ -74,7 +74,7 @@ impl QueueExcessView {
 /// `queue` of their spec.
 #[utoipa::path(get, path = "/v1/queues", tag = "jobs", operation_id = "list_queues", security(("token" = ["read"])), responses((status = 200, body = QueuesView)))]
 pub(super) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<QueuesView>, ApiError> {
-    let queues = app.answer(app.handle().queues()).await?;
+    let queues = app.answer_about_many(app.handle().queues()).await?;
     let is_active = |queue: &QueueStatus| queue.running + queue.waiting > 0 || queue.set_by.is_some();
     let view = |QueueStatus { name, limit, set_by, rate, running, waiting, oldest_waiting, excess: _ }| QueueView {
         name,

@@ -357,6 +357,11 @@ impl Credentials {
         self.roster().secret(name).map(<[u8]>::to_vec)
     }
 
+    /// The permissions of all tokens, also of those that have ended. Their jobs and files may still exist.
+    pub(super) fn tokens_ever_made(&self) -> Vec<Permission> {
+        self.roster().tokens_ever_made().cloned().collect()
+    }
+
     /// Returns all tokens that are not revoked, sorted by name. Some may have ended.
     pub fn tokens(&self) -> Vec<Permission> {
         let mut tokens: Vec<Permission> = self.roster().tokens().map(|(_, permission)| permission.clone()).collect();

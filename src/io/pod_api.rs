@@ -690,17 +690,23 @@ async fn handle_request(shared: &Shared, request: Request) -> Result<Response, E
     }
     let session = session_of(shared, &request)?;
     let kind = kind_of(&request)?;
-    let body = match kind {
-        Kind::Heartbeat | Kind::Progress | Kind::Requeue => read_body(&session, kind, request).await?,
-        Kind::Checkpoint | Kind::Result => {
-            let _turn = session.acquire_upload_slot()?;
-            // The body may have to wait for memory that other pods use.
-            let _waiting = session.begin_wait()?;
-            let reading = session.revoked.run_until_cancelled(read_body(&session, kind, request));
-            let body = reading.await.ok_or(ReportError::Stale)??;
-            return execute(&session, kind, body).await;
+    match kind {
+        Kind::Heartbeat | Kind::Progress | Kind::Requeue => {
+            execute(&session, kind, read_body(&session, kind, request).await?).await
         }
-    };
+        // If the pod closes its connection, the node still stores the bytes. So the upload must keep its slot and memory.
+        Kind::Checkpoint | Kind::Result => {
+            tokio::spawn(handle_upload(session, kind, request)).await.map_err(|_| ReportError::Unavailable)?
+        }
+    }
+}
+
+async fn handle_upload(session: Arc<PodSession>, kind: Kind, request: Request) -> Result<Response, ErrorResponse> {
+    let _turn = session.acquire_upload_slot()?;
+    // The body may have to wait for memory that other pods use.
+    let _waiting = session.begin_wait()?;
+    let reading = session.revoked.run_until_cancelled(read_body(&session, kind, request));
+    let body = reading.await.ok_or(ReportError::Stale)??;
     execute(&session, kind, body).await
 }
 

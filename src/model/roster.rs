@@ -423,6 +423,14 @@ impl Roster {
         self.tokens.iter().map(|(key, permission)| (*key, permission))
     }
 
+    /// The permissions of all tokens, also of revoked ones.
+    pub fn tokens_ever_made(&self) -> impl Iterator<Item = &Permission> {
+        self.statements.values().filter_map(|entry| {
+            let Content::Token { permission, .. } = entry.content.as_ref()? else { return None };
+            Some(permission)
+        })
+    }
+
     /// The names of all secrets, with the time of their last change.
     pub fn secrets(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         self.secrets.iter().filter(|(name, _)| self.secret(name).is_some()).map(|(name, (at, _))| (name.as_str(), *at))

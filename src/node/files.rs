@@ -213,10 +213,10 @@ impl ClusterFiles {
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
         }
         tokio::fs::create_dir_all(dir).await.map_err(|error| cannot_write(dir, &error))?;
-        let left = if found.record.has_tasks() {
-            self.left_by_tasks(job).await?
+        let (_turn, left) = if found.record.has_tasks() {
+            (Some(inputs.uncounted_list.lock().await), self.left_by_tasks(job).await?)
         } else {
-            left_by(&found.record).into_iter().collect()
+            (None, left_by(&found.record).into_iter().collect())
         };
         let reading = stream::iter(left).map(|directory| self.content(directory)).buffered(MAX_PARALLEL_FILES);
         let mut directories = std::pin::pin!(reading);

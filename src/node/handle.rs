@@ -36,6 +36,9 @@ const MAX_SEARCH_TIME: Duration = Duration::from_secs(2);
 /// How many parts of lists are read at the same time. Each can keep the loops of all nodes busy for milliseconds.
 const MAX_CONCURRENT_LISTS: usize = 4;
 
+/// The pieces of files that a node stores at the same time, in bytes. Answers about jobs wait for the same disks.
+const MAX_PIECE_BYTES: usize = 32 << 20;
+
 /// Receives the answer to a request.
 pub type ReplySender<T> = oneshot::Sender<Result<T, RequestError>>;
 
@@ -79,6 +82,7 @@ pub struct Handle {
     snapshots: watch::Receiver<Arc<Snapshot>>,
     events: broadcast::Sender<(NodeId, Event)>,
     list_slots: Arc<Semaphore>,
+    piece_bytes: Arc<Semaphore>,
 }
 
 impl Handle {
@@ -92,7 +96,9 @@ impl Handle {
         snapshots: watch::Receiver<Arc<Snapshot>>,
         events: broadcast::Sender<(NodeId, Event)>,
     ) -> Self {
-        Self { commands, snapshots, events, list_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)) }
+        let [list_slots, piece_bytes] =
+            [MAX_CONCURRENT_LISTS, MAX_PIECE_BYTES].map(|permits| Arc::new(Semaphore::new(permits)));
+        Self { commands, snapshots, events, list_slots, piece_bytes }
     }
 
     /// Submits jobs. If the outer result is an error, no job was accepted.
@@ -110,7 +116,14 @@ impl Handle {
     /// # Errors
     /// No node could write it to its disk in time, or this node is too busy or shutting down.
     pub(super) async fn store_file(&self, content: FileContent, blob: Option<Blob>) -> Result<(), RequestError> {
-        let outcomes = submitted(self.send(|answer| Command::StoreFile(content, blob, answer)).await?)?;
+        let bytes = blob.as_ref().map_or(0, |blob| blob.size() as u32);
+        let (counted, handle) = (Arc::clone(&self.piece_bytes).acquire_many_owned(bytes).await, self.clone());
+        // The piece stays in memory until it is stored, also if the caller stops waiting.
+        let storing = tokio::spawn(async move {
+            let _counted = counted;
+            handle.send(|answer| Command::StoreFile(content, blob, answer)).await
+        });
+        let outcomes = submitted(storing.await.map_err(|_| shutting_down())??)?;
         outcomes.into_iter().next().unwrap_or_else(|| Err(wrong_answer())).map(drop)
     }
 

@@ -24,6 +24,8 @@ use super::effect::BlobFetchResult;
 const MAX_FETCHES: usize = 16;
 /// No further blob is requested while the requested blobs, and those that wait for the disk, have this many bytes.
 const MAX_BYTES_IN_TRANSIT: u64 = 32 << 20;
+/// From so many of these bytes on, the node refuses pieces of files.
+const MAX_UNSTORED_BYTES: u64 = 256 << 20;
 /// The largest blob that is sent within the push of its record.
 const MAX_INLINE_BLOB_BYTES: u64 = 64 << 10;
 /// The maximum number of bytes that are kept in memory for such pushes.
@@ -317,6 +319,11 @@ impl Blobs {
             Some(BlobLocation::ToStore(blob)) => Some(blob),
             Some(BlobLocation::Stored | BlobLocation::Missing(_)) | None => None,
         }
+    }
+
+    /// Whether so many contents wait for the disk that the node must take no more files.
+    pub fn is_disk_behind(&self) -> bool {
+        self.bytes_in_transit >= MAX_UNSTORED_BYTES
     }
 
     /// Whether the blob is missing and another node may still have it.

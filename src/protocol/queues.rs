@@ -12,6 +12,7 @@ use crate::model::attempt::Phase;
 use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
 use crate::model::job::{Job, JobState};
 use crate::model::queue::{Excess, MAX_RATE_WINDOW, Queue, QueueStatus, Rate};
+use crate::model::request::MAX_QUEUES;
 use crate::model::time::Timestamp;
 
 use super::lifecycle::exclusive_attempt_may_still_run;
@@ -235,7 +236,7 @@ impl Queues {
                 excess,
             })
         };
-        self.0.iter().filter(|(name, _)| is_wanted(name)).filter_map(status).collect()
+        self.0.iter().filter(|(name, _)| is_wanted(name)).filter_map(status).take(MAX_QUEUES).collect()
     }
 }
 

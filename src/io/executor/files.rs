@@ -17,7 +17,8 @@ use std::sync::{Arc, PoisonError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
+use globset::{Glob, GlobBuilder};
+use regex::bytes::{RegexSet, RegexSetBuilder};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use tokio::io::AsyncRead;
 use tokio::sync::oneshot;
@@ -80,7 +81,11 @@ pub trait FileStore: Debug + Send + Sync {
 
 /// Counts the input files of one job, with their directories.
 #[derive(Debug, Default)]
-pub struct InputCount(AtomicUsize);
+pub struct InputCount {
+    files: AtomicUsize,
+    /// Allows one list of the files of an array in memory that is not counted yet.
+    pub(crate) uncounted_list: tokio::sync::Mutex<()>,
+}
 
 impl InputCount {
     /// Counts the files with these relative paths, and the directories in the paths. The paths must be sorted. Call this
@@ -96,7 +101,7 @@ impl InputCount {
             added += path.split('/').count() - common;
             previous = path;
         }
-        if self.0.fetch_add(added, Ordering::Relaxed) + added <= MAX_INPUT_FILES {
+        if self.files.fetch_add(added, Ordering::Relaxed) + added <= MAX_INPUT_FILES {
             return Ok(());
         }
         let message = format!(
@@ -285,10 +290,10 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         opened => drop(opened?),
     }
-    let patterns = patterns_of(patterns).map_err(io::Error::other)?;
+    let patterns = patterns_of(patterns)?;
     let (mut found, mut seen) = (Vec::new(), 0);
     // The directories to read, and whether all files in them match.
-    let mut unread = vec![(PathBuf::new(), patterns.is_match(""))];
+    let mut unread = vec![(PathBuf::new(), patterns.is_match(b""))];
     while let Some((below, all_match)) = unread.pop() {
         for entry in fs::read_dir(dir.join(&below)).into_iter().flatten().flatten() {
             let path = below.join(entry.file_name());
@@ -300,7 +305,7 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
             if stop.is_cancelled() {
                 return Err(io::Error::other("the search was stopped"));
             }
-            let matches = all_match || patterns.is_match(&path);
+            let matches = all_match || patterns.is_match(path.as_os_str().as_encoded_bytes());
             if kind.is_dir() {
                 unread.push((path, matches));
             } else if kind.is_file() && matches {
@@ -317,12 +322,11 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
     Ok(found)
 }
 
-fn patterns_of(patterns: &[String]) -> Result<GlobSet, globset::Error> {
-    let mut set = GlobSetBuilder::new();
-    for pattern in patterns {
-        set.add(GlobBuilder::new(pattern).literal_separator(true).build()?);
-    }
-    set.build()
+/// Combines the patterns to one automaton. A `GlobSet` can have one for each pattern, each with a cache of 10 MiB.
+fn patterns_of(patterns: &[String]) -> io::Result<RegexSet> {
+    let globs = patterns.iter().map(|pattern| GlobBuilder::new(pattern).literal_separator(true).build());
+    let globs: Vec<Glob> = globs.collect::<Result<_, _>>().map_err(io::Error::other)?;
+    RegexSetBuilder::new(globs.iter().map(Glob::regex)).dot_matches_new_line(true).build().map_err(io::Error::other)
 }
 
 /// Refuses files and directories below `/proc`: `/proc/self` means the node here, and not the job.
@@ -384,7 +388,7 @@ mod tests {
     fn input_files_and_their_directories_are_limited() {
         let inputs = InputCount::default();
         inputs.add(["a/b/1", "a/b/2", "a/c", "d"]).unwrap();
-        assert_eq!(inputs.0.load(Ordering::Relaxed), 6, "four files in two directories");
+        assert_eq!(inputs.files.load(Ordering::Relaxed), 6, "four files in two directories");
         let many: Vec<String> = (6..MAX_INPUT_FILES).map(|number| format!("{number:06}")).collect();
         inputs.add(many.iter().map(String::as_str)).unwrap();
         assert_eq!(inputs.add(["e"]).unwrap_err().code, ErrorCode::TooLarge);

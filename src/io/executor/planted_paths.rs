@@ -27,7 +27,7 @@ pub(super) struct OtherUsers {
 }
 
 impl OtherUsers {
-    /// Returns `None` if only administrators can submit jobs. `own` is the user id of the job.
+    /// Returns `None` if only administrators could ever submit jobs. `own` is the user id of the job.
     pub(super) fn new(own: u32, mut tokens: Vec<Permission>) -> Option<Self> {
         tokens.retain(|token| token.role == Role::Submit);
         (!tokens.is_empty())

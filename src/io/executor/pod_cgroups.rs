@@ -4,7 +4,8 @@
 //! process cannot leave its control group, and the group's limits apply to all of its processes together.
 //!
 //! - Making a control group takes time, so a pod gets one only if its job needs it: the job requests CPU or memory, or
-//!   it runs as root and limits its number of processes. For root, `setrlimit` has no effect on that number.
+//!   it runs as root and limits its number of processes. For root, `setrlimit` has no effect on that number. Jobs of other
+//!   people also need one where [each session has its own share](PodCgroups::sessions_have_shares) of the processors.
 //! - Not every machine allows a node to make control groups. Then CPU and memory are reserved but not enforced, and the
 //!   node logs this when it starts.
 //! - The groups are made below the node's own group, so that the limits of the node also apply to its pods.
@@ -62,6 +63,8 @@ pub(super) struct CgroupLimits {
     pub(super) memory: Memory,
     /// Maximum number of processes and threads.
     pub(super) processes: Option<u64>,
+    /// Whether the group gets only the processor time that its siblings leave.
+    pub(super) runs_after_others: bool,
 }
 
 /// Directory of a group, with the version of its hierarchy.
@@ -149,6 +152,17 @@ impl PodCgroups {
         unique_dirs(&self.memory, &self.cpu, self.pids.as_ref(), self.unified.as_deref())
     }
 
+    /// Whether the kernel gives each session of a pod without a group as much processor time as the whole node. It does so
+    /// only in the root group (see "autogroup" in sched(7)). Blocks.
+    pub(super) fn sessions_have_shares(&self) -> bool {
+        let is_in_root = match &self.cpu {
+            Hierarchy::V1(base) => base.with_file_name("release_agent").exists(),
+            Hierarchy::V2(base) => !base.with_file_name("cgroup.type").exists(),
+        };
+        is_in_root
+            && fs::read_to_string("/proc/sys/kernel/sched_autogroup_enabled").is_ok_and(|text| text.trim() == "1")
+    }
+
     /// Whether the number of processes can be limited.
     pub(super) fn can_count_processes(&self) -> bool {
         self.pids.is_some()
@@ -215,7 +229,11 @@ impl PodCgroup {
         unique_dirs(&self.memory, &self.cpu, self.pids.as_ref(), self.unified.as_deref())
     }
 
-    fn limit(&self, CgroupLimits { cpus, memory, processes }: CgroupLimits) -> io::Result<()> {
+    fn limit(&self, CgroupLimits { cpus, memory, processes, runs_after_others }: CgroupLimits) -> io::Result<()> {
+        if runs_after_others {
+            // Linux before 5.15 does not have this file.
+            let _ = fs::write(self.cpu.path().join("cpu.idle"), "1");
+        }
         if let (Some(processes), Some(pids)) = (processes, &self.pids) {
             // The file has the same name in both versions.
             fs::write(pids.path().join("pids.max"), processes.to_string())?;
@@ -460,7 +478,8 @@ mod tests {
         let groups = PodCgroups::find(unified(), &origin).unwrap();
         assert_eq!(groups.bases(), std::slice::from_ref(&base), "one hierarchy for everything");
         assert!(!groups.can_count_processes());
-        let bounds = CgroupLimits { cpus: Cpus { millis: 1_500 }, memory: Memory { bytes: 1 << 20 }, processes: None };
+        let bounds =
+            CgroupLimits { cpus: Cpus { millis: 1_500 }, memory: Memory { bytes: 1 << 20 }, ..CgroupLimits::default() };
         groups.make("pod", bounds).unwrap();
         let written = |name| fs::read_to_string(base.join("pod").join(name)).unwrap();
         assert_eq!((written("cpu.max"), written("memory.max")), ("150000 100000".into(), "1048576".into()));

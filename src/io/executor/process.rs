@@ -426,9 +426,17 @@ pub(super) fn spawn(
     }
     let node = &core.config.node_name;
     let uid = account.as_ref().map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.identity.uid);
-    let others = core.config.credentials.as_ref().and_then(|credentials| OtherUsers::new(uid, credentials.tokens()));
-    let choose = || (StartDir::choose(spec, &own, node, others.as_ref()), search_path(core, spec, others.as_ref()));
-    let (chosen, path) = match &account {
+    let others =
+        core.config.credentials.as_ref().and_then(|credentials| OtherUsers::new(uid, credentials.tokens_ever_made()));
+    let choose = || {
+        let others = others.as_ref();
+        let is_safe = |(name, dir): &(&String, &String)| {
+            *name != "PATH" && !others.is_some_and(|others| others.may_control(Path::new(dir)))
+        };
+        let of_submitter = spec.submitter_env.iter().filter(is_safe).collect();
+        (StartDir::choose(spec, &own, node, others), search_path(core, spec, others), of_submitter)
+    };
+    let (chosen, path, of_submitter) = match &account {
         Some(account) => account
             .identity
             .look_up(choose)
@@ -436,7 +444,7 @@ pub(super) fn spawn(
         None => choose(),
     };
     let mut start_dir = chosen.map_err(|why| could_not_start(126, why))?;
-    let launch = Launch { core, pod, start, account, variables, access, path, own: &own };
+    let launch = Launch { core, pod, start, account, variables, access, path, of_submitter, own: &own };
     let mut launched = launch.start_in(&start_dir.path);
     if let (Err(NotStarted::NoEntry(user)), Some(cwd)) = (&launched, &spec.cwd)
         && spec.cwd_optional
@@ -494,6 +502,8 @@ struct Launch<'a> {
     access: Vec<(String, String)>,
     /// The value of `PATH`.
     path: OsString,
+    /// The other variables of the submitter's shell, such as `VIRTUAL_ENV`.
+    of_submitter: Vec<(&'a String, &'a String)>,
     /// The job's directory within the attempt's work directory.
     own: &'a Path,
 }
@@ -627,7 +637,7 @@ impl Launch<'_> {
         if let Some(addr) = self.core.config.client_addr.filter(|_| self.account.is_none()) {
             command.env("FLOCKWORK_ADDR", addr.to_string());
         }
-        command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(&spec.submitter_env).env("PATH", path);
+        command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(self.of_submitter.iter().copied()).env("PATH", path);
         let gpus = GpuVariables::of_process(self.start);
         command.envs(gpus.defaults).envs(&spec.env).envs(gpus.fixed);
         command.envs(self.access.iter().map(|(name, value)| (name, value)));
@@ -656,9 +666,11 @@ fn control_group(
     if processes.is_some() && !core.pod_cgroups.as_ref().is_some_and(PodCgroups::can_count_processes) {
         return Err(could_not_start(126, PROCESS_LIMIT_UNAVAILABLE.to_owned()));
     }
-    let bounds = CgroupLimits { cpus: spec.cpus, memory: spec.memory, processes };
+    let runs_after_others = identity.is_some() && identity::must_stay_apart(spec);
+    let bounds = CgroupLimits { cpus: spec.cpus, memory: spec.memory, processes, runs_after_others };
     let is_bounded = spec.cpus.millis > 0 || spec.memory.bytes > 0 || processes.is_some();
-    let Some(groups) = core.pod_cgroups.as_ref().filter(|_| is_bounded) else { return Ok(None) };
+    let is_needed = |groups: &&PodCgroups| is_bounded || runs_after_others && groups.sessions_have_shares();
+    let Some(groups) = core.pod_cgroups.as_ref().filter(is_needed) else { return Ok(None) };
     let wrong =
         |error: io::Error| node_cannot_start(&format!("this node cannot make a control group for the job: {error}"));
     let group = groups.make(&pod_cgroups::name_of(&start.key), bounds).map_err(wrong)?;

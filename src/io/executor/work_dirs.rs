@@ -33,16 +33,18 @@ use super::removal;
 /// Mode of the directories: only the node's user can read them.
 const MODE: u32 = 0o700;
 
-/// Every user can enter this directory, and only the owner of a directory in it can rename or remove that.
-const PUBLIC_PARENT: &str = "/var/tmp";
+/// Every user can enter this directory, and only root can write to it. In `/var/tmp`, a job could plant files that the tools
+/// of other jobs search in all parent directories, such as `node_modules`.
+const PUBLIC_PARENT: &str = "/var/cache";
 
-/// Returns a directory below which other users can enter their work directories, if they cannot below `dir`.
+/// Returns a directory below which other users can enter their work directories, if `dir` is private or below a
+/// directory that everyone can write to.
 ///
 /// `node` identifies this node on its machine. `start` is random, so nobody can create the directory before the node.
 pub(super) fn public_dir(dir: &Path, node: u64, start: u64) -> Option<PathBuf> {
-    let is_open = |dir: &Path| fs::metadata(dir).is_ok_and(|found| found.mode() & 0o001 != 0);
-    let is_reachable = dir.ancestors().all(is_open);
-    (!is_reachable && rustix::process::geteuid().is_root())
+    let is_passage = |dir: &Path| fs::metadata(dir).is_ok_and(|found| found.mode() & 0o003 == 0o001);
+    let is_suitable = dir.ancestors().all(is_passage);
+    (!is_suitable && rustix::process::geteuid().is_root())
         .then(|| Path::new(PUBLIC_PARENT).join(format!("{}{start:016x}", public_prefix(node))))
 }
 

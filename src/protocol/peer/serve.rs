@@ -11,8 +11,8 @@ use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use crate::model::job::{Job, JobState, StopKind, Submission};
 use crate::model::member::{Member, Status};
 use crate::model::request::{
-    ErrorCode, Explanation, JobSnapshot, JobToCreate, MAX_QUEUES, Receipt, Request, RequestError, Response,
-    SubmitOutcome, Submitted,
+    ErrorCode, Explanation, JobSnapshot, JobToCreate, Receipt, Request, RequestError, Response, SubmitOutcome,
+    Submitted,
 };
 use crate::model::shape::Shape;
 use crate::model::spec::Durability;
@@ -67,13 +67,13 @@ impl Peer {
 
     fn weight_if_heavy(&self, request: &Request) -> Option<usize> {
         let job = match request {
-            Request::List { .. } => return Some(MAX_WEIGHT_PER_STEP),
+            Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => return Some(MAX_WEIGHT_PER_STEP),
             Request::Job(job) | Request::Cancel { job, .. } | Request::Pause { job, .. } | Request::Explain(job) => {
                 self.find(*job).ok()?
             }
             Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
             Request::Watch { job, .. } => *job,
-            Request::Submit { .. } | Request::NodeImpact(_) | Request::Queues { .. } | Request::Events { .. } => {
+            Request::Submit { .. } | Request::Events { .. } => {
                 return None;
             }
         };
@@ -116,9 +116,7 @@ impl Peer {
                     let any_job = ObjectId(0).in_queue(name);
                     partitions.contains(self.records.partition_of(any_job))
                 };
-                let mut queues = self.records.queues().statuses(is_wanted);
-                queues.truncate(MAX_QUEUES);
-                Ok(Response::Queues(queues))
+                Ok(Response::Queues(self.records.queues().statuses(is_wanted)))
             }
             Request::Copy(prefix) => {
                 Ok(Response::Copy(self.records.with_prefix(prefix).next().map(|(_, held)| held.record())))
@@ -271,6 +269,10 @@ impl Peer {
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
         let is_new = self.records.get(id).is_none();
+        if is_new && blob.is_some() && self.blobs.is_disk_behind() {
+            let message = format!("the disk of node {} is too slow for more files", self.membership.me().name);
+            return refused(RequestError::new(ErrorCode::Full, message).with_hint("try again later"));
+        }
         if is_new && self.has_no_memory_for(&submission) {
             let name = &self.membership.me().name;
             let message = format!("node {name} has no memory for more large inputs and directories");
