@@ -586,7 +586,7 @@ async fn job_of_another_person_does_not_extend_a_flow() {
     cluster.ended(0, &text(&submit_with(&cluster, &bob, link).await.1["id"])).await;
     let home = tempfile::tempdir().unwrap();
     let arguments = ["--addr", cluster.node(0).http_addr(), "retry", "--flow", &failed];
-    let retry = crate::program::Running::start(crate::program::program(home.path()), &arguments).finish().await;
+    let retry = crate::program::Running::start(crate::program::program(home.path()), arguments).finish().await;
     assert_eq!(retry.success().lines().count(), 1);
 }
 
