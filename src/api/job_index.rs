@@ -302,7 +302,7 @@ struct Shared {
     jobs: RwLock<Jobs>,
     /// Whether the task runs.
     is_maintained: Mutex<bool>,
-    /// Lets one reader compute at a time. Each can keep a thread of the runtime busy for a tenth of a second.
+    /// Lets one reader compute at a time. Each can keep a processor busy for a tenth of a second.
     computing: tokio::sync::Mutex<()>,
     /// Wakes the task.
     wanted: Notify,
@@ -339,9 +339,7 @@ impl JobIndex {
         let _ = timeout(MAX_WAIT, reads.wait_for(|reads| *reads >= next_read)).await;
         let _turn = app.turn(Work::ManyJobs).await;
         let _computing = self.0.computing.lock().await;
-        // Other tasks and the sockets get this thread between two computations.
-        tokio::task::yield_now().await;
-        compute(&self.0.jobs.read().unwrap_or_else(PoisonError::into_inner))
+        beside_runtime(|| compute(&self.0.jobs.read().unwrap_or_else(PoisonError::into_inner)))
     }
 
     fn is_maintained(&self) -> MutexGuard<'_, bool> {
@@ -349,8 +347,15 @@ impl JobIndex {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut Jobs) -> T) -> T {
-        change(&mut self.0.jobs.write().unwrap_or_else(PoisonError::into_inner))
+        beside_runtime(|| change(&mut self.0.jobs.write().unwrap_or_else(PoisonError::into_inner)))
     }
+}
+
+/// Runs work that takes long, or waits for the lock of the index. Another thread meanwhile runs the other tasks and reads the
+/// sockets, if the runtime allows that.
+fn beside_runtime<T>(work: impl FnOnce() -> T) -> T {
+    let has_threads = tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::MultiThread;
+    if has_threads { tokio::task::block_in_place(work) } else { work() }
 }
 
 /// Fills the index until no client has asked for [`IDLE_TIMEOUT`], or until the node stops.
