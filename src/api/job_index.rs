@@ -302,7 +302,7 @@ struct Shared {
     jobs: RwLock<Jobs>,
     /// Whether the task runs.
     is_maintained: Mutex<bool>,
-    /// Lets one reader compute at a time. Each can keep a processor busy for a tenth of a second.
+    /// Lets one reader compute at a time. Each computation goes through all jobs of the index.
     computing: tokio::sync::Mutex<()>,
     /// Wakes the task.
     wanted: Notify,

@@ -35,7 +35,7 @@ pub(crate) struct Entry {
     pub(crate) id: String,
     /// The answer of the node, for the output as JSON.
     pub(crate) raw: Value,
-    /// The cells of the table, separated by tabs. One text takes a fifth of the memory of seven.
+    /// The cells of the table, separated by tabs. One text takes less memory than a text for each cell.
     pub(crate) row: String,
     /// Differs after a change that `--watch` shows in a pipe. The ages in `row` do not count.
     pub(crate) state: u64,

@@ -35,7 +35,7 @@ const LARGE_ARRAY_TASKS_PER_JOB: u32 = 100;
 /// The maximum size of the standard input of all tasks together, in bytes. Each task has a copy of its own.
 const MAX_STDIN_BYTES: usize = 256 << 20;
 
-/// A range may repeat its numbers at will if it names at most so many.
+/// A range with at most this many numbers is not checked for repeats.
 const FEW_NUMBERS: u64 = 1_000;
 
 /// The longest text for the numbers of a job with several tasks: two numbers with ten digits, and a dash.

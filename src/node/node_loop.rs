@@ -3,7 +3,7 @@
 //! - The loop owns the `Peer`, so no state of jobs or members is shared or locked.
 //! - The loop never waits for IO. IO services run slow work in tasks of their own, and report the end as another input.
 //! - One round handles all inputs that are waiting, then all effects. So under load many messages share one commit, and
-//!   an idle node handles a single message at once.
+//!   an idle node handles a single message at once. Messages that take longer than `YIELD_INTERVAL` get several rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

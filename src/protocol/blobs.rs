@@ -24,7 +24,7 @@ use super::effect::BlobFetchResult;
 const MAX_FETCHES: usize = 16;
 /// No further blob is requested while the requested blobs, and those that wait for the disk, have this many bytes.
 const MAX_BYTES_IN_TRANSIT: u64 = 32 << 20;
-/// From so many of these bytes on, the node refuses pieces of files.
+/// The node refuses pieces of files while this many bytes are requested or wait for the disk.
 const MAX_UNSTORED_BYTES: u64 = 256 << 20;
 /// The largest blob that is sent within the push of its record.
 const MAX_INLINE_BLOB_BYTES: u64 = 64 << 10;

@@ -26,7 +26,7 @@ use crate::model::job::Job;
 use crate::model::spec::{Driver, OnPartition, Spec};
 use crate::model::time::Moment;
 
-/// The longest run time of a short task. Longer tasks gain less than 1%.
+/// The longest run time of a short task. Longer tasks gain little.
 const MAX_SHORT_RUN_TIME: Duration = Duration::from_millis(750);
 /// How many short tasks in a row allow one more early claim. So arrays with many long tasks get few early claims.
 const SHORT_TASKS_PER_CLAIM: usize = 8;

@@ -1,4 +1,4 @@
-//! Keeps the heavy records that were used last unpacked, because one change reads a record about eight times.
+//! Keeps recently unpacked heavy records, because one change reads a record several times.
 //!
 //! The cache holds copies of packed records. It changes how fast a record is read, and never what is read.
 

@@ -322,7 +322,7 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
     Ok(found)
 }
 
-/// Combines the patterns to one automaton. A `GlobSet` can have one for each pattern, each with a cache of 10 MiB.
+/// Combines the patterns to one automaton. A `GlobSet` can have one for each pattern, each with a large cache.
 fn patterns_of(patterns: &[String]) -> io::Result<RegexSet> {
     let globs = patterns.iter().map(|pattern| GlobBuilder::new(pattern).literal_separator(true).build());
     let globs: Vec<Glob> = globs.collect::<Result<_, _>>().map_err(io::Error::other)?;

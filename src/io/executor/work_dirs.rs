@@ -9,7 +9,7 @@
 //! file systems are slow at creating and removing inodes.
 //!
 //! Jobs of other users must be able to enter their directories. If the data directory of the node is below a private one,
-//! such as the home directory of root, these jobs get theirs in [`PUBLIC_PARENT`].
+//! such as the home directory of root, or below `/tmp`, these jobs get theirs in [`PUBLIC_PARENT`].
 //!
 //! A job can change its work directory in any way. If owner, mode or structure differ afterwards, the directory is
 //! removed instead of reused.
