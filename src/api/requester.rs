@@ -5,6 +5,7 @@
 //!   A job belongs to everyone whose token has the name with which it was submitted.
 //! - Their jobs run as the OS user of the token, or as a user that no other attempt has. So they can harm neither their
 //!   node nor the jobs of others.
+//! - Their containers use only official images, and images that the node has already.
 //! - They cannot set the limit of a whole queue, because it also holds for the jobs of others.
 
 use super::App;
@@ -12,7 +13,7 @@ use super::errors::ApiError;
 use crate::io::executor::MAX_PROCESSES_APART;
 use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::roster::{Permission, Role};
-use crate::model::spec::{Driver, ISOLATED_USER, Limit, Spec};
+use crate::model::spec::{Driver, ISOLATED_USER, Limit, Pull, Spec};
 
 tokio::task_local! {
     static REQUESTER: Requester;
@@ -114,6 +115,13 @@ impl Requester {
             let message = format!("a limit of more than {MAX_PROCESSES_APART} processes needs the role admin");
             return Err(ApiError::forbidden(message).with_field("limits.processes"));
         }
+        if let Some(image) = spec.image.as_deref().filter(|image| !is_official(image)) {
+            if spec.pull == Pull::Always {
+                let message = format!("to pull `{image}` needs the role admin, because it is no official image");
+                return Err(ApiError::forbidden(message).with_field("pull").with_hint("leave out `pull`"));
+            }
+            spec.pull = Pull::Never;
+        }
         let own = os_user.as_deref().unwrap_or(ISOLATED_USER);
         match spec.user.as_deref() {
             None => spec.user = Some(own.to_owned()),
@@ -125,6 +133,15 @@ impl Requester {
         }
         Ok(spec)
     }
+}
+
+/// Whether this is one of Docker Hub's official images, such as `python:3.12`.
+///
+/// Docker trusts the author of an image: it creates the image's device files, and gives a container the groups in the image's
+/// `/etc/group`. Each of these is enough to become root on the node.
+fn is_official(image: &str) -> bool {
+    let name = image.strip_prefix("docker.io/").unwrap_or(image);
+    !name.strip_prefix("library/").unwrap_or(name).contains('/')
 }
 
 /// Returns the whole id of a job that the sender of the current request wants to change.
@@ -188,6 +205,22 @@ mod tests {
             (Requester::Stranger, false, false),
         ] {
             assert_eq!((requester.owns(&of_alice), requester.owns(&of_node)), (own, other), "{requester:?}");
+        }
+    }
+
+    #[test]
+    fn role_submit_pulls_only_official_images() {
+        let pull_of = |role, image: &str, pull| {
+            let spec = Spec { driver: Driver::Container, image: Some(image.to_owned()), pull, ..Spec::default() };
+            with_token("alice", role, None).sign(spec).ok().map(|spec| spec.pull)
+        };
+        for official in ["python:3.12", "docker.io/library/debian"] {
+            assert_eq!(pull_of(Role::Submit, official, Pull::Always), Some(Pull::Always));
+        }
+        for other in ["eve/tools", "127.0.0.1:5000/python", "docker.io/eve/tools", "docker.io.example/library/a"] {
+            assert_eq!(pull_of(Role::Submit, other, Pull::Missing), Some(Pull::Never));
+            assert_eq!(pull_of(Role::Submit, other, Pull::Always), None);
+            assert_eq!(pull_of(Role::Admin, other, Pull::Missing), Some(Pull::Missing));
         }
     }
 }
