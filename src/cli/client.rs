@@ -400,8 +400,7 @@ impl Client {
         request: &Request,
         within: Option<Duration>,
     ) -> Result<reqwest::Response, AddressError> {
-        if let Some(user) = self.other_user_at(base) {
-            let why = format!("a program of the OS user {user} answers there: use --addr if you trust it");
+        if let Some(why) = self.reason_to_avoid(base) {
             return Err(AddressError::Unsent(why));
         }
         let mut builder = self
@@ -472,14 +471,18 @@ impl Client {
 
     /// The addresses to which this client sends requests, with `http://` or `https://`.
     pub(crate) fn bases(&self) -> Vec<String> {
-        self.bases.iter().filter(|base| self.other_user_at(base).is_none()).cloned().collect()
+        self.bases.iter().filter(|base| self.reason_to_avoid(base).is_none()).cloned().collect()
     }
 
-    /// Returns the OS user whose program answers at `base`, if this client must not send requests there.
-    fn other_user_at(&self, base: &str) -> Option<u32> {
+    /// Returns why this client must not send requests to `base`: a program of another OS user could get them.
+    fn reason_to_avoid(&self, base: &str) -> Option<String> {
         let address: SocketAddr = base.strip_prefix("http://").filter(|_| self.has_guessed_addresses)?.parse().ok()?;
-        let user = user_of_listener(address).ok()??;
-        (user != 0 && user != rustix::process::geteuid().as_raw()).then_some(user)
+        match user_of_listener(address).ok()? {
+            Some(user) if user == 0 || user == rustix::process::geteuid().as_raw() => None,
+            Some(user) => Some(format!("a program of the OS user {user} answers there: use --addr if you trust it")),
+            // Another user could begin to listen between this check and the connection.
+            None => address.ip().is_loopback().then(|| "Connection refused".to_owned()),
+        }
     }
 
     /// Asks a node that has sent nothing whether it is alive. A frozen machine keeps its connections open.

@@ -22,6 +22,10 @@ const IS_REQUEST: u16 = 1;
 const ESTABLISHED: u8 = 1;
 /// `TCP_LISTEN`: the socket accepts connections.
 const LISTENING: u8 = 10;
+/// Finds only sockets that are bound to no network interface.
+const ANY_INTERFACE: u32 = 0;
+/// Also finds sockets that are bound to the loopback interface (`SO_BINDTODEVICE`). Linux always gives it this index.
+const LOOPBACK_INTERFACE: u32 = 1;
 /// The length of the header before each netlink message.
 const HEADER_BYTES: usize = 16;
 
@@ -33,7 +37,7 @@ const HEADER_BYTES: usize = 16;
 pub fn user_of_peer(stream: &TcpStream) -> io::Result<Option<u32>> {
     let (own, peer) = (stream.local_addr()?, stream.peer_addr()?);
     // The peer's socket has both addresses the other way round.
-    let user = user_of_socket(peer, own, ESTABLISHED)?;
+    let user = user_of_socket(peer, own, ESTABLISHED, ANY_INTERFACE)?;
     // If this end is still connected, the socket that the kernel has found is its other end. See the module's comment.
     let is_connected = stream.peer_addr().is_ok();
     Ok(user.filter(|_| is_connected))
@@ -46,14 +50,14 @@ pub fn user_of_peer(stream: &TcpStream) -> io::Result<Option<u32>> {
 /// The kernel does not answer such queries.
 pub fn user_of_listener(address: SocketAddr) -> io::Result<Option<u32>> {
     // No connection has the port 0, so the kernel finds the socket that accepts new ones.
-    user_of_socket(address, SocketAddr::new(address.ip(), 0), LISTENING)
+    user_of_socket(address, SocketAddr::new(address.ip(), 0), LISTENING, LOOPBACK_INTERFACE)
 }
 
-fn user_of_socket(local: SocketAddr, remote: SocketAddr, state: u8) -> io::Result<Option<u32>> {
+fn user_of_socket(local: SocketAddr, remote: SocketAddr, state: u8, interface: u32) -> io::Result<Option<u32>> {
     let socket =
         Socket::new(Domain::from(libc::AF_NETLINK), Type::DGRAM, Some(Protocol::from(libc::NETLINK_SOCK_DIAG)))?;
     socket.set_nonblocking(true)?;
-    socket.send(&query(local, remote))?;
+    socket.send(&query(local, remote, interface))?;
     let mut answer = [0; 512];
     // The kernel has answered when `send` returns.
     let length = (&socket).read(&mut answer)?;
@@ -61,7 +65,7 @@ fn user_of_socket(local: SocketAddr, remote: SocketAddr, state: u8) -> io::Resul
 }
 
 /// Builds the query for the TCP socket with these addresses: `struct nlmsghdr` and `struct inet_diag_req_v2`.
-fn query(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+fn query(local: SocketAddr, remote: SocketAddr, interface: u32) -> Vec<u8> {
     let (local_ip, remote_ip) = (local.ip().to_canonical(), remote.ip().to_canonical());
     let family = if local_ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let mut request =
@@ -72,7 +76,7 @@ fn query(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     request.extend(remote.port().to_be_bytes());
     request.extend(sixteen_bytes(local_ip));
     request.extend(sixteen_bytes(remote_ip));
-    request.extend([0; 4]); // any network interface
+    request.extend(interface.to_ne_bytes());
     request.extend([0xff; 8]); // any cookie
     let mut message = Vec::with_capacity(HEADER_BYTES + request.len());
     message.extend(u32::try_from(HEADER_BYTES + request.len()).unwrap_or_default().to_ne_bytes());
@@ -138,5 +142,15 @@ mod tests {
             accepted.readable().await.unwrap();
             assert_eq!(user_of_peer(&accepted).unwrap(), None, "{address}");
         }
+    }
+
+    #[test]
+    fn listener_that_is_bound_to_the_loopback_interface_is_found() {
+        let listener = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        listener.bind_device(Some(b"lo")).unwrap();
+        listener.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        listener.listen(1).unwrap();
+        let address = listener.local_addr().unwrap().as_socket().unwrap();
+        assert_eq!(user_of_listener(address).unwrap(), Some(rustix::process::geteuid().as_raw()));
     }
 }
