@@ -27,6 +27,9 @@ use crate::model::wire::MAX_LIST_RECORDS;
 /// The number of pieces of one file that are stored or read at the same time.
 pub(crate) const MAX_PARALLEL_PIECES: usize = 4;
 
+/// The initial size of the buffer for a piece. It doubles until it has the size of a piece.
+const FIRST_READ_BYTES: usize = 8 << 10;
+
 /// The sum of the paths in one directory, in bytes. Nodes keep them in memory.
 const MAX_DIRECTORY_PATH_BYTES: usize = 2 << 20;
 
@@ -312,8 +315,9 @@ impl FileStore for ClusterFiles {
 
 /// Reads the next piece. It is empty at the end of the content.
 async fn read_piece(content: &mut (impl AsyncRead + Unpin)) -> io::Result<Blob> {
-    let mut bytes = Vec::new();
-    content.take(PIECE_BYTES as u64).read_to_end(&mut bytes).await?;
+    let (mut bytes, mut content) = (Vec::with_capacity(FIRST_READ_BYTES), content.take(PIECE_BYTES as u64));
+    // `read_to_end` would double the buffer of a whole piece before it finds the end.
+    while bytes.len() < PIECE_BYTES && content.read_buf(&mut bytes).await? > 0 {}
     // Hashing takes about two milliseconds.
     tokio::task::spawn_blocking(move || Blob::new(bytes)).await.map_err(io::Error::other)
 }

@@ -39,6 +39,10 @@ const MAX_CONCURRENT_LISTS: usize = 4;
 /// The pieces of files that a node stores at the same time, in bytes. Answers about jobs wait for the same disks.
 const MAX_PIECE_BYTES: usize = 32 << 20;
 
+/// Pieces up to this size have a limit of their own, [`MAX_SMALL_PIECE_BYTES`]. So they do not wait behind large files.
+const SMALL_PIECE_BYTES: u32 = 256 << 10;
+const MAX_SMALL_PIECE_BYTES: usize = 8 << 20;
+
 /// Receives the answer to a request.
 pub type ReplySender<T> = oneshot::Sender<Result<T, RequestError>>;
 
@@ -83,6 +87,7 @@ pub struct Handle {
     events: broadcast::Sender<(NodeId, Event)>,
     list_slots: Arc<Semaphore>,
     piece_bytes: Arc<Semaphore>,
+    small_piece_bytes: Arc<Semaphore>,
 }
 
 impl Handle {
@@ -96,9 +101,10 @@ impl Handle {
         snapshots: watch::Receiver<Arc<Snapshot>>,
         events: broadcast::Sender<(NodeId, Event)>,
     ) -> Self {
-        let [list_slots, piece_bytes] =
-            [MAX_CONCURRENT_LISTS, MAX_PIECE_BYTES].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { commands, snapshots, events, list_slots, piece_bytes }
+        let [list_slots, piece_bytes, small_piece_bytes] =
+            [MAX_CONCURRENT_LISTS, MAX_PIECE_BYTES, MAX_SMALL_PIECE_BYTES]
+                .map(|permits| Arc::new(Semaphore::new(permits)));
+        Self { commands, snapshots, events, list_slots, piece_bytes, small_piece_bytes }
     }
 
     /// Submits jobs. If the outer result is an error, no job was accepted.
@@ -117,7 +123,8 @@ impl Handle {
     /// No node could write it to its disk in time, or this node is too busy or shutting down.
     pub(super) async fn store_file(&self, content: FileContent, blob: Option<Blob>) -> Result<(), RequestError> {
         let bytes = blob.as_ref().map_or(0, |blob| blob.size() as u32);
-        let (counted, handle) = (Arc::clone(&self.piece_bytes).acquire_many_owned(bytes).await, self.clone());
+        let free = if bytes <= SMALL_PIECE_BYTES { &self.small_piece_bytes } else { &self.piece_bytes };
+        let (counted, handle) = (Arc::clone(free).acquire_many_owned(bytes).await, self.clone());
         // The piece stays in memory until it is stored, also if the caller stops waiting.
         let storing = tokio::spawn(async move {
             let _counted = counted;

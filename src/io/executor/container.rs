@@ -131,11 +131,10 @@ impl Container<'_> {
         let spec = &start.submission.spec;
         let work_dir = files::fetch_inputs(self.core, pod, spec).await?;
         let saved = read_checkpoint(self.core, start).await?;
-        let image = spec.image.as_deref().unwrap_or_default();
         tokio::select! {
             biased;
             () = pod.stop.cancelled() => return Err(Cause::Stopped.before_start()),
-            fetched = self.fetch_image(image, spec.pull) => fetched?,
+            fetched = self.fetch_image(spec) => fetched?,
         }
         let Ok(permit) = self.core.spawning.acquire().await else {
             return Err(node_cannot_start("this node is shutting down"));
@@ -186,16 +185,20 @@ impl Container<'_> {
     }
 
     /// Pulls the image if the pull policy requires it.
-    async fn fetch_image(&self, image: &str, pull: Pull) -> Result<(), PodEnd> {
+    async fn fetch_image(&self, spec: &Spec) -> Result<(), PodEnd> {
+        let image = spec.image.as_deref().unwrap_or_default();
         let is_there = match call(self.client.inspect_image(image)).await {
             Ok(_) => true,
             Err(error) if status_of(&error) == Some(404) => false,
             Err(error) => return Err(self.failure(&error)),
         };
-        match (pull, is_there) {
+        match (spec.pull, is_there) {
             (Pull::Missing | Pull::Never, true) => return Ok(()),
             (Pull::Never, false) => {
-                let reason = format!("the image `{image}` is not on this node, and its pull policy is `never`");
+                let mut reason = format!("the image `{image}` is not on this node, and its pull policy is `never`");
+                if must_stay_apart(spec) {
+                    reason += "; the role submit pulls only official images: ask an administrator for `docker pull`";
+                }
                 return Err(could_not_start(REJECTED_EXIT_CODE, reason));
             }
             (Pull::Missing, false) | (Pull::Always, _) => {}
@@ -395,7 +398,7 @@ fn prepare_directories(
         ))
     })?;
     let dirs = [(work_dir.own(), "tmp"), (work_dir.exchange(), "exchange")];
-    let account = if must_stay_apart(spec) { account_of(core, spec, &work_dir) } else { Ok(None) };
+    let account = if must_stay_apart(spec) { account_of(core, pod, spec, &work_dir) } else { Ok(None) };
     let checkpoint_file = work_dir.checkpoint_file();
     // `cwd` is set only here.
     let _ = pod.cwd.set(work_dir.own());

@@ -5,10 +5,12 @@
 //!   use them to read files that only the node may read.
 
 use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Debug;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +21,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{Glob, GlobBuilder};
 use regex::bytes::{RegexSet, RegexSetBuilder};
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags};
 use tokio::io::AsyncRead;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -33,14 +35,16 @@ use super::process::{could_not_start, node_cannot_start};
 use super::work_dirs::WorkDir;
 use super::{Core, Pod};
 use crate::model::blob::MAX_RESULT_BYTES;
-use crate::model::file::{FileRef, MAX_DIRECTORY_FILES, MAX_INPUT_FILES, RESULT_FILE, output_file};
+use crate::model::file::{
+    FileRef, MAX_DIRECTORY_FILES, MAX_INPUT_FILES, MAX_PIECES, PIECE_BYTES, RESULT_FILE, output_file,
+};
 use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
 use crate::model::request::{ErrorCode, RequestError};
 use crate::model::spec::Spec;
 use crate::model::wire::{LogRequest, Stream};
 use crate::protocol::effect::PodEnd;
 
-/// The number of files that are stored at the same time.
+/// The number of files that are stored at the same time. Only one of them has several pieces, which take much memory.
 const MAX_PARALLEL_FILES: usize = 8;
 
 /// The sum of the paths among which output files are searched, in bytes. This is enough for a million files.
@@ -168,7 +172,7 @@ pub(super) async fn save(
         left.extend(found.map_err(|error| error.to_string())?.into_iter().map(|path| (path, Content::OutputFile)));
     }
     if has_files && let Some(file) = large_result(pod).await {
-        left.push((RESULT_FILE.to_owned(), Content::Open(Box::new(tokio::fs::File::from_std(file)))));
+        left.push((RESULT_FILE.to_owned(), Content::Result(file)));
     }
     let lengths = pod.log.lengths();
     let kept = spec.kept_output_bytes().unwrap_or_default();
@@ -176,12 +180,13 @@ pub(super) async fn save(
         let length = lengths[stream as usize];
         if !pod.log.fits_into_tails() && length > 0 && kept > 0 {
             let log = log_reader(Arc::clone(&pod.log), stream, length.saturating_sub(kept));
-            left.push((output_file(stream).to_owned(), Content::Open(log)));
+            left.push((output_file(stream).to_owned(), Content::Log(log)));
         }
     }
     if left.is_empty() {
         return Ok(None);
     }
+    let large_file_turn = &tokio::sync::Mutex::new(());
     let mut storing = Vec::with_capacity(left.len());
     for (path, content) in left {
         // Nobody asked for this copy of the output, so a full disk must not make the job fail.
@@ -190,10 +195,16 @@ pub(super) async fn save(
         storing.push(async move {
             let failed = |error: &dyn std::fmt::Display| format!("`{path}` cannot be stored: {error}");
             // A job can leave more files than the node may open at once.
-            let (content, executable) = match content {
-                Content::Open(content) => (content, false),
-                Content::OutputFile => open_output(dir, path.clone(), user).await.map_err(|error| failed(&error))?,
-            };
+            let OpenContent { content, bytes, executable } = match content {
+                Content::Log(content) => Ok(OpenContent { content, bytes: 0, executable: false }),
+                Content::Result(file) => OpenContent::of(file).map(|open| OpenContent { executable: false, ..open }),
+                Content::OutputFile => {
+                    let path = path.clone();
+                    with_rights_of(user, move || OpenContent::of(open_below(&dir, Path::new(&path))?)).await
+                }
+            }
+            .map_err(|error| failed(&error))?;
+            let _turn = if bytes > PIECE_BYTES as u64 { Some(large_file_turn.lock().await) } else { None };
             match store.store(content).await {
                 Ok(stored) => Ok(Some((path, FileRef { executable, ..stored }))),
                 Err(_) if is_optional => Ok(None),
@@ -249,7 +260,8 @@ fn log_reader(log: Arc<AttemptLog>, stream: Stream, offset: u64) -> FileReader {
 enum Content {
     /// A file in its working directory.
     OutputFile,
-    Open(FileReader),
+    Result(File),
+    Log(FileReader),
 }
 
 /// Runs `action`, which blocks, with the rights of the job. So it finds only files that the job could read itself.
@@ -270,15 +282,24 @@ async fn with_rights_of<T: Send + 'static>(
     result.await.map_err(io::Error::other)??
 }
 
-/// Opens an output file. Also returns whether it may be executed.
-async fn open_output(dir: PathBuf, path: String, user: Option<Identity>) -> io::Result<(FileReader, bool)> {
-    let open = move || {
-        let file = open_below(&dir, Path::new(&path))?;
-        let executable = file.metadata()?.permissions().mode() & 0o100 != 0;
-        Ok((file, executable))
-    };
-    let (file, executable) = with_rights_of(user, open).await?;
-    Ok((Box::new(tokio::fs::File::from_std(file)), executable))
+/// Something that a job has left, ready to be read.
+struct OpenContent {
+    content: FileReader,
+    /// The size, or 0 if it is not known.
+    bytes: u64,
+    executable: bool,
+}
+
+impl OpenContent {
+    /// Refuses a file that is too large before it is read: a file with holes can have any size.
+    fn of(file: File) -> io::Result<Self> {
+        let (found, most) = (file.metadata()?, MAX_PIECES as u64 * PIECE_BYTES as u64);
+        if found.len() > most {
+            return Err(io::Error::other(format!("it has more than {} GiB", most >> 30)));
+        }
+        let executable = found.permissions().mode() & 0o100 != 0;
+        Ok(Self { content: Box::new(tokio::fs::File::from_std(file)), bytes: found.len(), executable })
+    }
 }
 
 /// Returns the files below `dir` that match one of the patterns, or are in a directory that does. Blocks.
@@ -286,18 +307,17 @@ async fn open_output(dir: PathBuf, path: String, user: Option<Identity>) -> io::
 /// # Errors
 /// There are too many files, the name of one is not UTF-8, or `stop` was cancelled.
 fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io::Result<Vec<String>> {
-    match open_dir(dir) {
+    let top = match open_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        opened => drop(opened?),
-    }
+        opened => opened?,
+    };
     let patterns = patterns_of(patterns)?;
     let (mut found, mut seen) = (Vec::new(), 0);
     // The directories to read, and whether all files in them match.
     let mut unread = vec![(PathBuf::new(), patterns.is_match(b""))];
     while let Some((below, all_match)) = unread.pop() {
-        for entry in fs::read_dir(dir.join(&below)).into_iter().flatten().flatten() {
-            let path = below.join(entry.file_name());
-            let Ok(kind) = entry.file_type() else { continue };
+        for (name, kind) in entries_below(&top, &below) {
+            let path = below.join(name);
             seen += path.as_os_str().len();
             if seen > MAX_SEEN_BYTES {
                 return Err(io::Error::other("the working directory has too many files to search"));
@@ -306,9 +326,9 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
                 return Err(io::Error::other("the search was stopped"));
             }
             let matches = all_match || patterns.is_match(path.as_os_str().as_encoded_bytes());
-            if kind.is_dir() {
+            if kind == FileType::Directory {
                 unread.push((path, matches));
-            } else if kind.is_file() && matches {
+            } else if kind == FileType::RegularFile && matches {
                 let shown = path.display().to_string();
                 let path = path.into_os_string().into_string();
                 found.push(path.map_err(|_| io::Error::other(format!("the name of `{shown}` is not UTF-8")))?);
@@ -320,6 +340,27 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
         }
     }
     Ok(found)
+}
+
+/// Returns the names and types of the entries of a directory below `top`. Returns none if a link leads to the directory: a
+/// process of the job's owner may have put it there during the search.
+fn entries_below(top: &OwnedFd, below: &Path) -> impl Iterator<Item = (OsString, FileType)> {
+    let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
+    let opened = rustix::fs::openat2(top, Path::new(".").join(below), flags, Mode::empty(), resolve);
+    let mut dir = opened.ok().filter(|dir| refuse_proc(dir).is_ok()).and_then(|dir| Dir::new(dir).ok());
+    let entries = std::iter::from_fn(move || {
+        let dir = dir.as_mut()?;
+        let entry = dir.read()?.ok()?;
+        let mut kind = entry.file_type();
+        // Some file systems store no types in their directories.
+        if kind == FileType::Unknown
+            && let Ok(found) = rustix::fs::statat(dir.fd().ok()?, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+        {
+            kind = FileType::from_raw_mode(found.st_mode);
+        }
+        Some((OsStr::from_bytes(entry.file_name().to_bytes()).to_owned(), kind))
+    });
+    entries.filter(|(name, _)| name != "." && name != "..")
 }
 
 /// Combines the patterns to one automaton. A `GlobSet` can have one for each pattern, each with a large cache.
@@ -360,6 +401,7 @@ fn open_below(dir: &Path, path: &Path) -> io::Result<File> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -401,8 +443,16 @@ mod tests {
         symlink(other.path().join("secret"), dir.path().join("file")).unwrap();
         symlink(other.path(), dir.path().join("dir")).unwrap();
         assert!(found(dir.path(), &["**"]).is_empty());
+        assert_eq!(entries_below(&open_dir(dir.path()).unwrap(), Path::new("dir")).count(), 0);
         assert!(open_below(dir.path(), Path::new("file")).is_err());
         assert!(open_below(dir.path(), Path::new("dir/secret")).is_err());
         assert!(open_below(Path::new("/"), Path::new("proc/version")).is_err());
+    }
+
+    #[test]
+    fn too_large_file_is_refused_before_it_is_read() {
+        let open =
+            |bytes| tempfile::tempfile().and_then(|file| file.set_len(bytes).and_then(|()| OpenContent::of(file)));
+        assert_eq!([64 << 30, (64 << 30) + 1].map(|bytes| open(bytes).is_ok()), [true, false]);
     }
 }

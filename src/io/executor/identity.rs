@@ -24,7 +24,8 @@ use rustix::net::SocketType;
 use rustix::net::sockopt::socket_type;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
-use crate::io::machine;
+use super::socket_pairs::SocketPairs;
+use crate::io::{machine, private};
 use crate::model::spec::{ISOLATED_USER, Limit, Spec};
 
 /// A user id and a group id.
@@ -47,6 +48,24 @@ pub fn is_isolated_user(uid: u32) -> bool {
     Identity { uid, gid: uid }.is_isolated()
 }
 
+/// The directory with a lock file for each of the [`FEW_ISOLATED_USERS`]. All nodes of a machine share it.
+const USER_LOCKS_DIR: &str = "/run/flockwork-users";
+
+/// Reserves an isolated user against the other nodes of this machine, until the returned file is closed. Blocks.
+///
+/// Returns no file if the machine has so many users that nodes do not choose the same one, or if no lock can be made.
+///
+/// # Errors
+/// Another attempt has the user.
+pub(super) fn lock_user(uid: u32) -> Result<Option<fs::File>, fs::TryLockError> {
+    let dir = Path::new(USER_LOCKS_DIR);
+    if uid >= ISOLATED_USERS.0 || private::create_dir(dir, private::Access::Owner).is_err() {
+        return Ok(None);
+    }
+    let Ok(file) = fs::File::create(dir.join(uid.to_string())) else { return Ok(None) };
+    file.try_lock().map(|()| Some(file))
+}
+
 /// How often [`Identity::kill_all_processes`] tries to start the process that kills the others.
 const MAX_KILL_ROUNDS: u32 = 100;
 
@@ -62,8 +81,20 @@ impl Account {
     /// Looks up `user`, which is a name, `UID` or `UID:GID`.
     ///
     /// # Errors
-    /// A text for people, if there is no user with this name, or if the numbers are invalid.
+    /// A text for people, if there is no user with this name, or if the numbers are invalid. The ids of isolated users are
+    /// invalid, because the node kills all processes of such a user at the end of an attempt.
     pub(super) fn of(user: &str) -> Result<Self, String> {
+        let account = Self::look_up(user)?;
+        match account.identity.isolated_range() {
+            None => Ok(account),
+            Some((first, count)) => Err(format!(
+                "`{user}` has one of the user ids {first} to {}, which isolated jobs get: use another user",
+                first + count - 1
+            )),
+        }
+    }
+
+    fn look_up(user: &str) -> Result<Self, String> {
         let passwd = || {
             fs::read_to_string("/etc/passwd")
                 .map_err(|error| format!("cannot read /etc/passwd to look up users: {error}"))
@@ -87,12 +118,15 @@ impl Account {
     ///
     /// - `start` is random for each start of the node. So a user id is hardly ever used twice, also not by several nodes.
     /// - `work_dir` is the number of the attempt's directory since that start, and `home` the directory.
-    /// - `is_taken` says whether a running attempt has the user. This happens where only few users exist.
-    pub(super) fn isolated(start: u64, work_dir: u64, home: &Path, is_taken: impl Fn(u32) -> bool) -> Self {
+    /// - `take` reserves a user id. It returns `false` if a running attempt has that id, as happens where few users exist.
+    ///
+    /// Returns `None` if all users are taken.
+    pub(super) fn isolated(start: u64, work_dir: u64, home: &Path, take: impl Fn(u32) -> bool) -> Option<Self> {
         let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-        let mut candidates = (0..).map(|skipped| isolated_uid(&uid_map, start, work_dir.wrapping_add(skipped)));
-        let uid = candidates.find(|uid| !is_taken(*uid)).expect("a node runs fewer attempts than there are users");
-        Self { identity: Identity { uid, gid: uid }, name: None, home: home.to_string_lossy().into_owned() }
+        let tries = 0..u64::from(FEW_ISOLATED_USERS.1);
+        let mut candidates = tries.map(|skipped| isolated_uid(&uid_map, start, work_dir.wrapping_add(skipped)));
+        let uid = candidates.find(|uid| take(*uid))?;
+        Some(Self { identity: Identity { uid, gid: uid }, name: None, home: home.to_string_lossy().into_owned() })
     }
 
     fn in_passwd(passwd: &str, is_meant: impl Fn(&Self) -> bool) -> Option<Self> {
@@ -437,7 +471,8 @@ fn run_after_others(command: &mut Command) {
 /// program, and this is too late:
 ///
 /// - A job could name `/proc/self/fd/N` as its directory or program, and reach files of other jobs.
-/// - A job can delay the opening of its program. It would keep the ports of the node and the pipes of other jobs open.
+/// - A job can delay the opening of its program. It would keep the ports of the node and the pipes of other jobs open. The
+///   start of another job would wait for it, too.
 fn close_files_of_node(command: &mut Command) {
     #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
     // SAFETY: these system calls are async-signal-safe, and the buffers are on the stack. Later steps use no inherited file.
@@ -450,14 +485,20 @@ fn close_files_of_node(command: &mut Command) {
             };
             let mut buffer = [MaybeUninit::uninit(); 2_048];
             let mut entries = RawDir::new(&list, &mut buffer);
+            let mut reports = SocketPairs::new();
             while let Some(entry) = entries.next().transpose()? {
                 let number = entry.file_name().to_str().ok().and_then(|name| name.parse::<RawFd>().ok());
                 let Some(file) = number.filter(|file| *file > libc::STDERR_FILENO && *file != list.as_raw_fd()) else {
                     continue;
                 };
                 // The standard library reports a failed start through a socket of this type.
-                if socket_type(BorrowedFd::borrow_raw(file)) != Ok(SocketType::SEQPACKET) {
+                let socket = BorrowedFd::borrow_raw(file);
+                if socket_type(socket) != Ok(SocketType::SEQPACKET) {
                     libc::close(file);
+                } else if let Some(other_end) = reports.other_end_of(socket) {
+                    // This process has only one end of its own pair. So this pair belongs to another start.
+                    libc::close(file);
+                    libc::close(other_end);
                 }
             }
             Ok(())
@@ -605,5 +646,20 @@ mod tests {
         for wrong in ["5:", "5:x", "4294967295", "5x", "no-such-user"] {
             assert!(Account::of(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn one_of_few_users_is_locked_for_the_whole_machine() {
+        let Some(lock) = lock_user(FEW_ISOLATED_USERS.0).unwrap() else {
+            return eprintln!("skipped: only root can lock users");
+        };
+        assert!(lock_user(FEW_ISOLATED_USERS.0).is_err());
+        lock.unlock().unwrap();
+        assert!(lock_user(FEW_ISOLATED_USERS.0).is_ok());
+    }
+
+    #[test]
+    fn named_user_cannot_have_the_id_of_an_isolated_one() {
+        assert_eq!(["62000", "1900000000", "1000"].map(|user| Account::of(user).is_ok()), [false, false, true]);
     }
 }

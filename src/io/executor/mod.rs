@@ -60,6 +60,7 @@ mod process_group_table;
 mod removal;
 mod sequence;
 mod service_checks;
+mod socket_pairs;
 mod start_dir;
 mod starting;
 mod streams;
@@ -132,7 +133,7 @@ const MAX_PARALLEL_SPAWNS: usize = 16;
 
 /// How long a start counts towards [`MAX_PARALLEL_SPAWNS`]. A program can be on a file system that does not answer, and
 /// such jobs must not stop all others.
-const MAX_SPAWN_TURN: Duration = Duration::from_secs(5);
+const MAX_SPAWN_TURN: Duration = Duration::from_millis(250);
 
 /// Maximum time that one [`read_log`](Executor::read_log) waits for new output.
 const MAX_LOG_WAIT: Duration = Duration::from_secs(60);
@@ -287,6 +288,8 @@ struct Pod {
     /// The user whose rights the node uses towards the pod's container. This is not `user`: with user namespaces, the files
     /// of the container belong to another one.
     container_user: OnceLock<Identity>,
+    /// Keeps other nodes of this machine from using the pod's isolated user. See [`identity::lock_user`].
+    user_lock: OnceLock<Option<fs::File>>,
     /// The pod's process, if it runs as another user.
     starting: StartingProcess,
     /// The pod's access to the HTTP interface.
@@ -542,6 +545,7 @@ impl Pod {
             cwd: OnceLock::new(),
             user: OnceLock::new(),
             container_user: OnceLock::new(),
+            user_lock: OnceLock::new(),
             starting: StartingProcess::default(),
             api_token: OnceLock::new(),
             work_dir: Mutex::default(),

@@ -9,13 +9,13 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 use super::identity::{Account, is_isolated_user};
 use crate::model::roster::{Permission, Role};
 
 /// Paths with more parts are not used, because their check would take too long.
-const MAX_DEPTH: usize = 64;
+const MAX_PARTS: usize = 128;
 
 /// The OS users whose directories a job must not use.
 #[derive(Debug)]
@@ -34,14 +34,31 @@ impl OtherUsers {
             .then(|| Self { own, named: tokens.into_iter().filter_map(|token| token.os_user).collect() })
     }
 
-    /// Whether one of the users has created the absolute `path` or its target, or could do so. Blocks.
+    /// Whether one of the users has created a part of the absolute `path`, or could do so. The targets of links count as
+    /// parts, too. Blocks.
     pub(super) fn may_control(&self, path: &Path) -> bool {
-        let has_planted_part = |path: &Path| {
-            path.ancestors().nth(MAX_DEPTH).is_some() || path.ancestors().any(|part| self.is_planted(part))
-        };
-        path.is_absolute()
-            && (has_planted_part(path)
-                || fs::canonicalize(path).is_ok_and(|target| target != path && has_planted_part(&target)))
+        if !path.is_absolute() {
+            return false;
+        }
+        let (mut checked, mut rest) = (PathBuf::new(), path.to_owned());
+        for _ in 0..MAX_PARTS {
+            let mut parts = rest.components();
+            let Some(part) = parts.next() else { return false };
+            if part == Component::ParentDir {
+                checked.pop();
+            } else {
+                checked.push(part);
+            }
+            rest = parts.as_path().to_owned();
+            if self.is_planted(&checked) {
+                return true;
+            }
+            if let Ok(target) = fs::read_link(&checked) {
+                checked.pop();
+                rest = target.join(rest);
+            }
+        }
+        true
     }
 
     fn is_planted(&self, part: &Path) -> bool {
@@ -77,5 +94,19 @@ mod tests {
         assert_eq!(controlled(maker + 1, maker), [true, true, true, false]);
         assert_eq!(controlled(maker, maker), [false, false, true, false]);
         assert_eq!(controlled(maker + 1, maker + 2), [false, false, true, false]);
+    }
+
+    #[test]
+    fn link_to_a_missing_directory_in_a_public_one_is_not_used() {
+        let home = tempfile::tempdir().unwrap();
+        let public = home.path().join("public");
+        fs::create_dir(&public).unwrap();
+        fs::set_permissions(&public, fs::Permissions::from_mode(0o1777)).unwrap();
+        for (link, target) in [("missing", "public/../public/venv"), ("loop", "loop"), ("system", "/usr")] {
+            symlink(target, home.path().join(link)).unwrap();
+        }
+        let others = OtherUsers { own: rustix::process::geteuid().as_raw(), named: Vec::new() };
+        let controlled = ["missing/bin", "loop", "system/bin"].map(|path| others.may_control(&home.path().join(path)));
+        assert_eq!(controlled, [true, true, false]);
     }
 }

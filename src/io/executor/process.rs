@@ -400,7 +400,7 @@ pub(super) fn spawn(
     let places =
         AttemptPaths { checkpoint: work_dir.checkpoint_file(), result: work_dir.result_file(), tmp: work_dir.own() };
     let (own, variables) = (work_dir.own(), job_variables(core, pod, start, places));
-    let account = account_of(core, spec, &work_dir);
+    let account = account_of(core, pod, spec, &work_dir);
     let (mut owned, checkpoint_file) = (vec![work_dir.own(), work_dir.exchange()], work_dir.checkpoint_file());
     let above = [work_dirs.dir().to_owned(), work_dir.path().to_owned()];
     // From here on, the work directory is returned to the pool when the attempt ends, even after an error.
@@ -478,14 +478,16 @@ pub(super) fn spawn(
 ///
 /// Only root can isolate processes, so they run as the user of the node if that is not root. Containers are isolated in
 /// any case.
-pub(super) fn account_of(core: &Core, spec: &Spec, work_dir: &WorkDir) -> Result<Option<Account>, PodEnd> {
+pub(super) fn account_of(core: &Core, pod: &Pod, spec: &Spec, work_dir: &WorkDir) -> Result<Option<Account>, PodEnd> {
     match spec.user.as_deref() {
         None => Ok(None),
         Some(ISOLATED_USER) if spec.driver == Driver::Process && !rustix::process::geteuid().is_root() => Ok(None),
         Some(ISOLATED_USER) => {
-            let registry = core.registry();
-            let is_taken = |uid| registry.pods.values().any(|pod| pod.os_user().is_some_and(|user| user.uid == uid));
-            Ok(Some(Account::isolated(core.origin.start, work_dir.number(), &work_dir.own(), is_taken)))
+            let is_taken = |uid| core.registry().pods.values().any(|pod| pod.os_user().is_some_and(|u| u.uid == uid));
+            let take =
+                |uid| !is_taken(uid) && identity::lock_user(uid).is_ok_and(|lock| pod.user_lock.set(lock).is_ok());
+            let account = Account::isolated(core.origin.start, work_dir.number(), &work_dir.own(), take);
+            account.map(Some).ok_or_else(|| node_cannot_start("other attempts have all OS users of this machine"))
         }
         Some(user) => Account::of(user).map(Some).map_err(|why| could_not_start(126, why)),
     }

@@ -1,0 +1,66 @@
+//! Finds the Unix sockets of a new process whose other end is open in the same process.
+//!
+//! The standard library starts a process with a pair of sockets, and waits until all copies of one end are closed. A process
+//! that is started at the same moment inherits the whole pair, and must close it.
+//!
+//! - This code runs between `fork` and `exec`, so it allocates nothing.
+//! - The ends of a pair have no names. Each socket gets one from the kernel, which its other end then reports.
+
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+
+use rustix::net::{SocketAddrAny, SocketAddrUnix};
+
+/// How many sockets are remembered. Each start that is in progress adds one.
+const MAX_SOCKETS: usize = 512;
+
+/// A name that the kernel has chosen: five hexadecimal digits, see unix(7).
+type Name = [u8; 5];
+
+/// The sockets whose other end was not found yet.
+#[derive(Debug)]
+pub(super) struct SocketPairs {
+    single: [Option<(Name, RawFd)>; MAX_SOCKETS],
+}
+
+impl SocketPairs {
+    pub(super) fn new() -> Self {
+        Self { single: [None; MAX_SOCKETS] }
+    }
+
+    /// Returns the other end of `socket`, if an earlier call got that end. Otherwise remembers `socket`.
+    pub(super) fn other_end_of(&mut self, socket: BorrowedFd<'_>) -> Option<RawFd> {
+        let peer = rustix::net::getpeername(socket).ok().flatten().and_then(name_in);
+        if let Some((_, other_end)) = self.single.iter().flatten().find(|(name, _)| Some(*name) == peer) {
+            return Some(*other_end);
+        }
+        // A socket that has a name keeps it.
+        let _ = rustix::net::bind(socket, &SocketAddrUnix::new_unnamed());
+        let name = name_in(rustix::net::getsockname(socket).ok()?)?;
+        *self.single.iter_mut().find(|place| place.is_none())? = Some((name, socket.as_raw_fd()));
+        None
+    }
+}
+
+fn name_in(address: SocketAddrAny) -> Option<Name> {
+    SocketAddrUnix::try_from(address).ok()?.abstract_name()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+
+    use rustix::net::{AddressFamily, SocketFlags, SocketType};
+
+    use super::*;
+
+    #[test]
+    fn only_the_second_end_of_a_pair_is_reported() {
+        let pair = || rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
+        let ((first, second), (own, end_of_parent)) = (pair().unwrap(), pair().unwrap());
+        // Another new process has named this end already.
+        SocketPairs::new().other_end_of(end_of_parent.as_fd());
+        let mut pairs = SocketPairs::new();
+        let found = [&first, &own, &second].map(|socket| pairs.other_end_of(socket.as_fd()));
+        assert_eq!(found, [None, None, Some(first.as_raw_fd())]);
+    }
+}
