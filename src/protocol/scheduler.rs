@@ -3,6 +3,7 @@
 //! - Jobs with equal requirements form one [`JobClass`]. If the first job of a class fits nowhere, its whole class is
 //!   skipped. So jobs that do not fit never block other jobs, and the cost of a pass depends on the number of classes,
 //!   not of jobs.
+//! - One pass tries a limited number of classes. Further passes follow in the next steps, until all classes were tried.
 //! - A class whose queue already runs as many jobs as it may is skipped until a place in the queue becomes free.
 //! - The owner runs a job itself if it has free capacity. Otherwise it walks the ring from the job's position and
 //!   offers the job to the first node that fits and has at most (1+ε) of the mean load (Mirrokni, Thorup and
@@ -85,6 +86,23 @@ struct WaitingJob {
     class: Arc<JobClass>,
 }
 
+/// Classes that are not tried until a condition changes.
+#[derive(Debug, Default)]
+struct ParkedClasses {
+    /// The first job of each class.
+    heads: BTreeSet<Position>,
+    /// The number of all jobs of these classes.
+    jobs: usize,
+}
+
+/// The classes that wait for a place in one queue.
+#[derive(Debug)]
+struct FullQueue {
+    /// The queue as the class with the highest limit names it. That class is the first that gets a place.
+    widest: Queue,
+    classes: ParkedClasses,
+}
+
 /// The waiting jobs and the open offers.
 #[derive(Debug, Default)]
 pub struct Scheduler {
@@ -94,15 +112,18 @@ pub struct Scheduler {
     waiting: BTreeMap<ObjectId, WaitingJob>,
     /// The first job of each class that may start.
     heads: BTreeSet<Position>,
-    /// The first job of each class whose jobs fit on no live node. They become `heads` when the members change.
-    unplaceable: BTreeSet<Position>,
-    /// The first job of each class whose queue is full, by the name of the queue. They become `heads` when a place
-    /// becomes free.
-    in_full_queues: BTreeMap<String, BTreeSet<Position>>,
+    /// The classes whose jobs fit on no live node. They return to `heads` when the members change.
+    unplaceable: ParkedClasses,
+    /// The classes whose queue is full, by the name of the queue. They return to `heads` when a place becomes free.
+    in_full_queues: BTreeMap<String, FullQueue>,
     /// The last job that was tried in the present or the last pass.
     tried_until: Option<Position>,
     /// How many more classes this pass may skip.
     tries_left: usize,
+    /// How many more classes must be skipped until each was tried since `is_due` was last set.
+    untried: usize,
+    /// Whether the present step continues the pass of the last one.
+    resumes: bool,
     /// Whether the pass began after the first class. It then continues with the first class when it reaches the end.
     wraps: bool,
     offers: BTreeMap<ObjectId, Offer>,
@@ -163,9 +184,8 @@ impl Scheduler {
         let positions = self.classes.entry(Arc::clone(&class)).or_default();
         let head = positions.first().copied();
         positions.insert(position);
-        if head.is_none_or(|head| position < head) {
-            self.replace_head(&class, head, Some(position));
-        }
+        let new_head = positions.first().copied();
+        self.handle_class_change(&class, head, new_head, 1);
         self.waiting.insert(job, WaitingJob { position, due_since: due_since.to_coarse(), class });
     }
 
@@ -176,34 +196,33 @@ impl Scheduler {
         let Some(positions) = self.classes.get_mut(&class) else {
             return;
         };
-        let was_head = positions.first() == Some(&position);
+        let head = positions.first().copied();
         positions.remove(&position);
         let next = positions.first().copied();
         if next.is_none() {
             self.classes.remove(&class);
         }
-        if was_head {
-            self.replace_head(&class, Some(position), next);
-        }
+        self.handle_class_change(&class, head, next, -1);
     }
 
-    /// Notes that the first job of a class has changed. The new one is tried under the same condition as the old one.
-    fn replace_head(&mut self, class: &JobClass, old: Option<Position>, new: Option<Position>) {
-        if let Some(old) = old {
-            if self.unplaceable.remove(&old) {
-                self.unplaceable.extend(new);
-                return;
+    /// Notes that a class has `added` more jobs, and that its first job is `new` instead of `old`. The new one is tried under
+    /// the same condition as the old one.
+    fn handle_class_change(&mut self, class: &JobClass, old: Option<Position>, new: Option<Position>, added: isize) {
+        let full_queue = class.queue.as_ref().and_then(|queue| self.in_full_queues.get_mut(&queue.name));
+        let mut parked = [&mut self.unplaceable].into_iter().chain(full_queue.map(|full| &mut full.classes));
+        let heads = match parked.find(|parked| old.is_some_and(|old| parked.heads.contains(&old))) {
+            Some(parked) => {
+                parked.jobs = parked.jobs.saturating_add_signed(added);
+                &mut parked.heads
             }
-            let queue = class.queue.as_ref().map(|queue| &queue.name);
-            if let Some(full) = queue.and_then(|queue| self.in_full_queues.get_mut(queue))
-                && full.remove(&old)
-            {
-                full.extend(new);
-                return;
+            None => &mut self.heads,
+        };
+        if old != new {
+            if let Some(old) = old {
+                heads.remove(&old);
             }
-            self.heads.remove(&old);
+            heads.extend(new);
         }
-        self.heads.extend(new);
     }
 
     /// Removes a job that no longer waits. Returns the node to which the job was offered.
@@ -217,10 +236,24 @@ impl Scheduler {
         self.heads.first().map(|position| position.job)
     }
 
+    /// Whether a pass should begin now.
+    pub fn wants_pass(&self) -> bool {
+        self.is_due || self.resumes
+    }
+
+    /// Ends the step. Returns whether the next step must continue with classes that were not tried yet.
+    pub fn end_step(&mut self) -> bool {
+        self.resumes = self.has_untried_classes() && self.untried > 0;
+        self.resumes
+    }
+
     /// Begins a pass over the classes. It starts with the best job. If the last pass left classes untried, it starts
     /// with those instead.
     pub fn begin_pass(&mut self) {
-        self.is_due = false;
+        if std::mem::take(&mut self.is_due) {
+            self.untried = self.heads.len();
+        }
+        self.resumes = false;
         self.wraps = self.has_untried_classes();
         if !self.wraps {
             self.tried_until = None;
@@ -252,13 +285,15 @@ impl Scheduler {
             return;
         }
         self.tries_left -= 1;
+        self.untried = self.untried.saturating_sub(1);
         let Some(waiting) = self.waiting.get(&job) else {
             return;
         };
         if !view.values().any(|member| waiting.class.shape.fits(member)) {
             let position = waiting.position;
             if self.heads.remove(&position) {
-                self.unplaceable.insert(position);
+                self.unplaceable.heads.insert(position);
+                self.unplaceable.jobs += self.classes.get(&waiting.class).map_or(0, BTreeSet::len);
             }
         }
     }
@@ -272,20 +307,25 @@ impl Scheduler {
         if let Some(queue) = &class.queue
             && self.heads.remove(position)
         {
-            self.in_full_queues.entry(queue.name.clone()).or_default().insert(*position);
+            let new = || FullQueue { widest: queue.clone(), classes: ParkedClasses::default() };
+            let full = self.in_full_queues.entry(queue.name.clone()).or_insert_with(new);
+            if queue.limit > full.widest.limit {
+                full.widest = queue.clone();
+            }
+            full.classes.heads.insert(*position);
+            full.classes.jobs += self.classes.get(class).map_or(0, BTreeSet::len);
         }
     }
 
     /// Handles the end of a job in a queue: the next one may start.
     pub fn handle_free_place(&mut self, queue: &str) {
         self.is_due = true;
-        self.heads.extend(self.in_full_queues.remove(queue).unwrap_or_default());
+        self.heads.extend(self.in_full_queues.remove(queue).into_iter().flat_map(|full| full.classes.heads));
     }
 
-    /// Lets the first jobs of all full queues be tried again, and the classes that the last pass did not reach.
-    pub fn retry_skipped_classes(&mut self) {
-        self.is_due |= !self.in_full_queues.is_empty() || self.has_untried_classes();
-        self.heads.extend(std::mem::take(&mut self.in_full_queues).into_values().flatten());
+    /// Returns the queues for whose places jobs wait.
+    pub fn full_queues(&self) -> impl Iterator<Item = &Queue> {
+        self.in_full_queues.values().map(|full| &full.widest)
     }
 
     pub fn queue_of(&self, job: ObjectId) -> Option<&Queue> {
@@ -306,7 +346,7 @@ impl Scheduler {
     /// Handles a change of the members or of what they can run: classes that fitted on no node are tried again.
     pub fn handle_view_change(&mut self) {
         self.is_due = true;
-        self.heads.append(&mut self.unplaceable);
+        self.heads.append(&mut std::mem::take(&mut self.unplaceable).heads);
     }
 
     /// The waiting jobs that `node` could run together in its `free` resources, best first.
@@ -341,18 +381,12 @@ impl Scheduler {
     /// The number of jobs that wait for a node: without those that are offered to one, or that wait for a place in
     /// their queue.
     pub fn backlog(&self) -> usize {
-        self.waiting.len() - self.count_jobs(self.in_full_queues.values().flatten())
+        self.waiting.len() - self.in_full_queues.values().map(|full| full.classes.jobs).sum::<usize>()
     }
 
     /// The number of jobs that no live node can run.
     pub fn unplaceable(&self) -> usize {
-        self.count_jobs(&self.unplaceable)
-    }
-
-    /// The number of jobs in the classes that begin with these jobs.
-    fn count_jobs<'a>(&self, heads: impl IntoIterator<Item = &'a Position>) -> usize {
-        let class_of = |head: &Position| self.classes.get(&self.waiting.get(&head.job)?.class);
-        heads.into_iter().filter_map(class_of).map(BTreeSet::len).sum()
+        self.unplaceable.jobs
     }
 
     /// The jobs that wait for resources, by class. Jobs that fit on no live node are left out, and so are those that wait
@@ -758,5 +792,32 @@ mod tests {
         assert_eq!(scheduler.poll_reservation(now, &view), None, "it has ended");
         now = now + MAX_RESERVATION;
         assert!(scheduler.poll_reservation(now, &view).is_some(), "after the pause comes the next one");
+    }
+
+    #[test]
+    fn passes_continue_in_the_next_steps_until_each_class_was_tried() {
+        let (mut scheduler, view) = (Scheduler::default(), view([member(1, 0, &[("a", "yes")])]));
+        let in_queue = |id: u128| Some(Queue { name: id.to_string(), limit: 1, for_all: false, rate: None });
+        (0..600).for_each(|id| enqueue(&mut scheduler, &job(id, Spec { queue: in_queue(id), ..Spec::default() })));
+        let mut tried = BTreeSet::new();
+        let continues = [(); 3].map(|()| {
+            assert!(scheduler.wants_pass());
+            tried.extend(pass(&mut scheduler, &view, ObjectId(900)));
+            assert!(!scheduler.wants_pass(), "a step has one pass");
+            scheduler.end_step()
+        });
+        assert_eq!((continues, tried.len()), ([true, true, false], 600));
+    }
+
+    #[test]
+    fn jobs_that_fit_nowhere_are_counted() {
+        let (mut scheduler, view) = (Scheduler::default(), view([member(1, 0, &[])]));
+        (5..8).for_each(|id| enqueue(&mut scheduler, &job(id, needs_label("gpu"))));
+        pass(&mut scheduler, &view, ObjectId(900));
+        [1, 9].into_iter().for_each(|id| enqueue(&mut scheduler, &job(id, needs_label("gpu"))));
+        scheduler.remove(ObjectId(6));
+        assert_eq!((scheduler.unplaceable(), scheduler.first()), (4, None));
+        scheduler.handle_view_change();
+        assert_eq!((scheduler.unplaceable(), scheduler.first()), (0, Some(ObjectId(1))));
     }
 }

@@ -523,7 +523,7 @@ impl Peer {
                 // The remaining jobs are reconciled in the next step, after the inputs that arrived in the meantime.
                 self.work = 0;
                 self.quarantine.end_step();
-                let has_work = self.heavy_requests.end_step()
+                let has_work = self.heavy_requests.end_step() | self.scheduler.end_step()
                     || !self.jobs_to_reconcile.is_empty()
                     || !self.fetches.is_empty()
                     || self.kept_files.has_work();
@@ -645,7 +645,7 @@ impl Peer {
             self.reconcile(now, job);
         }
         progress |= self.run_changed_arrays(now);
-        if self.scheduler.is_due {
+        if self.scheduler.wants_pass() {
             progress |= self.start_early_claims(now);
             progress |= self.schedule(now);
             progress |= self.claim_early(now);

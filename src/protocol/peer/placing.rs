@@ -93,11 +93,13 @@ impl Peer {
         self.send(to, Message::Offer { job, need, grow });
     }
 
-    /// Requests a growing reservation for a job that has waited for long, and continues with job classes that the last
-    /// pass did not reach. Also tries full queues again: the place of a lost exclusive job becomes free after a time,
-    /// and so does the next start that a rate allows.
+    /// Requests a growing reservation for a job that has waited for long. Also checks full queues again: the place of a
+    /// lost exclusive job becomes free after a time, and so does the next start that a rate allows.
     pub(super) fn help_starved_jobs(&mut self, now: Now) {
-        self.scheduler.retry_skipped_classes();
+        let with_place = self.scheduler.full_queues().filter(|queue| self.free_places(now, queue) > 0);
+        for name in with_place.map(|queue| queue.name.clone()).collect::<Vec<_>>() {
+            self.scheduler.handle_free_place(&name);
+        }
         let Some((job, node)) = self.scheduler.poll_reservation(now.moment, self.membership.view()) else {
             return;
         };
