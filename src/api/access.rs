@@ -36,6 +36,7 @@ use super::console;
 use super::errors::ApiError;
 use super::files;
 use super::input;
+use super::processor_turns::ProcessorTurns;
 use super::requester::Requester;
 use super::tokens::time_of_cluster;
 use super::turns::Turn;
@@ -103,7 +104,13 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
     let change = (needed == Some(Role::Admin) && request.method() != Method::GET)
         .then(|| (request.method().clone(), request.uri().path().to_owned()));
     let token = matches!(caller, Requester::Token(_)).then(|| (connection_of(&request), token_in(request.headers())));
-    let answering = async { count_until_sent(&app, next.run(request).await).await };
+    let turns = request.extensions().get::<ProcessorTurns>().cloned().filter(|_| token.is_some());
+    let answering = async {
+        if let Some(turns) = turns {
+            turns.switch_to(app.share_for_turns());
+        }
+        count_until_sent(&app, next.run(request).await).await
+    };
     let mut response = caller.clone().handles(answering).await;
     if let Some((connection, Ok(Some(token)))) = token
         && response.body().size_hint().exact().is_none()
@@ -217,7 +224,8 @@ pub(super) async fn take_slot(State(app): State<App>, request: Request, next: Ne
         return answering.await;
     }
     // If the client closes its connection, the node still does the work. So the request must keep its slot and its turns.
-    let answered = tokio::spawn(requester.handles(answering)).await;
+    let turns = ProcessorTurns::new(app.share_for_turns());
+    let answered = tokio::spawn(async move { turns.run(requester.handles(answering)).await }).await;
     answered.unwrap_or_else(|error| ApiError::internal(error.to_string()).into_response())
 }
 

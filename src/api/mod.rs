@@ -41,6 +41,7 @@ mod logs;
 mod merges;
 mod nodes;
 mod openapi;
+mod processor_turns;
 mod queues;
 mod reason;
 mod remotes;
@@ -303,8 +304,12 @@ impl App {
 
     /// Waits until the sender of the current request may do the work. Administrators need no turn.
     async fn turn(&self, work: Work) -> Option<Turn> {
-        let share = self.token_share().filter(|_| Requester::current().role() != Some(Role::Admin))?;
-        Some(Turn::wait_for(share, work).await)
+        Some(Turn::wait_for(self.share_for_turns()?, work).await)
+    }
+
+    /// The share whose turns the present request needs. `None` for administrators, and without a token.
+    fn share_for_turns(&self) -> Option<Arc<Share>> {
+        self.token_share().filter(|_| Requester::current().role() != Some(Role::Admin))
     }
 
     /// The share of the token with which the present request was sent. `None` without a token.

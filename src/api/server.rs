@@ -30,6 +30,7 @@ use tracing::{debug, warn};
 use super::App;
 use super::access::{Client, Connection};
 use super::errors::{ApiError, ErrorBody};
+use super::processor_turns::ProcessorTurns;
 use super::remotes::{Remotes, Share};
 use super::stream::TimeoutStream;
 use crate::io::https::Https;
@@ -90,14 +91,16 @@ pub(super) async fn run(
                     refuse(socket);
                     continue;
                 };
+                let turns = ProcessorTurns::new((!is_trusted).then(|| Arc::clone(&share)));
                 let server = Server {
+                    turns: turns.clone(),
                     router: router.clone(),
                     https: https.clone(),
                     header_timeout: app.config().header_timeout,
                     stop: stop.clone(),
                 };
                 connections.spawn(async move {
-                    server.serve(socket, client, share).await;
+                    turns.run(server.serve(socket, client, share)).await;
                     drop((slot, slot_of_address));
                 });
             }
@@ -151,8 +154,9 @@ fn refuse(socket: TcpStream) {
     debug!(?result, "refused a connection: there are too many, or too many from its address");
 }
 
-/// The settings that all connections share.
+/// Serves one connection.
 struct Server {
+    turns: ProcessorTurns,
     router: Router,
     https: Option<Https>,
     header_timeout: Duration,
@@ -196,10 +200,11 @@ impl Server {
         from: Connection,
         share: Arc<Share>,
     ) {
-        let Self { router, header_timeout, stop, .. } = self;
+        let Self { turns, router, header_timeout, stop, .. } = self;
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(from);
             request.extensions_mut().insert(Arc::clone(&share));
+            request.extensions_mut().insert(turns.clone());
             router.clone().oneshot(request)
         });
         let connection = http1::Builder::new()

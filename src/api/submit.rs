@@ -282,7 +282,7 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     let retry_of = draft.retry_of;
     let warning = Shape::of(&draft.spec).no_fitting_node(&app.handle().snapshot().view);
     // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
-    let _turn = app.turn(Work::OneJob).await;
+    let _turn = app.turn(Work::Submit).await;
     let admitted = app.submit_slot()?;
     let outcome = app.in_time(app.handle().submit(vec![draft])).await?.pop();
     let submitted = outcome.unwrap_or_else(|| Err(missing_answer()))?;

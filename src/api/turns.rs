@@ -17,6 +17,9 @@ const MAX_QUESTIONS: u32 = 16;
 /// A question about many jobs counts as this many. So a token has one at a time, beside a few others.
 const QUESTIONS_FOR_MANY_JOBS: u32 = 12;
 
+/// A submit counts as this many. So one token uses at most half of the lowest limit of `admission`.
+const QUESTIONS_FOR_SUBMIT: u32 = 2;
+
 /// The memory for the stored files that one token reads, in bytes.
 const MAX_DOWNLOAD_BYTES: usize = 128 << 20;
 
@@ -25,12 +28,16 @@ const MAX_DOWNLOAD_BYTES: usize = 128 << 20;
 pub(super) enum Work {
     /// A question to the node about one job.
     OneJob,
+    /// The submit of one job.
+    Submit,
     /// A list, or a submit of several jobs.
     ManyJobs,
     /// A whole request that keeps many specs in memory.
     BulkRequest,
     /// Parsing and checking a large body.
     Parsing,
+    /// Running on a thread of the runtime, see [`processor_turns`](super::processor_turns).
+    Processor,
     /// Sending a stored file with this number of bytes.
     Download(u64),
 }
@@ -41,14 +48,15 @@ pub(super) struct Turns {
     questions: Arc<Semaphore>,
     bulk_requests: Arc<Semaphore>,
     parsing: Arc<Semaphore>,
+    processor: Arc<Semaphore>,
     download_bytes: Arc<Semaphore>,
 }
 
 impl Default for Turns {
     fn default() -> Self {
-        let [questions, bulk_requests, parsing, download_bytes] =
-            [MAX_QUESTIONS as usize, 1, 1, MAX_DOWNLOAD_BYTES].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { questions, bulk_requests, parsing, download_bytes }
+        let [questions, bulk_requests, parsing, processor, download_bytes] =
+            [MAX_QUESTIONS as usize, 1, 1, 1, MAX_DOWNLOAD_BYTES].map(|permits| Arc::new(Semaphore::new(permits)));
+        Self { questions, bulk_requests, parsing, processor, download_bytes }
     }
 }
 
@@ -65,9 +73,11 @@ impl Turn {
     pub(super) async fn wait_for(share: Arc<Share>, work: Work) -> Self {
         let (free, needed) = match work {
             Work::OneJob => (&share.turns.questions, 1),
+            Work::Submit => (&share.turns.questions, QUESTIONS_FOR_SUBMIT),
             Work::ManyJobs => (&share.turns.questions, QUESTIONS_FOR_MANY_JOBS),
             Work::BulkRequest => (&share.turns.bulk_requests, 1),
             Work::Parsing => (&share.turns.parsing, 1),
+            Work::Processor => (&share.turns.processor, 1),
             Work::Download(bytes) => {
                 (&share.turns.download_bytes, bytes.min((MAX_PARALLEL_PIECES * PIECE_BYTES) as u64) as u32)
             }

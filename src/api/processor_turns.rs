@@ -1,0 +1,97 @@
+//! Lets all connections and requests of one token use one thread of the node at a time.
+//!
+//! The HTTP server shares its threads with the node's loop and the probes. Writing and compressing a large answer takes
+//! milliseconds. If hundreds of such answers were due at once, probes would wait behind them, and other nodes would declare
+//! this one down.
+//!
+//! - A task needs the turn of its token each time it runs. It holds no turn while it waits.
+//! - Tasks without the turn wait in a queue of their token, and not in that of the runtime.
+//! - A connection without a token uses the turn of its address. Administrators need no turn.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use super::remotes::Share;
+use super::turns::{Turn, Work};
+
+/// After a longer run, a task lets the runtime read its sockets before the next task of the token runs.
+const LONG_RUN: Duration = Duration::from_millis(1);
+
+/// Names the share whose turn a task needs. Clones name the same share.
+#[derive(Debug, Clone)]
+pub(super) struct ProcessorTurns(Arc<Mutex<Option<Arc<Share>>>>);
+
+impl ProcessorTurns {
+    /// Uses the turn of `share`. Without a share, tasks need no turn.
+    pub(super) fn new(share: Option<Arc<Share>>) -> Self {
+        Self(Arc::new(Mutex::new(share)))
+    }
+
+    /// Uses the turn of another share from now on, because a connection has sent a token.
+    pub(super) fn switch_to(&self, share: Option<Arc<Share>>) {
+        *self.share() = share;
+    }
+
+    /// Runs `task`, and takes a turn for each of its polls.
+    pub(super) async fn run<T>(&self, task: impl Future<Output = T>) -> T {
+        let mut task = pin!(task);
+        loop {
+            let share = self.share().clone();
+            let turn = match share {
+                Some(share) => Some(Turn::wait_for(share, Work::Processor).await),
+                None => None,
+            };
+            let begun = Instant::now();
+            let polled = poll_fn(|context| Poll::Ready(task.as_mut().poll(context))).await;
+            let is_long = turn.is_some() && begun.elapsed() >= LONG_RUN;
+            if is_long {
+                tokio::task::yield_now().await;
+            }
+            drop(turn);
+            match polled {
+                Poll::Ready(output) => return output,
+                // The task may have been woken during the yield, so it is polled again.
+                Poll::Pending if is_long => {}
+                Poll::Pending => next_wake().await,
+            }
+        }
+    }
+
+    fn share(&self) -> MutexGuard<'_, Option<Arc<Share>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns when the current task is woken the next time.
+async fn next_wake() {
+    let mut has_waited = false;
+    poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::sync::oneshot;
+
+    use super::super::ApiConfig;
+    use super::super::remotes::Remotes;
+    use super::*;
+
+    #[tokio::test]
+    async fn task_runs_only_with_the_turn_of_its_token_and_waits_without_it() {
+        let remotes = Remotes::new(&ApiConfig::default());
+        let turns_of = |name: &str| ProcessorTurns::new(Some(remotes.share_of_token(name.to_owned())));
+        let (ana, bob) = (turns_of("ana"), turns_of("bob"));
+        let (send, received) = oneshot::channel();
+        let mut waiting = pin!(ana.run(received));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        let turn = Turn::wait_for(remotes.share_of_token("ana".to_owned()), Work::Processor).await;
+        send.send(7).unwrap();
+        assert_eq!((waiting.as_mut().now_or_never(), bob.run(async { 1 }).await), (None, 1));
+        drop(turn);
+        assert_eq!(waiting.await, Ok(7));
+    }
+}
