@@ -602,7 +602,7 @@ fn fill_json(value: &mut Value, fill: &impl Fn(&String) -> String) {
 
 /// Replaces `{}` and `{#}` in one pass, so that a `{#}` within the input stays unchanged.
 pub fn fill_text(text: &str, input: &str, number: &str) -> String {
-    let mut filled = String::with_capacity(text.len() + input.len());
+    let mut filled = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('{') {
         filled.push_str(&rest[..at]);

@@ -61,6 +61,8 @@ const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of logs that are read for other nodes at the same time.
 const MAX_LOG_READERS: usize = 256;
+/// The maximum number of open log requests of other nodes. Most of them wait for new output, and take little memory.
+const MAX_LOG_REQUESTS: usize = 65_536;
 /// How long the search for a blob may take, for a client.
 const BLOB_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the answer to a log request may take, in addition to the time for which the request itself waits.
@@ -116,6 +118,7 @@ pub(super) struct NodeLoop {
     log_calls: BTreeMap<u64, LogCall>,
     next_log_call: u64,
     log_readers: Arc<Semaphore>,
+    log_requests: Arc<Semaphore>,
     leave_deadline: Option<Moment>,
     /// Whether the store has not finished the last commit yet.
     /// When the node began to write to its disk, if it has not finished.
@@ -168,6 +171,7 @@ impl NodeLoop {
             log_calls: BTreeMap::new(),
             next_log_call: 1,
             log_readers: Arc::new(Semaphore::new(MAX_LOG_READERS)),
+            log_requests: Arc::new(Semaphore::new(MAX_LOG_REQUESTS)),
             leave_deadline: None,
             committing_since: None,
             commit_times: Histogram::default(),
@@ -613,13 +617,19 @@ impl NodeLoop {
         let Some(addr) = self.addr_of(node) else {
             return;
         };
-        let Ok(permit) = Arc::clone(&self.log_readers).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.log_requests).try_acquire_owned() else {
             let response =
                 Err("this node already reads the maximum number of logs for other nodes; try again later".to_owned());
             return transport.send(node, addr, &Frame::LogResponse { call, response });
         };
+        let readers = Arc::clone(&self.log_readers);
         self.services.tracker.spawn(async move {
-            let response = executor.read_log(request).await;
+            if request.wait_ms > 0 {
+                // Only waits for new output. The followers of one silent job would otherwise be all readers.
+                let _ = executor.read_log(LogRequest { limit: 1, ..request }).await;
+            }
+            let _reader = readers.acquire().await;
+            let response = executor.read_log(LogRequest { wait_ms: 0, ..request }).await;
             transport.send(node, addr, &Frame::LogResponse { call, response });
             drop(permit);
         });

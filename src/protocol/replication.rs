@@ -63,6 +63,8 @@ pub struct Replication<W> {
 struct SendQueues {
     /// Records that this node has changed. Clients may wait for them.
     urgent: BTreeSet<ObjectId>,
+    /// Some of the urgent records, for whose copies a client or a claim waits. They leave first, also behind a backlog.
+    awaited: BTreeSet<ObjectId>,
     /// Changed records that wait for the next urgent one, or until `later_until`.
     later: BTreeSet<ObjectId>,
     later_until: Option<Moment>,
@@ -93,6 +95,13 @@ impl SendQueues {
     fn end_delay(&mut self) {
         self.urgent.extend(std::mem::take(&mut self.later));
         self.later_until = None;
+    }
+
+    /// Removes the next urgent record.
+    fn take_urgent(&mut self) -> Option<ObjectId> {
+        std::iter::from_fn(|| self.awaited.pop_first())
+            .find(|job| self.urgent.remove(job))
+            .or_else(|| self.urgent.pop_first())
     }
 
     fn can_hand_off(&self) -> bool {
@@ -292,6 +301,12 @@ impl<W> Replication<W> {
         if let Some(spread) = self.spreads.get_mut(&job) {
             spread.waiters.push(Waiter { revision, wanted, deadline, token });
             self.deadlines.insert((deadline, job));
+            for node in spread.missing() {
+                let has_backlog = |queues: &&mut SendQueues| queues.unconfirmed >= MAX_UNCONFIRMED_PUSHES;
+                if let Some(queues) = self.queues.get_mut(&node).filter(has_backlog) {
+                    queues.awaited.insert(job);
+                }
+            }
         }
     }
 
@@ -458,13 +473,12 @@ impl<W> Replication<W> {
             if urgent {
                 queues.end_delay();
             }
-            let waiting = if urgent { &mut queues.urgent } else { &mut queues.handoff };
             let mut batch: Vec<Arc<Job>> = Vec::new();
             let mut jobs = Vec::new();
             let mut inline_blobs = Vec::new();
             let mut lacking = Vec::new();
             let mut bytes = 0;
-            while let Some(job) = waiting.pop_first() {
+            while let Some(job) = if urgent { queues.take_urgent() } else { queues.handoff.pop_first() } {
                 // A late confirmation may have arrived since the record was queued again.
                 let has_it = |revision: u64| {
                     let copy = self.spreads.get(&job).and_then(|spread| spread.copies.get(&to));
@@ -657,5 +671,17 @@ mod tests {
         assert_eq!(push(&mut replication, after(1_000), &records), None);
         replication.handle_stored(after(1_000), B, first, &vec![Some(VERSION); count]);
         assert!(push(&mut replication, after(1_000), &records).is_some());
+    }
+
+    #[test]
+    fn awaited_record_overtakes_a_backlog() {
+        let count = 2 * MAX_UNCONFIRMED_PUSHES * MAX_PUSH_RECORDS;
+        let (mut replication, records) = written(count as u128);
+        let sent: Vec<u64> = std::iter::from_fn(|| Some(push(&mut replication, after(0), &records)?.0)).collect();
+        let last = ObjectId(count as u128);
+        replication.wait(last, records.latest_revision(), 2, after(2_000), ());
+        replication.handle_stored(after(1), B, sent[0], &[]);
+        let (next, _) = push(&mut replication, after(1), &records).unwrap();
+        assert_eq!(replication.handle_stored(after(2), B, next, &[])[0], last);
     }
 }

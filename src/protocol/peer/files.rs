@@ -38,6 +38,10 @@ pub(super) struct KeptFiles {
     new: BTreeSet<ObjectId>,
     /// The files that this node has yet to keep for longer, with the new time. The flag is true for a part of another file.
     to_keep: BTreeMap<(ObjectId, bool), Timestamp>,
+    /// The entries of `to_keep` that were carried out since `recent` was last cleared. They are not repeated: each new job
+    /// would otherwise write and push all its directories again.
+    recent: BTreeSet<(ObjectId, bool)>,
+    clear_recent_at: Moment,
 }
 
 impl KeptFiles {
@@ -47,6 +51,8 @@ impl KeptFiles {
             next_round: now + retention / (8 * ROUNDS_PER_RETENTION),
             new: BTreeSet::new(),
             to_keep: BTreeMap::new(),
+            recent: BTreeSet::new(),
+            clear_recent_at: now,
         }
     }
 
@@ -174,7 +180,12 @@ impl Peer {
     pub(super) fn handle_keep_files(&mut self, now: Now, files: &[ObjectId], until: Timestamp, are_parts: bool) {
         // A sender with a wrong clock must not keep files for ever.
         let until = until.min(now.wall + self.config.file_retention);
-        for file in files.iter().filter(|file| self.records.get(**file).is_some_and(|held| held.summary.is_file())) {
+        if self.kept_files.clear_recent_at <= now.moment {
+            self.kept_files.recent.clear();
+            self.kept_files.clear_recent_at = now.moment + self.config.file_retention / (4 * ROUNDS_PER_RETENTION);
+        }
+        let is_file = |file: &&ObjectId| self.records.get(**file).is_some_and(|held| held.summary.is_file());
+        for file in files.iter().filter(is_file).filter(|file| !self.kept_files.recent.contains(&(**file, are_parts))) {
             let latest = self.kept_files.to_keep.entry((*file, are_parts)).or_insert(until);
             *latest = until.max(*latest);
         }
@@ -186,6 +197,7 @@ impl Peer {
     /// directories would have no limit.
     pub(super) fn keep_next_file(&mut self, now: Now) -> bool {
         let Some(((file, is_part), until)) = self.kept_files.to_keep.pop_first() else { return false };
+        self.kept_files.recent.insert((file, is_part));
         self.count_work(file);
         let record = self.records.get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
         let content = record.as_ref().and_then(|record| record.submission.file.as_deref());

@@ -7,6 +7,8 @@
 //! - Only a node that is caught up as owner of a partition says that a job does not exist. Other nodes answer
 //!   `NotOwner`.
 
+use std::collections::BTreeSet;
+
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use crate::model::job::{Job, JobState, StopKind, Submission};
 use crate::model::member::{Member, Status};
@@ -225,12 +227,16 @@ impl Peer {
             }
         }
         let deadline = now.moment + self.config.timing.acknowledge_within;
+        // One job can occur many times, with the same key. Each check goes through all its waiters.
+        let distinct: BTreeSet<ObjectId> = awaited.iter().map(|(_, created)| created.id).collect();
         for (at, CreatedJob { id, revision, wanted, existed }) in awaited {
             let waiter = CopyWaiter::Submit { submit, at, existed };
             self.replication.wait(id, revision, wanted, deadline, waiter);
             if self.storage_queue.is_stored(id) || self.sabotage.has(Bug::AcknowledgeBeforeSync) {
                 self.replication.handle_stored_here(id, revision);
             }
+        }
+        for id in distinct {
             self.check_copies(now, id);
         }
     }

@@ -82,3 +82,15 @@ fn long_power_cut_loses_no_file() {
     world.run_for(HOUR);
     assert!(exist(&world, &files));
 }
+
+#[test]
+fn each_new_job_does_not_write_its_files_again() {
+    let mut world = cluster_that_keeps_files_for(24 * HOUR);
+    let [file, ..] = store(&mut world, "shared");
+    let mut kept_until_after_job = || {
+        world.submit(0, Spec { files_in: [("data".to_owned(), file)].into(), ..work(100, 0) });
+        world.run_for(Duration::from_secs(20));
+        world.peer(0).records().get(file.id).unwrap().record().kept_until
+    };
+    assert_eq!(kept_until_after_job(), kept_until_after_job());
+}
