@@ -48,8 +48,8 @@ use super::pod_access;
 use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
 use super::process::{
-    AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, could_not_start, job_variables, node_cannot_start,
-    read_checkpoint,
+    AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, UNKILLABLE_TIMEOUT, account_of, could_not_start, job_variables,
+    node_cannot_start, read_checkpoint,
 };
 use super::work_dirs::WorkDir;
 use super::{Core, Pod, files, with_permit};
@@ -110,7 +110,7 @@ enum Ended {
     CodeAfterAbsence(i64),
     /// Another client removed the container.
     Removed,
-    /// The daemon does not answer any more.
+    /// The daemon does not answer any more, or the container does not end although it was killed.
     Unknown,
 }
 
@@ -228,12 +228,18 @@ impl Container<'_> {
         let mut ended = std::pin::pin!(self.wait());
         let mut deadlines = PodDeadlines::new(self.core, pod, spec);
         let (mut is_open, mut is_fed, mut pause) = (true, false, REATTACH_DELAY);
-        let mut ending = None;
+        let (mut ending, mut is_killed) = (None, false);
+        let mut given_up = std::pin::pin!(async { tokio::time::sleep(UNKILLABLE_TIMEOUT).await });
         let how = loop {
             tokio::select! {
                 biased;
                 how = &mut ended => break how,
-                step = deadlines.next_step() => ending = Some(self.start_stop_step(step)),
+                step = deadlines.next_step() => {
+                    is_killed |= matches!(step, StopStep::Kill);
+                    ending = Some(self.start_stop_step(step));
+                }
+                // A process outside of the container can trace its processes, and so keep them from ending.
+                () = &mut given_up, if is_killed => break Ended::Unknown,
                 () = &mut outputs, if is_open => is_open = false,
                 () = &mut writing_input, if !is_fed => is_fed = true,
                 () = tokio::time::sleep(pause), if !is_open => {

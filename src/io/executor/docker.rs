@@ -117,16 +117,12 @@ impl Docker {
             self.may_have_leftovers.store(true, Ordering::Relaxed);
             Vec::new()
         });
-        let mut removed = Vec::new();
-        for container in listed {
-            let labels = container.labels.unwrap_or_default();
-            let mark = labels.get(LABEL_OF_POD).and_then(|mark| PodMarker::parse(mark));
-            let (Some(id), Some(mark)) = (container.id, mark) else { continue };
-            if doomed(&mark) && self.remove(&client, &id).await {
-                removed.push(mark);
-            }
-        }
-        removed
+        // Docker may not answer for some of them, so the calls run at the same time.
+        let removals = listed.into_iter().map(async |container| {
+            let mark = PodMarker::parse(container.labels?.get(LABEL_OF_POD)?).filter(&doomed)?;
+            self.remove(&client, &container.id?).await.then_some(mark)
+        });
+        futures_util::future::join_all(removals).await.into_iter().flatten().collect()
     }
 
     /// Kills and removes a container. Returns whether it is removed. If not, the next check tries again.

@@ -95,7 +95,7 @@ const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long the node then waits for the end. Until then, the process may use memory, files and devices, for example while
 /// it waits for a disk.
-const UNKILLABLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const UNKILLABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the node then waits for the exit status of a process that has ended, and uses nothing any more.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);

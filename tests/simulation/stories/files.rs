@@ -90,7 +90,7 @@ fn each_new_job_does_not_write_its_files_again() {
     let mut kept_until_after_job = || {
         world.submit(0, Spec { files_in: [("data".to_owned(), file)].into(), ..work(100, 0) });
         world.run_for(Duration::from_secs(20));
-        world.peer(0).records().get(file.id).unwrap().record().kept_until
+        world.peer(0).unwrap().records().get(file.id).unwrap().record().kept_until
     };
     assert_eq!(kept_until_after_job(), kept_until_after_job());
 }
