@@ -68,7 +68,7 @@ fn statements() -> impl Strategy<Value = Vec<Statement>> {
                 _ => {
                     let is_kept = |at: &usize| kept >> at & 1 == 1;
                     let keep = (0..all.len()).filter(is_kept).map(|at| all[at].id()).collect();
-                    Content::Revoke { key: key(about), keep }
+                    Content::Revoke { key: key(about), keep, cancels_jobs: false }
                 }
             };
             all.push(signed(signer, &content));
@@ -134,7 +134,7 @@ proptest! {
     fn further_revocation_adds_no_member(statements in statements(), signer in 0..KEYS, about in 0..KEYS) {
         let mut roster = roster(&statements);
         let had = members(&roster);
-        roster.merge([signed(signer, &Content::Revoke { key: key(about), keep: BTreeSet::new() })]);
+        roster.merge([signed(signer, &Content::Revoke { key: key(about), keep: BTreeSet::new(), cancels_jobs: false })]);
         prop_assert!(members(&roster).iter().all(|number| had.contains(number)));
     }
 

@@ -96,10 +96,11 @@ impl Requester {
     /// # Errors
     /// The spec asks for more than the sender may do.
     pub(super) fn sign(&self, spec: Spec) -> Result<Spec, ApiError> {
-        let Self::Token(Permission { name, role, os_user, .. }) = self else {
-            return Ok(Spec { submitted_by: None, ..spec });
+        let Self::Token(Permission { name, role, os_user, token_id, .. }) = self else {
+            return Ok(Spec { submitted_by: None, token_id: None, ..spec });
         };
-        let mut spec = Spec { submitted_by: Some(name.clone()), ..spec };
+        let token_id = token_id.filter(|_| *role != Role::Admin);
+        let mut spec = Spec { submitted_by: Some(name.clone()), token_id, ..spec };
         if *role == Role::Admin {
             spec.user = spec.user.or_else(|| os_user.clone());
             return Ok(spec);
@@ -165,7 +166,7 @@ mod tests {
 
     fn with_token(name: &str, role: Role, os_user: Option<&str>) -> Requester {
         let (name, os_user) = (name.to_owned(), os_user.map(str::to_owned));
-        Requester::Token(Permission { name, role, ends_at: Timestamp(0), os_user })
+        Requester::Token(Permission { name, role, ends_at: Timestamp(0), os_user, token_id: None })
     }
 
     fn as_user(user: &str) -> Spec {

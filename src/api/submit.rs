@@ -263,9 +263,11 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
 /// Adds to a draft who submits it, and checks that its secrets exist.
 fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     let owner = draft.spec.submitted_by.clone().filter(|_| draft.retry_of.is_some());
+    let token_id = draft.spec.token_id.filter(|_| draft.retry_of.is_some());
     let mut spec = Requester::current().sign(draft.spec)?;
     // If an administrator retries a job, the new one has the same owner, and no more rights.
     spec.submitted_by = owner.or(spec.submitted_by);
+    spec.token_id = spec.token_id.or(token_id);
     if !spec.secrets.is_empty() {
         let known = secrets::names(app)?;
         if let Some(unknown) = spec.secrets.iter().find(|name| !known.contains(*name)) {

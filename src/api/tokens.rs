@@ -65,7 +65,7 @@ pub(super) struct TokensView {
 }
 
 impl From<Permission> for TokenView {
-    fn from(Permission { name, role, ends_at, os_user }: Permission) -> Self {
+    fn from(Permission { name, role, ends_at, os_user, .. }: Permission) -> Self {
         Self { name, role, ends_at, os_user }
     }
 }
@@ -88,7 +88,7 @@ pub(super) async fn create(State(app): State<App>, mut query: Query) -> Result<J
     query.finish()?;
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     let ends_at = time_of_cluster(clock::wall(), &snapshot) + valid_for;
-    let permission = Permission { name, role, ends_at, os_user };
+    let permission = Permission { name, role, ends_at, os_user, token_id: None };
     let created = app.handle().create_token(permission.clone(), client_addresses(&snapshot));
     let token: Token = app.answer(created).await?;
     Ok(Json(NewTokenView {
@@ -109,18 +109,22 @@ pub(super) async fn list(State(app): State<App>, _: NoQuery) -> Json<TokensView>
 
 /// Revoke a token
 ///
-/// All nodes refuse it from then on. Jobs that were submitted with it continue.
+/// All nodes refuse it from then on. If it has the role `submit`, the nodes cancel the unfinished jobs and
+/// schedules that were submitted with it.
 #[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "nodes", operation_id = "revoke_token", security(("token" = ["admin"])),
-    params(("id" = String, Path, description = "Name of the token. If several have it, all of them are revoked")),
+    params(("id" = String, Path, description = "Name of the token. If several have it, all of them are revoked"),
+        ("keep_jobs" = Option<bool>, Query, description = "`true`: its jobs continue. They can use secrets, but no longer the HTTP interface")),
     responses((status = 204, description = "No token with this name is valid any more"),
         (status = 404, description = "No token has this name", body = ErrorBody),
         (status = 409, description = "The node runs with --insecure", body = ErrorBody)))]
 pub(super) async fn revoke(
     State(app): State<App>,
     NodePath(name): NodePath,
-    _: NoQuery,
+    mut query: Query,
 ) -> Result<StatusCode, ApiError> {
-    app.answer(app.handle().revoke_token(name)).await?;
+    let keeps_jobs = query.take_flag("keep_jobs")?;
+    query.finish()?;
+    app.answer(app.handle().revoke_token(name, !keeps_jobs)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

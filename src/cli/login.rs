@@ -121,11 +121,14 @@ pub(crate) enum TokenCommand {
     /// List the tokens that are not revoked
     #[command(visible_alias = "list", after_help = super::help::TOKEN)]
     Ls,
-    /// Make a token invalid on all nodes
+    /// Make a token invalid on all nodes, and cancel its jobs
     #[command(after_help = super::help::TOKEN)]
     Revoke {
         /// Name of the token
         name: String,
+        /// Let the jobs and schedules of the token continue
+        #[arg(long)]
+        keep_jobs: bool,
     },
 }
 
@@ -201,9 +204,18 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
                 }
             }
         }
-        TokenCommand::Revoke { name } => {
-            client.ask(&Request::delete(format!("/v1/tokens/{name}"), RetrySafety::Freely)).await?;
+        TokenCommand::Revoke { name, keep_jobs } => {
+            let Tokens { tokens } = client.read(&Request::get("/v1/tokens")).await?;
+            let has_role = |role: Role| tokens.iter().any(|token| token.name == *name && token.role == role.name());
+            let request = Request::delete(format!("/v1/tokens/{name}"), RetrySafety::Freely);
+            client.ask(&if *keep_jobs { request.query("keep_jobs", true) } else { request }).await?;
             note(&format!("the token of {} is not valid any more", printable(name)));
+            if has_role(Role::Submit) && !keep_jobs {
+                note("the nodes cancel its unfinished jobs and schedules");
+            }
+            if has_role(Role::Admin) {
+                note("jobs that were submitted with the role admin continue");
+            }
         }
     }
     Ok(exit::SUCCESS)

@@ -20,6 +20,8 @@ use crate::model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Roster
 use crate::model::time::Timestamp;
 use crate::model::wire::{Credential, MAX_PROOF_STATEMENTS};
 
+use tokio::sync::watch;
+
 use super::datagram_keys::DatagramKeys;
 use super::https::Https;
 use super::keys::{FileKey, Key, KeyError, is_genuine};
@@ -79,6 +81,8 @@ pub struct Credentials {
     file_key: FileKey,
     /// The tokens of attempts that run here. No other node knows them.
     attempts: Mutex<BTreeMap<KeyId, AttemptToken>>,
+    /// See [`Roster::revoked_with_jobs`].
+    revoked_with_jobs: watch::Sender<BTreeSet<KeyId>>,
     datagram_keys: DatagramKeys,
     /// True if this is the first start of the node in this cluster.
     is_new: bool,
@@ -120,6 +124,7 @@ impl Credentials {
             let cluster = roster.cluster();
             roster.merge([key.sign(cluster, &Content::Node { key: key.id(), node })?]);
         }
+        let revoked_with_jobs = watch::Sender::new(roster.revoked_with_jobs().clone());
         Ok(Self {
             tls: Tls::new(&key)?,
             key,
@@ -127,6 +132,7 @@ impl Credentials {
             roster_file,
             file_key,
             attempts: Mutex::default(),
+            revoked_with_jobs,
             datagram_keys: DatagramKeys::default(),
             is_new,
         })
@@ -155,6 +161,9 @@ impl Credentials {
     /// Adds statements with valid signatures, and writes the roster if it has changed. Returns what was new.
     fn add(&self, roster: &mut Roster, statements: Vec<Statement>) -> Vec<Statement> {
         let news = roster.merge(statements);
+        if *self.revoked_with_jobs.borrow() != *roster.revoked_with_jobs() {
+            self.revoked_with_jobs.send_replace(roster.revoked_with_jobs().clone());
+        }
         if !news.is_empty()
             && let Err(error) = self.save(roster)
         {
@@ -162,6 +171,11 @@ impl Credentials {
             tracing::warn!(%error, "the roster is not on the disk");
         }
         news
+    }
+
+    /// Follows the revoked tokens whose jobs are cancelled.
+    pub fn revoked_with_jobs(&self) -> watch::Receiver<BTreeSet<KeyId>> {
+        self.revoked_with_jobs.subscribe()
     }
 
     /// Whether this is the first start of the node in its cluster.
@@ -279,10 +293,11 @@ impl Credentials {
     ///
     /// # Errors
     /// The cryptography library has failed.
-    pub(super) fn revoke_token(&self, name: &str) -> Result<Option<Vec<Statement>>, KeyError> {
+    pub(super) fn revoke_token(&self, name: &str, cancels_jobs: bool) -> Result<Option<Vec<Statement>>, KeyError> {
         let mut roster = self.roster();
         let named = roster.tokens().filter(|(_, permission)| permission.name == name);
-        let contents: Vec<Content> = named.map(|(key, _)| Content::Revoke { key, keep: BTreeSet::new() }).collect();
+        let contents: Vec<Content> =
+            named.map(|(key, _)| Content::Revoke { key, keep: BTreeSet::new(), cancels_jobs }).collect();
         if contents.is_empty() {
             return Ok(None);
         }
@@ -295,13 +310,20 @@ impl Credentials {
     pub fn permission(&self, token: &Token) -> Option<Permission> {
         let roster = self.roster();
         let Some(AttemptToken { permission, is_for_owner }) = self.attempts().get(&token.id()).cloned() else {
-            return roster.permission(token.id()).cloned();
+            return Some(Permission { token_id: Some(token.id()), ..roster.permission(token.id())?.clone() });
         };
+        let token_id = permission.token_id.unwrap_or_else(|| token.id());
+        let permission = Permission { token_id: Some(token_id), ..permission };
         if !is_for_owner {
             return Some(permission);
         }
-        // The job acts for the person who has submitted it, so it loses its rights with them.
-        let of_owner = roster.tokens().filter(|(_, owner)| owner.name == permission.name);
+        // The job acts for the person who has submitted it, so it loses its rights with them. A new token with the same
+        // name replaces one that has ended, but not one that was revoked: a thief may have submitted the job.
+        if roster.was_revoked(token_id) {
+            return None;
+        }
+        let of_owner =
+            roster.tokens().filter(|(_, owner)| owner.name == permission.name && owner.role >= permission.role);
         let ends_at = of_owner.map(|(_, owner)| owner.ends_at).max()?;
         Some(Permission { ends_at, ..permission })
     }
@@ -505,26 +527,39 @@ mod tests {
         let (one, other) = (open(1, &founding), open(2, &founding));
         present(&one, &other, NOW).unwrap();
         present(&other, &one, NOW).unwrap();
-        let permission =
-            |name: &str| Permission { name: name.to_owned(), role: Role::Submit, ends_at: NOW, os_user: None };
+        let permission = |name: &str| Permission {
+            name: name.to_owned(),
+            role: Role::Submit,
+            ends_at: NOW,
+            os_user: None,
+            token_id: None,
+        };
         let create = |name: &str| {
             let (token, news) = one.credentials.create_token(permission(name), Vec::new()).unwrap();
             other.credentials.merge(news);
             token
         };
         let (alice, ci) = (create("alice"), create("ci"));
-        assert_eq!(other.credentials.permission(&alice), Some(permission("alice")));
+        assert_eq!(
+            other.credentials.permission(&alice),
+            Some(Permission { token_id: Some(alice.id()), ..permission("alice") })
+        );
         assert_eq!(other.credentials.permission(&Token { secret: Secret([0; 16]), ..alice.clone() }), None);
         assert_eq!(one.credentials.tokens(), [permission("alice"), permission("ci")]);
-        assert_eq!(one.credentials.revoke_token("bob").unwrap(), None);
-        one.credentials.revoke_token("alice").unwrap().unwrap();
+        assert_eq!(one.credentials.revoke_token("bob", true).unwrap(), None);
+        let of_attempt = one.credentials.admit_attempt(one.credentials.permission(&alice).unwrap(), true);
+        assert!(one.credentials.permission(&of_attempt).is_some());
+        one.credentials.revoke_token("alice", true).unwrap().unwrap();
         assert_eq!((one.credentials.permission(&alice), one.credentials.tokens()), (None, vec![permission("ci")]));
         // The end of all invites does not concern tokens. A stolen node may know them.
         one.credentials.revoke(None).unwrap().unwrap();
-        assert_eq!(one.credentials.permission(&ci), Some(permission("ci")));
+        assert!(one.credentials.permission(&ci).is_some());
         present(&other, &one, NOW).unwrap();
         one.credentials.revoke(Some(NodeId(2))).unwrap().unwrap();
         assert_eq!(one.credentials.permission(&ci), None);
+        assert_eq!(*one.credentials.revoked_with_jobs().borrow(), [alice.id()].into(), "the jobs of ci continue");
+        create("alice");
+        assert_eq!(one.credentials.permission(&of_attempt), None, "a new token gives no rights to the jobs of a thief");
     }
 
     #[test]

@@ -144,7 +144,7 @@ mod tests {
         let statement = key.sign(KeyId(1), &Content::Node { key: key.id(), node: NodeId(2) }).unwrap();
         assert!(is_genuine(KeyId(1), &statement));
         assert!(!is_genuine(KeyId(2), &statement));
-        let revoke = Content::Revoke { key: key.id(), keep: BTreeSet::new() }.encode().unwrap();
+        let revoke = Content::Revoke { key: key.id(), keep: BTreeSet::new(), cancels_jobs: false }.encode().unwrap();
         assert!(!is_genuine(KeyId(1), &Statement { content: revoke, ..statement.clone() }));
         let (_, other) = Key::random();
         assert!(!is_genuine(KeyId(1), &Statement { signer: other.public().to_vec(), ..statement.clone() }));

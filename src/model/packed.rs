@@ -141,6 +141,36 @@ impl Summary {
     }
 }
 
+/// The person with the role `submit` for whose quota a job counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Submitter {
+    /// The CRC-32 of the name. Administrators choose the names, so equal values occur only by chance.
+    pub name_hash: u32,
+    /// Whether the job is an array or a schedule.
+    pub has_tasks: bool,
+}
+
+impl Submitter {
+    /// Returns `None` for the jobs of administrators.
+    pub fn of(record: &Job) -> Option<Self> {
+        Some(Self { name_hash: Self::name_hash_of(record.spec())?, has_tasks: record.has_tasks() })
+    }
+
+    /// Returns the [`name_hash`](Self::name_hash) for a job with this spec.
+    pub fn name_hash_of(spec: &Spec) -> Option<u32> {
+        spec.token_id.and(spec.submitted_by.as_ref()).map(|name| crc32fast::hash(name.as_bytes()))
+    }
+
+    /// Encodes the value as a number that is never 0.
+    fn to_number(self) -> u64 {
+        u64::from(self.name_hash) << 2 | u64::from(self.has_tasks) << 1 | 1
+    }
+
+    fn from_number(number: u64) -> Option<Self> {
+        (number != 0).then_some(Self { name_hash: (number >> 2) as u32, has_tasks: number & 2 != 0 })
+    }
+}
+
 /// The bytes of a packed record, without the job's id. The id is the key under which the bytes are kept.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Packed(Box<[u8]>);
@@ -223,6 +253,7 @@ impl Packer {
         packed.extend(node_hint(node_of(record)).to_le_bytes());
         packed.extend(written_size(self.encoded.len() as u64, &mut [0; 10]));
         packed.extend(written_size(weight_of(&self.encoded) as u64, &mut [0; 10]));
+        packed.extend(written_size(Submitter::of(record).map_or(0, Submitter::to_number), &mut [0; 10]));
         let head = packed.len();
         packed.resize(head + lz4_flex::block::get_maximum_output_size(self.encoded.len()), 0);
         let length =
@@ -283,7 +314,7 @@ impl Packed {
     }
 
     fn decompress_into(&self, buffer: &mut [u8]) {
-        let (_, compressed) = self.weight_and_content();
+        let (_, compressed) = read_size(self.weight_and_rest().1);
         lz4_flex::block::decompress_into_with_dict(compressed, buffer, &COMPRESSION_DICTIONARY)
             .expect("these bytes were compressed in this process and never left it");
     }
@@ -303,10 +334,15 @@ impl Packed {
 
     /// See [`weight_of`].
     pub fn weight(&self) -> usize {
-        self.weight_and_content().0
+        self.weight_and_rest().0
     }
 
-    fn weight_and_content(&self) -> (usize, &[u8]) {
+    /// See [`Submitter::of`].
+    pub fn submitter(&self) -> Option<Submitter> {
+        Submitter::from_number(read_size(self.weight_and_rest().1).0 as u64)
+    }
+
+    fn weight_and_rest(&self) -> (usize, &[u8]) {
         read_size(read_size(&self.0[HINT_BYTES..]).1)
     }
 

@@ -109,6 +109,10 @@ pub struct Permission {
     /// administrator's jobs then run as the user of their node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os_user: Option<String>,
+    /// The id of the token from which these rights come. For the token of an attempt, this is the token that submitted the
+    /// job. It is set when a token is checked, and is no part of a statement.
+    #[serde(skip)]
+    pub token_id: Option<KeyId>,
 }
 
 /// The largest value of a secret, in bytes.
@@ -175,6 +179,9 @@ pub enum Content {
         /// The statements of this key that stay valid. All other statements of this key are void, even if the key signs
         /// them later.
         keep: BTreeSet<StatementId>,
+        /// Whether the unfinished jobs are cancelled that were submitted with this token.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        cancels_jobs: bool,
     },
 }
 
@@ -264,6 +271,7 @@ pub struct Roster {
     /// The latest valid change of each secret.
     secrets: BTreeMap<String, (Timestamp, StatementId)>,
     revoked: BTreeSet<KeyId>,
+    revoked_with_jobs: BTreeSet<KeyId>,
 }
 
 impl Roster {
@@ -277,6 +285,7 @@ impl Roster {
             tokens: BTreeMap::new(),
             secrets: BTreeMap::new(),
             revoked: BTreeSet::new(),
+            revoked_with_jobs: BTreeSet::new(),
         }
     }
 
@@ -343,7 +352,7 @@ impl Roster {
         let introduced = self.reach(|_| true);
         let mut revocations = BTreeMap::<KeyId, Vec<&BTreeSet<StatementId>>>::new();
         for entry in self.statements.values() {
-            if let Some(Content::Revoke { key, keep }) = &entry.content
+            if let Some(Content::Revoke { key, keep, .. }) = &entry.content
                 && introduced.contains_key(&entry.signer)
             {
                 revocations.entry(*key).or_default().push(keep);
@@ -357,6 +366,7 @@ impl Roster {
         let mut members = BTreeMap::<KeyId, BTreeSet<NodeId>>::new();
         let mut tokens = BTreeMap::new();
         let mut secrets = BTreeMap::<String, (Timestamp, StatementId)>::new();
+        let mut revoked_with_jobs = BTreeSet::new();
         for entry in self.statements.values().filter(|entry| accepted.contains_key(&entry.signer) && is_valid(entry)) {
             match &entry.content {
                 Some(Content::Node { key, node }) if !revocations.contains_key(key) => {
@@ -370,6 +380,9 @@ impl Roster {
                     let latest = secrets.entry(name.clone()).or_insert(change);
                     *latest = change.max(*latest);
                 }
+                Some(Content::Revoke { key, cancels_jobs: true, .. }) => {
+                    revoked_with_jobs.insert(*key);
+                }
                 Some(
                     Content::Node { .. } | Content::Invite { .. } | Content::Token { .. } | Content::Revoke { .. },
                 )
@@ -378,7 +391,7 @@ impl Roster {
         }
         let revoked = revocations.into_keys().collect();
         (self.accepted, self.members, self.tokens, self.revoked) = (accepted, members, tokens, revoked);
-        self.secrets = secrets;
+        (self.secrets, self.revoked_with_jobs) = (secrets, revoked_with_jobs);
     }
 
     /// Finds all keys that the founder has introduced, directly or through others, by statements that `is_valid`
@@ -416,6 +429,17 @@ impl Roster {
     /// What the token with this id permits. `None` if it is unknown or revoked.
     pub fn permission(&self, token: KeyId) -> Option<&Permission> {
         self.tokens.get(&token)
+    }
+
+    /// Whether this key or token was revoked.
+    pub fn was_revoked(&self, key: KeyId) -> bool {
+        self.revoked.contains(&key)
+    }
+
+    /// The revoked tokens whose jobs are cancelled. Only valid statements count, so a stolen node cancels no jobs after it
+    /// was revoked.
+    pub fn revoked_with_jobs(&self) -> &BTreeSet<KeyId> {
+        &self.revoked_with_jobs
     }
 
     /// All tokens that are not revoked. Some may have ended.
@@ -536,6 +560,11 @@ impl Roster {
         let tokens = self.tokens.keys().filter(|_| !keys.is_empty());
         let keys = keys.iter().chain(self.accepted.keys().filter(is_invite)).chain(tokens);
         let signed_by = |key: KeyId| self.statements.values().filter(move |entry| entry.signer == key);
-        keys.map(|key| Content::Revoke { key: *key, keep: signed_by(*key).map(|entry| entry.id).collect() }).collect()
+        keys.map(|key| Content::Revoke {
+            key: *key,
+            keep: signed_by(*key).map(|entry| entry.id).collect(),
+            cancels_jobs: false,
+        })
+        .collect()
     }
 }

@@ -13,7 +13,7 @@ use super::config::MIN_RETENTION;
 use super::dependency::{Dependency, MAX_DEPENDENCIES};
 use super::file::{FileRef, check_path};
 use super::gpu::{GpuShares, MAX_GPUS};
-use super::id::ObjectId;
+use super::id::{KeyId, ObjectId};
 use super::queue::Queue;
 use super::resources::{Cpus, Gpus, Memory, Resources, invalid_named_resources};
 use super::roster::{Role, check_secret_name};
@@ -405,6 +405,11 @@ pub struct Spec {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(example = json!({"VIRTUAL_ENV": "/home/ana/venv", "PATH": "/home/ana/venv/bin:/usr/bin"}))]
     pub submitter_env: BTreeMap<String, String>,
+    /// ID of the token with which the job was submitted, if it has the role `submit`. The node sets it. The job is cancelled
+    /// when this token is revoked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub token_id: Option<KeyId>,
     /// Fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
@@ -469,6 +474,7 @@ impl Default for Spec {
             serve: Vec::new(),
             submitted_by: None,
             submitter_env: BTreeMap::new(),
+            token_id: None,
             unknown: UnknownFields::default(),
         }
     }
@@ -491,12 +497,13 @@ impl Spec {
         }
     }
 
-    /// The spec without the fields that depend on where the job was submitted: an optional `cwd`, and `submitter_env`.
+    /// The spec without the fields that depend on where the job was submitted: an optional `cwd`, `submitter_env` and
+    /// `token_id`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
         let cwd = self.cwd.clone().filter(|_| !self.cwd_optional);
-        Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), ..self.clone() }
+        Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() }
     }
 
     /// The umask as a number. `None` if there is none, or if it is invalid.

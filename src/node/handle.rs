@@ -69,8 +69,8 @@ pub enum Command {
     Revoke(Option<NodeId>, ReplySender<()>),
     /// Make a token that contains these addresses of nodes.
     CreateToken(Permission, Vec<String>, ReplySender<Token>),
-    /// Revoke all tokens with this name.
-    RevokeToken(String, ReplySender<()>),
+    /// Revoke all tokens with this name. The flag says whether their jobs are cancelled.
+    RevokeToken(String, bool, ReplySender<()>),
     /// Set the value of a secret. `None` removes it.
     SetSecret(String, Option<Vec<u8>>, ReplySender<()>),
     /// Read a new snapshot.
@@ -346,12 +346,12 @@ impl Handle {
         self.send(|answer| Command::CreateToken(permission, addresses, answer)).await
     }
 
-    /// Revokes all tokens with this name.
+    /// Revokes all tokens with this name. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
     ///
     /// # Errors
     /// There is no such token. The node runs without security, is too busy, or shutting down.
-    pub async fn revoke_token(&self, name: String) -> Result<(), RequestError> {
-        self.send(|answer| Command::RevokeToken(name, answer)).await
+    pub async fn revoke_token(&self, name: String, cancels_jobs: bool) -> Result<(), RequestError> {
+        self.send(|answer| Command::RevokeToken(name, cancels_jobs, answer)).await
     }
 
     /// Sets the value of a secret. `None` removes it.

@@ -311,6 +311,9 @@ impl Node {
             quarantined,
         };
         let inputs = Inputs {
+            revoked_tokens: credentials
+                .as_ref()
+                .map_or_else(|| watch::channel(BTreeSet::new()).1, |credentials| credentials.revoked_with_jobs()),
             incoming,
             probes,
             node_infos: gossip.node_infos(),

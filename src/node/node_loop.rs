@@ -27,7 +27,7 @@ use crate::io::store::{CommitDone, CommitError, Store};
 use crate::io::transport::{Incoming, LinkEvent, RosterError, Transport};
 use crate::model::attempt::Phase;
 use crate::model::blob::{Blob, BlobId, BlobRef};
-use crate::model::id::{Actor, NodeId};
+use crate::model::id::{Actor, KeyId, NodeId};
 use crate::model::member::{Member, MemberState, NodeInfo, Status};
 use crate::model::request::{ErrorCode, Event, EventKind, RequestError, Response};
 use crate::model::spec::Driver as PodDriver;
@@ -101,6 +101,8 @@ pub(super) struct Inputs {
     pub(super) damaged: mpsc::UnboundedReceiver<BlobId>,
     pub(super) commits_done: mpsc::UnboundedReceiver<CommitDone>,
     pub(super) commands: mpsc::Receiver<Command>,
+    /// The revoked tokens whose jobs are cancelled. Closed on a node without security.
+    pub(super) revoked_tokens: watch::Receiver<BTreeSet<KeyId>>,
     pub(super) leave: CancellationToken,
 }
 
@@ -196,6 +198,7 @@ impl NodeLoop {
         let mut done = Vec::new();
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut yielded_at = Instant::now();
+        self.peer.handle_revoked_tokens(inputs.revoked_tokens.borrow_and_update().clone());
         let stopped = loop {
             if let LoopAction::Stop(why) = self.carry_out_effects() {
                 break why;
@@ -236,6 +239,9 @@ impl NodeLoop {
                     self.peer.handle_blob(self.services.clock.now(), from, blob, fetched);
                 }
                 Some(blob) = inputs.damaged.recv() => self.peer.handle_blob_damaged(blob),
+                Ok(()) = inputs.revoked_tokens.changed() => {
+                    self.peer.handle_revoked_tokens(inputs.revoked_tokens.borrow_and_update().clone());
+                }
                 // Only handles send commands. All of them may be dropped while the node runs on.
                 _ = inputs.commands.recv_many(&mut commands, MAX_INPUTS_PER_ROUND), if !inputs.commands.is_closed() || !inputs.commands.is_empty() => {}
                 () = inputs.leave.cancelled(), if self.leave_deadline.is_none() => self.begin_leaving(),
@@ -407,8 +413,8 @@ impl NodeLoop {
             Command::CreateToken(permission, addresses, answer) => {
                 self.change_roster(answer, move |transport| transport.create_token(permission, addresses));
             }
-            Command::RevokeToken(name, answer) => {
-                self.change_roster(answer, move |transport| transport.revoke_token(&name));
+            Command::RevokeToken(name, cancels_jobs, answer) => {
+                self.change_roster(answer, move |transport| transport.revoke_token(&name, cancels_jobs));
             }
             Command::SetSecret(name, value, answer) => {
                 self.change_roster(answer, move |transport| transport.set_secret(name, value));

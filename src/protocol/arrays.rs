@@ -28,7 +28,7 @@ const TASKS_PER_SLOT: u32 = 2;
 const RATE_PERIOD: Duration = Duration::from_millis(100);
 /// How often the counts of an array that runs are stored.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often an array or a schedule checks whether its owner has memory for large tasks again.
+/// How often an array or a schedule checks whether its owner has memory and quota for more tasks again.
 pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The memory for the specs of the tasks that are created at once, in bytes. Their creation causes the next steps.
 const MAX_CREATED_BYTES: usize = 2 << 20;
@@ -67,7 +67,7 @@ pub struct ArrayContext {
     pub slots: u32,
     /// Whether a majority of the members is in reach.
     pub has_majority: bool,
-    /// Whether the owner has memory for more tasks.
+    /// Whether the owner has memory for more tasks, and their submitter has quota.
     pub has_memory: bool,
 }
 

@@ -13,10 +13,11 @@
 //! An *exclusive job* (`--on-partition pause`) has stricter rules. It runs only where a majority of the members is in
 //! reach. Before its next attempt starts, the other side of a network partition gets the time to end the previous one.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::model::attempt::{Attempt, Phase};
-use crate::model::id::{Actor, Dot};
+use crate::model::id::{Actor, Dot, KeyId};
 use crate::model::job::{Job, JobState};
 use crate::model::member::{ClusterView, MemberState, majority_in_reach};
 use crate::model::spec::{MAX_DURATION, OnPartition};
@@ -27,6 +28,8 @@ use crate::model::time::Moment;
 pub struct OwnerContext<'a> {
     /// All members as this node sees them.
     pub view: &'a ClusterView,
+    /// The revoked tokens whose jobs are cancelled.
+    pub revoked_tokens: &'a BTreeSet<KeyId>,
     /// When this node first knew of the job.
     pub known_since: Moment,
     /// When this node saw the last attempt end.
@@ -52,6 +55,8 @@ pub enum OwnerAction {
     MarkLost(Vec<(Dot, String)>),
     /// Request the end of the job, because one of its time limits has passed. The text names the limit.
     TimeOut(String),
+    /// Cancel the job, because the token with which it was submitted is revoked.
+    CancelForToken,
     /// Wait until enough nodes store this claim, then tell its executor to start the pod.
     Confirm(Dot),
     /// Find out whether the jobs have ended for which this one waits. Decide again at this moment.
@@ -81,6 +86,10 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
         return OwnerAction::MarkLost(lost);
     }
     let spec = record.spec();
+    let is_revoked = spec.token_id.is_some_and(|token| context.revoked_tokens.contains(&token));
+    if is_revoked && record.stop.is_none() && !state.is_terminal() {
+        return OwnerAction::CancelForToken;
+    }
     // A job with a stop request has no more time limits: they may have passed already.
     // The limits of a schedule apply to each of its runs.
     let is_limited = record.stop.is_none() && !state.is_terminal() && spec.schedule.is_none();
@@ -361,6 +370,7 @@ mod tests {
         let (known_since, idle_since) = (Moment::START, Moment::START + Duration::from_secs(60));
         let (unknown_nodes_until, undisputed_since) = (known_since, known_since);
         let context = OwnerContext {
+            revoked_tokens: &BTreeSet::new(),
             view: &view,
             known_since,
             idle_since,

@@ -33,6 +33,7 @@ pub mod pending_submits;
 pub mod pods;
 pub mod previous_run;
 pub mod queues;
+pub mod quotas;
 pub mod records;
 pub mod replication;
 pub mod reported_outcomes;

@@ -24,13 +24,14 @@ use crate::model::array::TaskCounts;
 use crate::model::id::{Actor, JobIdPrefix, ObjectId, Partition};
 use crate::model::job::{Job, JobState, Submission, Version};
 use crate::model::member::PartitionSet;
-use crate::model::packed::{Packed, PackedRecord, Packer, Summary, weight_of};
+use crate::model::packed::{Packed, PackedRecord, Packer, Submitter, Summary, weight_of};
 use crate::model::request::{EncodedJob, JobFilter, JobPage, ListCursor, NamePattern};
 use crate::model::time::{CoarseMoment, Moment, Timestamp};
 use crate::model::wire::TYPICAL_RECORD_BYTES;
 use crate::protocol::chunked_sorted_set::ChunkedSortedSet;
 use crate::protocol::heavy_records::HeavyRecords;
 use crate::protocol::queues::Queues;
+use crate::protocol::quotas::{Account, Quotas, Usage};
 
 /// The maximum number of unpacked records in the cache. Each takes about 2 KiB of memory.
 const MAX_UNPACKED_RECORDS: usize = 8_192;
@@ -45,6 +46,9 @@ pub const MAX_LIGHT_WEIGHT: usize = 3;
 fn is_heavy(bytes: usize, weight: usize) -> bool {
     bytes > MAX_UNPACKED_RECORD_BYTES || weight > MAX_LIGHT_WEIGHT
 }
+
+/// The memory for a record in all indexes of a node, besides its packed bytes.
+const INDEX_BYTES: usize = 150;
 
 /// The review time of jobs that need no review until an event happens.
 const NEVER: CoarseMoment = CoarseMoment::LAST;
@@ -238,6 +242,42 @@ impl Entry {
         }
     }
 
+    /// Returns for which quota the record counts. `None` for the jobs of administrators.
+    pub fn account(&self) -> Option<Account> {
+        self.usage().map(|(account, _)| account)
+    }
+
+    fn usage(&self) -> Option<(Account, Usage)> {
+        let (submitter, bytes) = match &self.body {
+            Body::Unpacked(record) => (Submitter::of(record), TYPICAL_RECORD_BYTES),
+            Body::Packed(packed) => (packed.submitter(), packed.len() + INDEX_BYTES),
+        };
+        if self.summary.is_file() {
+            return Some((Account::Files, Usage { bytes: bytes as u64, unfinished: 0 }));
+        }
+        let submitter = submitter?;
+        Some((Account::Person(submitter.name_hash), Usage::of_job(submitter, bytes as u64, self.state().is_terminal())))
+    }
+
+    fn add_to(&self, quotas: &mut Quotas) {
+        if let Some((account, usage)) = self.usage() {
+            quotas.add(account, usage);
+        }
+    }
+
+    fn subtract_from(&self, quotas: &mut Quotas) {
+        if let Some((account, usage)) = self.usage() {
+            quotas.subtract(account, usage);
+        }
+    }
+
+    /// Replaces the body by another form of the same record.
+    fn set_body(&mut self, body: Body, quotas: &mut Quotas) {
+        self.subtract_from(quotas);
+        self.body = body;
+        self.add_to(quotas);
+    }
+
     fn needs_seal(&self) -> bool {
         self.state().is_terminal() && !self.is_final() && !self.summary.is_file()
     }
@@ -351,6 +391,7 @@ pub struct Records {
     cached: VecDeque<ObjectId>,
     /// See [`Records::large_bytes`].
     large_bytes: u64,
+    quotas: Quotas,
     heavy: HeavyRecords,
     packer: Packer,
 }
@@ -457,6 +498,8 @@ impl Records {
             queues.insert(&entry.body.record(*job));
         }
         let large_bytes = held.values().map(Entry::large_bytes).sum();
+        let mut quotas = Quotas::default();
+        held.values().for_each(|entry| entry.add_to(&mut quotas));
         Self {
             held,
             open,
@@ -470,6 +513,7 @@ impl Records {
             next_revision,
             cached: VecDeque::new(),
             large_bytes,
+            quotas,
             heavy: HeavyRecords::default(),
             packer: Packer::default(),
         }
@@ -488,7 +532,7 @@ impl Records {
         if let Body::Packed(packed) = &entry.body
             && !is_heavy(packed.unpacked_len(), packed.weight())
         {
-            entry.body = Body::Unpacked(Arc::new(packed.unpack(job)));
+            entry.set_body(Body::Unpacked(Arc::new(packed.unpack(job))), &mut self.quotas);
             self.cached.push_back(job);
             self.evict_excess();
         }
@@ -567,6 +611,7 @@ impl Records {
         self.digest_mut(id).add(&entry);
         self.non_empty.insert(self.partition_of(id));
         self.large_bytes += entry.large_bytes();
+        entry.add_to(&mut self.quotas);
         self.held.insert(id, entry);
         if is_small && !was_unpacked {
             self.cached.push_back(id);
@@ -578,6 +623,11 @@ impl Records {
     /// The size of all records of more than 4 KiB without compression, in bytes. Nearly all of it is input of jobs.
     pub fn large_bytes(&self) -> u64 {
         self.large_bytes
+    }
+
+    /// Returns how much of their quotas people and stored files use.
+    pub fn quotas(&self) -> &Quotas {
+        &self.quotas
     }
 
     /// Whether a job with this submission gets such a large record.
@@ -611,7 +661,8 @@ impl Records {
             if std::mem::take(&mut entry.was_used) {
                 self.cached.push_back(job);
             } else {
-                entry.body = Body::Packed(self.packer.pack(record));
+                let packed = Body::Packed(self.packer.pack(record));
+                entry.set_body(packed, &mut self.quotas);
             }
         }
     }
@@ -676,6 +727,7 @@ impl Records {
     fn unindex(&mut self, job: ObjectId, position: Option<ListPosition>) -> Option<Entry> {
         let entry = self.held.remove(&job)?;
         self.large_bytes -= entry.large_bytes();
+        entry.subtract_from(&mut self.quotas);
         if entry.summary.is_task() {
             self.uncount_task(job, entry.state());
         }
@@ -794,6 +846,11 @@ impl Records {
         &self.open
     }
 
+    /// Returns the jobs of people with the role `submit` that have not ended.
+    pub fn open_with_token(&self) -> impl Iterator<Item = ObjectId> + '_ {
+        self.open.iter().copied().filter(|job| self.held.get(job).is_some_and(|entry| entry.account().is_some()))
+    }
+
     /// Returns the ended jobs that are not sealed yet.
     pub fn to_seal(&self) -> &BTreeSet<ObjectId> {
         &self.to_seal
@@ -910,7 +967,7 @@ fn matches(record: &Job, filter: &JobFilter, pattern: Option<&NamePattern>) -> b
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{Dot, Generation, NodeId};
+    use crate::model::id::{Dot, Generation, KeyId, NodeId};
     use crate::model::job::{Seal, StopKind, StopRequest, Submission};
     use crate::model::spec::Spec;
 
@@ -969,6 +1026,27 @@ mod tests {
             let found = records.get(expected.id).unwrap();
             assert_eq!((&*found.record(), found.version), (&expected, expected.version()));
         }
+    }
+
+    #[test]
+    fn quota_counts_records_in_both_forms_until_they_are_removed() {
+        let of_ana = |number| {
+            let record = record(number);
+            let spec = Spec { submitted_by: Some("ana".into()), token_id: Some(KeyId(1)), ..record.spec().clone() };
+            Job { submission: Arc::new(Submission { spec, ..Submission::clone(&record.submission) }), ..record }
+        };
+        let jobs: Vec<Job> = (0..2 * MIN_UNPACKED_RECORDS as u64).map(of_ana).collect();
+        let mut records = held(jobs.iter().cloned().chain([record(9_999)]));
+        (0..3).for_each(|_| records.evict_idle());
+        assert!(count_unpacked(&records) < jobs.len());
+        assert_eq!(records.open_with_token().count(), jobs.len());
+        for job in jobs {
+            records.unpack_cached(job.id);
+            records.put(NOW, Arc::new(cancelled(job.clone())));
+            assert_ne!(*records.quotas(), Quotas::default());
+            records.remove(job.id);
+        }
+        assert_eq!(*records.quotas(), Quotas::default());
     }
 
     #[test]

@@ -498,7 +498,7 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                     let token = Token { cluster: KeyId(1), secret: Secret([7; 16]), addresses };
                     answer.send(Ok(token)).unwrap();
                 }
-                Command::RevokeToken(_, answer) | Command::SetSecret(_, _, answer) => answer.send(Ok(())).unwrap(),
+                Command::RevokeToken(_, _, answer) | Command::SetSecret(_, _, answer) => answer.send(Ok(())).unwrap(),
                 Command::Snapshot(answer) => {
                     let _ = answer.send(Ok(snapshot(&lock())));
                 }

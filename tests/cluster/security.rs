@@ -570,6 +570,49 @@ async fn unencrypted_connections_get_no_answer() {
 }
 
 #[tokio::test]
+async fn revoking_a_token_cancels_its_jobs_on_all_nodes_unless_they_are_kept() {
+    let cluster = Cluster::of(2).await;
+    let (eve, bob) = (create_token(&cluster, "eve", "submit").await, create_token(&cluster, "bob", "submit").await);
+    let submit = async |token: &Token, spec: Value| text(&submit_with(&cluster, token, spec).await.1["id"]);
+    let kept = submit(&bob, json!({"command": ["true"], "delay": "1h"})).await;
+    let mut of_thief = Vec::new();
+    for (field, value) in [
+        ("delay", json!("1h")),
+        ("api", json!("submit")),
+        ("schedule", json!({"every": "1s"})),
+        ("array", json!({"range": "1-100"})),
+    ] {
+        of_thief.push(submit(&eve, json!({"command": ["sleep", "600"], field: value})).await);
+    }
+    for path in ["/v1/tokens/bob?keep_jobs=true", "/v1/tokens/eve"] {
+        assert_eq!(cluster.request(0, Method::DELETE, path).send().await.unwrap().status(), 204);
+    }
+    for job in of_thief {
+        let job = cluster.ended(1, &job).await;
+        assert!(job["state"] == "cancelled" && text(&job["reason"]).contains("its token was revoked"), "{job}");
+    }
+    assert_eq!(cluster.get(1, &format!("/v1/jobs/{kept}")).await.1["state"], "pending");
+}
+
+#[tokio::test]
+async fn person_with_too_many_unfinished_jobs_is_refused_and_others_are_not() {
+    let cluster = Cluster::of(1).await;
+    let (eve, bob) = (create_token(&cluster, "eve", "submit").await, create_token(&cluster, "bob", "submit").await);
+    let schedule = json!({"command": ["true"], "schedule": {"every": "1h"}});
+    let mut last = Value::Null;
+    for _ in 0..5 {
+        let (status, answer) = submit_with(&cluster, &eve, json!(vec![&schedule; 100])).await;
+        assert_eq!(status, 201, "{answer}");
+        last = answer["jobs"][0]["id"].clone();
+    }
+    let (status, refused) = submit_with(&cluster, &eve, schedule.clone()).await;
+    assert!(status == 507 && text(&refused["error"]["message"]).contains("unfinished jobs"), "{refused}");
+    assert_eq!(submit_with(&cluster, &bob, schedule.clone()).await.0, 201);
+    send_request(cluster.request(0, Method::DELETE, &format!("/v1/jobs/{}", text(&last)))).await;
+    assert_eq!(submit_with(&cluster, &eve, schedule).await.0, 201);
+}
+
+#[tokio::test]
 async fn docker_that_was_redirected_to_a_node_gets_no_answer() {
     let cluster = Cluster::of(1).await;
     let request = cluster.request(0, Method::GET, "/v1/jobs").header("User-Agent", "docker/28.2.2 go/go1.24.3");

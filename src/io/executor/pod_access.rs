@@ -52,7 +52,7 @@ pub(super) fn variables(
         let name = spec.submitted_by.clone().unwrap_or_else(|| job.to_string());
         let os_user = spec.user.clone().filter(|user| user != ISOLATED_USER);
         // The token ends with the attempt, whatever the clocks say.
-        let permission = Permission { name, role, ends_at: Timestamp(u64::MAX), os_user };
+        let permission = Permission { name, role, ends_at: Timestamp(u64::MAX), os_user, token_id: spec.token_id };
         let token = credentials.admit_attempt(permission, spec.submitted_by.is_some());
         variables.push(("FLOCKWORK_ADDR".to_owned(), addr.to_string()));
         variables.push(("FLOCKWORK_TOKEN".to_owned(), token.to_header()));

@@ -139,13 +139,14 @@ impl Transport {
         Ok(token)
     }
 
-    /// Revokes all tokens with this name.
+    /// Revokes all tokens with this name. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
     ///
     /// # Errors
     /// See [`RosterError`].
-    pub fn revoke_token(&self, name: &str) -> Result<(), RosterError> {
+    pub fn revoke_token(&self, name: &str, cancels_jobs: bool) -> Result<(), RosterError> {
         let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
-        let news = credentials.revoke_token(name)?.ok_or_else(|| RosterError::UnknownToken(name.to_owned()))?;
+        let news =
+            credentials.revoke_token(name, cancels_jobs)?.ok_or_else(|| RosterError::UnknownToken(name.to_owned()))?;
         self.shared.spread(&news);
         Ok(())
     }

@@ -22,7 +22,7 @@ impl Peer {
         let context = ArrayContext {
             slots: slots.sum::<u32>().saturating_add(early_claims as u32),
             has_majority: majority_in_reach(view),
-            has_memory: !self.has_no_memory_for_tasks(array),
+            has_memory: self.reason_to_hold_tasks(array).is_none(),
         };
         let (tasks, exists) = (self.records.task_counts(array), |task| self.records.get(task).is_some());
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);

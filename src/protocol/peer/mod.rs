@@ -65,7 +65,7 @@ use rand::{Rng, SeedableRng};
 use crate::model::blob::{Blob, BlobRef};
 use crate::model::config::Config;
 use crate::model::file::FileContent;
-use crate::model::id::{Actor, Dot, NodeId, ObjectId};
+use crate::model::id::{Actor, Dot, KeyId, NodeId, ObjectId};
 use crate::model::job::Job;
 use crate::model::member::{NodeInfo, Status};
 use crate::model::packed::PackedRecord;
@@ -158,6 +158,8 @@ pub struct Peer {
     arrays: Arrays,
     /// By how many milliseconds the clock of this node is ahead of the median clock of the members.
     clock_lead_ms: i64,
+    /// The revoked tokens whose jobs are cancelled.
+    revoked_tokens: BTreeSet<KeyId>,
     client_requests: ClientRequests,
 
     ownership: Ownership,
@@ -310,6 +312,7 @@ impl Peer {
             early_claims: EarlyClaims::default(),
             arrays: Arrays::default(),
             clock_lead_ms: 0,
+            revoked_tokens: BTreeSet::new(),
             client_requests: ClientRequests::new(me.generation, timing.resend_after, timing.acknowledge_within),
             ownership: Ownership::default(),
             in_sync_replicas: InSyncReplicas::default(),

@@ -7,11 +7,12 @@
 //! - After each change the record is saved, its watchers are answered, and the job is reconciled again.
 //! - Only the owner of the partition decides about a job. Other nodes only care for their own attempts and their copy.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::attempt::{AttemptOutcome, Phase};
-use crate::model::id::{Dot, NodeId, ObjectId};
+use crate::model::id::{Dot, KeyId, NodeId, ObjectId};
 use crate::model::job::{Job, JobState, StopKind, StopRequest, Version};
 use crate::model::request::EventKind;
 use crate::model::time::{Moment, Now, Timestamp};
@@ -33,7 +34,18 @@ const POD_STOP_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a commit waits if no other node has the change, or if a pod waits for it.
 const SHORT_COMMIT_DELAY: Duration = Duration::from_millis(20);
 
+/// The reason of a job that is cancelled with its token.
+pub(super) const TOKEN_REVOKED: &str = "its token was revoked";
+
 impl Peer {
+    /// Handles the present set of revoked tokens whose jobs are cancelled.
+    pub fn handle_revoked_tokens(&mut self, tokens: BTreeSet<KeyId>) {
+        if !tokens.is_subset(&self.revoked_tokens) {
+            self.jobs_to_reconcile.extend(self.records.open_with_token());
+        }
+        self.revoked_tokens = tokens;
+    }
+
     /// Changes a record of this node. If the change has an effect, saves the record and pushes it to the other
     /// replicas.
     pub(super) fn change(&mut self, now: Now, job: ObjectId, write: impl FnOnce(&mut Job)) {
@@ -274,6 +286,9 @@ impl Peer {
                 }
             }
             OwnerAction::TimeOut(reason) => self.stop_job(now, job, StopKind::TimedOut, reason, false),
+            OwnerAction::CancelForToken => {
+                self.stop_job(now, job, StopKind::Cancelled, TOKEN_REVOKED.to_owned(), false)
+            }
             OwnerAction::AwaitJobs(review_at) => {
                 self.records.schedule_review(job, review_at);
                 self.ask_about_dependency(now, &record);
@@ -340,6 +355,7 @@ impl Peer {
         let owned_since = self.ownership.owned_since(self.records.partition_of(held.job()));
         OwnerContext {
             view: self.membership.view(),
+            revoked_tokens: &self.revoked_tokens,
             known_since: held.known_since,
             idle_since: held.idle_since,
             unknown_nodes_until: self.started + self.config.timing.suspicion_max * 2,

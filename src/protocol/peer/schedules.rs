@@ -65,7 +65,7 @@ impl Peer {
         if record.is_paused() {
             return self.save_schedule(now, record, None);
         }
-        if self.has_no_memory_for_tasks(id) {
+        if self.reason_to_hold_tasks(id).is_some() {
             self.records.schedule_review(id, Some(now.moment + MEMORY_CHECK_INTERVAL));
             return self.save_schedule(now, record, None);
         }

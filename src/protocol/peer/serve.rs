@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use crate::model::job::{Job, JobState, StopKind, Submission};
 use crate::model::member::{Member, Status};
+use crate::model::packed::Submitter;
 use crate::model::request::{
     ErrorCode, Explanation, JobSnapshot, JobToCreate, Receipt, Request, RequestError, Response, SubmitOutcome,
     Submitted,
@@ -27,10 +28,12 @@ use super::super::lifecycle::{OwnerAction, due_at, owner_decides};
 use super::super::long_polls::Topic;
 use super::super::membership::Protocol;
 use super::super::pending_reason::{obstacle_of_tasks, pending_reason};
+use super::super::quotas::{Account, Exceeded, JOBS_PER_ARRAY, MAX_UNFINISHED};
 use super::super::records::{Held, Records};
 use super::super::ring::majority;
 use super::super::sabotage::Bug;
 use super::super::storage_queue::Outgoing;
+use super::reconcile::TOKEN_REVOKED;
 use super::{CopyWaiter, Peer};
 
 /// Maximum number of job IDs that an error names if an ID prefix matches several jobs.
@@ -285,6 +288,9 @@ impl Peer {
             let hint = "give the input as a file, with `--in FILE`, and many files as one archive";
             return refused(RequestError::new(ErrorCode::Full, message).with_hint(hint));
         }
+        if is_new && let Some(refusal) = self.refusal_by_quota(&submission) {
+            return refused(refusal);
+        }
         if submission.file.is_some() {
             return Ok(self.store_file(now, id, submission, blob));
         }
@@ -335,9 +341,45 @@ impl Peer {
         limit > 0 && self.records.large_bytes() >= limit && Records::is_large(submission)
     }
 
-    /// Whether an array or a schedule of a person with a token must wait with further tasks, because they are large and this
-    /// node has no memory for them.
-    pub(super) fn has_no_memory_for_tasks(&self, array: ObjectId) -> bool {
+    /// Returns the error for a new job or file whose quota is used up.
+    fn refusal_by_quota(&self, submission: &Submission) -> Option<RequestError> {
+        let of_person = Submitter::name_hash_of(&submission.spec).map(Account::Person);
+        let account = if submission.file.is_some() { Account::Files } else { of_person? };
+        let exceeded = self.records.quotas().exceeded(account, false, self.config.capacity.memory.bytes)?;
+        let (node, person) = (&self.membership.me().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
+        let (message, hint) = match (account, exceeded) {
+            (Account::Files, _) => {
+                (format!("node {node} has no memory for more files"), "store many small files as one archive")
+            }
+            (Account::Person(_), Exceeded::Memory) => (
+                format!("the jobs of {person} use all their memory on node {node}"),
+                "ended jobs count until they are deleted: wait for that, and use `--ttl` for new ones",
+            ),
+            (Account::Person(_), Exceeded::Unfinished) => (
+                format!(
+                    "{person} has {MAX_UNFINISHED} unfinished jobs on node {node}, where an array or a schedule counts as \
+                     {JOBS_PER_ARRAY}"
+                ),
+                "wait until some have ended, or cancel some; one array can have many tasks",
+            ),
+        };
+        Some(RequestError::new(ErrorCode::Full, message).with_hint(hint))
+    }
+
+    /// Returns why an array or a schedule of a person with a token must wait with further tasks, as a text for users.
+    pub(super) fn reason_to_hold_tasks(&self, array: ObjectId) -> Option<&'static str> {
+        if self.has_no_memory_for_tasks(array) {
+            return Some("its owner has no memory for more large tasks: give their input as a file, with `--in FILE`");
+        }
+        let account = self.records.get(array)?.account()?;
+        Some(match self.records.quotas().exceeded(account, true, self.config.capacity.memory.bytes)? {
+            Exceeded::Memory => "the jobs of its submitter use all their memory: it continues when some are deleted",
+            Exceeded::Unfinished => "its submitter has too many unfinished jobs: it continues when some have ended",
+        })
+    }
+
+    /// Whether the tasks of a person with a token are large, and this node has no memory for them.
+    fn has_no_memory_for_tasks(&self, array: ObjectId) -> bool {
         let newest = self.records.newest_task(array).and_then(|(number, _)| self.records.get(array.of_task(number)));
         let newest = newest.filter(Held::is_heavy).map(|held| held.record());
         newest.is_some_and(|task| task.spec().submitted_by.is_some() && self.has_no_memory_for(&task.submission))
@@ -423,8 +465,11 @@ impl Peer {
     fn reason_for_state(&self, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
         let record = &held.record();
         let view = self.membership.view();
-        if record.has_tasks() && !held.state().is_terminal() && self.has_no_memory_for_tasks(record.id) {
-            return "its owner has no memory for more large tasks: give their input as a file, with `--in FILE`".into();
+        if record.has_tasks()
+            && !held.state().is_terminal()
+            && let Some(reason) = self.reason_to_hold_tasks(record.id)
+        {
+            return reason.into();
         }
         if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
             return reason.sentence;
@@ -444,6 +489,7 @@ impl Peer {
             },
             OwnerAction::MarkLost(_) => "the node that ran the job is down; another node will run it".into(),
             OwnerAction::TimeOut(reason) => reason,
+            OwnerAction::CancelForToken => TOKEN_REVOKED.into(),
             OwnerAction::RunTasks(_) => {
                 let counts = record.counts_text().unwrap_or_else(|| "its first tasks are about to be created".into());
                 [Some(counts), obstacle_of_tasks(record, view)].into_iter().flatten().collect::<Vec<_>>().join("; ")

@@ -1,0 +1,101 @@
+//! Limits the records that a node holds for each person with the role `submit`, and for stored files.
+//!
+//! Each job takes memory until it expires, and each unfinished job causes work. Without a limit, one person could fill the
+//! memory of all nodes, or keep their loops busy.
+//!
+//! - The counts follow from the records that this node holds. Nodes exchange nothing about them.
+//! - Only new records are refused. A node always accepts the copies that other nodes send.
+//! - A person can go beyond the limit of unfinished jobs only with tasks, so that arrays cannot block themselves.
+
+use std::collections::BTreeMap;
+
+use crate::model::packed::Submitter;
+
+/// The maximum number of unfinished jobs of one person on a node. Tasks and runs are created up to twice this number.
+pub const MAX_UNFINISHED: u64 = 50_000;
+
+/// An unfinished array or schedule counts as this many jobs, because it creates jobs without further requests.
+pub const JOBS_PER_ARRAY: u64 = 100;
+
+/// The records of one person may take the memory that a node offers to jobs, divided by this number.
+const PERSON_MEMORY_DIVISOR: u64 = 8;
+
+/// The same for the records of all stored files. These do not name the person who stored them.
+const FILES_MEMORY_DIVISOR: u64 = 4;
+
+/// The party for which a record counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Account {
+    /// The person with this [hash of the name](Submitter::name_hash).
+    Person(u32),
+    Files,
+}
+
+/// The part of a quota that one or more records use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub bytes: u64,
+    pub unfinished: u64,
+}
+
+impl Usage {
+    /// Returns the usage of one job that takes `bytes` of memory.
+    pub fn of_job(submitter: Submitter, bytes: u64, has_ended: bool) -> Self {
+        let jobs = if submitter.has_tasks { JOBS_PER_ARRAY } else { 1 };
+        Self { bytes, unfinished: if has_ended { 0 } else { jobs } }
+    }
+}
+
+/// A limit that an account has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exceeded {
+    Memory,
+    Unfinished,
+}
+
+/// The usage of all accounts.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Quotas(BTreeMap<Account, Usage>);
+
+impl Quotas {
+    pub fn add(&mut self, account: Account, usage: Usage) {
+        let sum = self.0.entry(account).or_default();
+        *sum = Usage { bytes: sum.bytes + usage.bytes, unfinished: sum.unfinished + usage.unfinished };
+    }
+
+    /// Subtracts a usage that was added before.
+    pub fn subtract(&mut self, account: Account, usage: Usage) {
+        let sum = self.0.entry(account).or_default();
+        *sum = Usage { bytes: sum.bytes - usage.bytes, unfinished: sum.unfinished - usage.unfinished };
+        if *sum == Usage::default() {
+            self.0.remove(&account);
+        }
+    }
+
+    /// Returns the limit that forbids a further record of the account. `node_memory` is in bytes, or 0 if it is not known.
+    pub fn exceeded(&self, account: Account, is_task: bool, node_memory: u64) -> Option<Exceeded> {
+        let usage = self.0.get(&account)?;
+        let divisor = if account == Account::Files { FILES_MEMORY_DIVISOR } else { PERSON_MEMORY_DIVISOR };
+        if node_memory > 0 && usage.bytes >= node_memory / divisor {
+            return Some(Exceeded::Memory);
+        }
+        (usage.unfinished >= if is_task { 2 * MAX_UNFINISHED } else { MAX_UNFINISHED }).then_some(Exceeded::Unfinished)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn person_with_too_many_arrays_gets_only_tasks_and_blocks_no_other_person() {
+        let (mut quotas, ana) = (Quotas::default(), Account::Person(1));
+        let array = Usage::of_job(Submitter { name_hash: 1, has_tasks: true }, 1_000, false);
+        (0..500).for_each(|_| quotas.add(ana, array));
+        assert_eq!([false, true].map(|is_task| quotas.exceeded(ana, is_task, 0)), [Some(Exceeded::Unfinished), None]);
+        assert_eq!(quotas.exceeded(ana, true, 4_000_000), Some(Exceeded::Memory));
+        assert_eq!(quotas.exceeded(Account::Person(2), false, 4_000_000), None);
+        quotas.subtract(ana, array);
+        assert_eq!(quotas.exceeded(ana, false, 4_000_000), None);
+    }
+}
