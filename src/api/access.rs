@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -208,7 +208,10 @@ pub(super) async fn take_slot(State(app): State<App>, request: Request, next: Ne
     let (parts, body) = request.into_parts();
     let admitted = async {
         let body = input::read_body(&app, &parts, body).await?;
-        Ok::<_, ApiError>((body, app.short_slot()?))
+        let of_stranger =
+            Requester::current().role().is_none().then(|| Arc::clone(&app.0.of_strangers).try_acquire_owned());
+        let too_many = |_| ApiError::slow_down("this node has too many requests without a token");
+        Ok::<_, ApiError>((body, (of_stranger.transpose().map_err(too_many)?, app.short_slot()?)))
     };
     let (body, slot) = match admitted.await {
         Ok(admitted) => admitted,

@@ -194,6 +194,9 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the next long poll after one that failed.
 const LONG_POLL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// All clients without a token together get this part of `max_requests`. Every job can send such requests.
+const STRANGERS_SHARE: usize = 16;
+
 /// The place of an open request among all requests of its kind, and among those of its token.
 #[derive(Debug)]
 struct RequestSlot {
@@ -219,6 +222,8 @@ struct Shared {
     stop: CancellationToken,
     counts: Counts,
     short: Arc<Semaphore>,
+    /// The places of clients without a token among the short requests.
+    of_strangers: Arc<Semaphore>,
     submits: Admission,
     long: Arc<Semaphore>,
     body_bytes: Arc<Semaphore>,
@@ -234,6 +239,7 @@ impl App {
         Self(Arc::new(Shared {
             handle,
             short: semaphore(config.max_requests),
+            of_strangers: semaphore(config.max_requests.div_ceil(STRANGERS_SHARE)),
             submits: Admission::new(Instant::now()),
             long: semaphore(config.max_long_requests),
             body_bytes: semaphore(config.max_body_bytes_in_all),

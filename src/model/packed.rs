@@ -141,19 +141,27 @@ impl Summary {
     }
 }
 
+/// An unfinished array or schedule counts as this many jobs, because it creates jobs without further requests.
+pub const JOBS_PER_ARRAY: usize = 100;
+
+/// This many entries of `after` count as one further job, because the owner checks them one after the other.
+const DEPENDENCIES_PER_JOB: usize = 10;
+
 /// The person with the role `submit` for whose quota a job counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Submitter {
     /// The CRC-32 of the name. Administrators choose the names, so equal values occur only by chance.
     pub name_hash: u32,
-    /// Whether the job is an array or a schedule.
-    pub has_tasks: bool,
+    /// As how many jobs the job counts while it is unfinished. This is at least 1.
+    pub jobs: u16,
 }
 
 impl Submitter {
     /// Returns `None` for the jobs of administrators.
     pub fn of(record: &Job) -> Option<Self> {
-        Some(Self { name_hash: Self::name_hash_of(record.spec())?, has_tasks: record.has_tasks() })
+        let jobs =
+            if record.has_tasks() { JOBS_PER_ARRAY } else { 1 } + record.spec().after.len() / DEPENDENCIES_PER_JOB;
+        Some(Self { name_hash: Self::name_hash_of(record.spec())?, jobs: u16::try_from(jobs).unwrap_or(u16::MAX) })
     }
 
     /// Returns the [`name_hash`](Self::name_hash) for a job with this spec.
@@ -163,11 +171,11 @@ impl Submitter {
 
     /// Encodes the value as a number that is never 0.
     fn to_number(self) -> u64 {
-        u64::from(self.name_hash) << 2 | u64::from(self.has_tasks) << 1 | 1
+        u64::from(self.name_hash) << 16 | u64::from(self.jobs)
     }
 
     fn from_number(number: u64) -> Option<Self> {
-        (number != 0).then_some(Self { name_hash: (number >> 2) as u32, has_tasks: number & 2 != 0 })
+        (number != 0).then_some(Self { name_hash: (number >> 16) as u32, jobs: number as u16 })
     }
 }
 

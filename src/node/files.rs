@@ -323,10 +323,12 @@ async fn read_piece(content: &mut (impl AsyncRead + Unpin)) -> io::Result<Blob> 
 }
 
 fn cannot_write(path: &Path, error: &io::Error) -> RequestError {
-    let code = if error.kind() == io::ErrorKind::StorageFull {
+    use io::ErrorKind::{AlreadyExists, InvalidFilename, IsADirectory, NotADirectory, StorageFull};
+    let code = if error.kind() == StorageFull {
         ErrorCode::Full
-    } else if error.kind() == io::ErrorKind::AlreadyExists {
-        ErrorCode::Conflict // two inputs have this path
+    } else if [AlreadyExists, InvalidFilename, IsADirectory, NotADirectory].contains(&error.kind()) {
+        // Two inputs have this path, or no file can have it. Other nodes would fail, too.
+        ErrorCode::Conflict
     } else {
         ErrorCode::Internal
     };

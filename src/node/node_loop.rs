@@ -275,8 +275,9 @@ impl NodeLoop {
                 pass_pod_crash_point(&event);
                 self.peer.handle_pod(now, event);
             }
+            let mut snapshot_of_round = None;
             for command in commands.drain(..) {
-                self.handle_command(command);
+                self.handle_command(command, &mut snapshot_of_round);
             }
             let now = self.services.clock.now();
             self.peer.set_listening(now, self.events.receiver_count() > 0);
@@ -384,7 +385,8 @@ impl NodeLoop {
         }
     }
 
-    fn handle_command(&mut self, command: Command) {
+    /// Handles a request of a client. All requests of one round share `snapshot`, which takes long to make.
+    fn handle_command(&mut self, command: Command, snapshot: &mut Option<Arc<Snapshot>>) {
         let now = self.services.clock.now();
         match command {
             Command::Submit(drafts, answer) => {
@@ -419,7 +421,9 @@ impl NodeLoop {
             Command::SetSecret(name, value, answer) => {
                 self.change_roster(answer, move |transport| transport.set_secret(name, value));
             }
-            Command::Snapshot(answer) => send_reply(answer, Ok(Arc::new(self.snapshot()))),
+            Command::Snapshot(answer) => {
+                send_reply(answer, Ok(Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())))))
+            }
             Command::Members(answer) => {
                 let mut report = self.peer.membership().report(now);
                 report.complaints.extend(self.io_warnings());

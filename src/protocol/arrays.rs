@@ -67,8 +67,8 @@ pub struct ArrayContext {
     pub slots: u32,
     /// Whether a majority of the members is in reach.
     pub has_majority: bool,
-    /// Whether the owner has memory for more tasks, and their submitter has quota.
-    pub has_memory: bool,
+    /// For how long the owner must create no tasks, because it lacks memory or its replicas are behind.
+    pub hold_for: Option<Duration>,
 }
 
 /// The next steps of the owner for an array.
@@ -80,7 +80,7 @@ pub struct ArraySteps {
     pub stop: Option<TasksToStop>,
     /// Store these counts in the record of the array.
     pub count: Option<ArrayProgress>,
-    /// When the counts have to be stored, or the memory has to be checked.
+    /// When the counts have to be stored, or the owner may create tasks again.
     pub again_at: Option<Moment>,
 }
 
@@ -197,8 +197,8 @@ impl Arrays {
         } else if uncreated > 0 && array.stored.is_some_and(|stored| stored.tasks.unfinished() == 0) {
             // The missing tasks existed when the array ended.
             return steps;
-        } else if !context.has_memory {
-            steps.again_at = Some(now.moment + MEMORY_CHECK_INTERVAL);
+        } else if let Some(delay) = context.hold_for {
+            steps.again_at = Some(now.moment + delay);
         } else {
             steps.create = array.create_tasks(now.moment, id, tasks, context, exists);
         }
@@ -215,7 +215,7 @@ impl Arrays {
                 steps.count = Some(progress);
                 (array.stored, array.stored_at) = (Some(progress), Some(now.moment));
             } else {
-                steps.again_at = Some(due);
+                steps.again_at = Some(steps.again_at.map_or(due, |at| at.min(due)));
             }
         }
         steps
@@ -289,7 +289,7 @@ mod tests {
     use crate::model::time::Timestamp;
 
     const ID: ObjectId = ObjectId(7 << 120);
-    const CONTEXT: ArrayContext = ArrayContext { slots: 2, has_majority: true, has_memory: true };
+    const CONTEXT: ArrayContext = ArrayContext { slots: 2, has_majority: true, hold_for: None };
 
     fn dot(counter: u64) -> Dot {
         Dot { actor: Actor { node: NodeId(1), generation: Generation(1) }, counter }

@@ -9,13 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::packed::Submitter;
-
 /// The maximum number of unfinished jobs of one person on a node. Tasks and runs are created up to twice this number.
 pub const MAX_UNFINISHED: u64 = 50_000;
-
-/// An unfinished array or schedule counts as this many jobs, because it creates jobs without further requests.
-pub const JOBS_PER_ARRAY: u64 = 100;
 
 /// The records of one person may take the memory that a node offers to jobs, divided by this number.
 const PERSON_MEMORY_DIVISOR: u64 = 8;
@@ -26,7 +21,7 @@ const FILES_MEMORY_DIVISOR: u64 = 4;
 /// The party for which a record counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
-    /// The person with this [hash of the name](Submitter::name_hash).
+    /// The person with this [hash of the name](crate::model::packed::Submitter::name_hash).
     Person(u32),
     Files,
 }
@@ -34,16 +29,10 @@ pub enum Account {
 /// The part of a quota that one or more records use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
+    /// The memory of the records.
     pub bytes: u64,
+    /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs).
     pub unfinished: u64,
-}
-
-impl Usage {
-    /// Returns the usage of one job that takes `bytes` of memory.
-    pub fn of_job(submitter: Submitter, bytes: u64, has_ended: bool) -> Self {
-        let jobs = if submitter.has_tasks { JOBS_PER_ARRAY } else { 1 };
-        Self { bytes, unfinished: if has_ended { 0 } else { jobs } }
-    }
 }
 
 /// A limit that an account has reached.
@@ -90,7 +79,7 @@ mod tests {
     #[test]
     fn person_with_too_many_arrays_gets_only_tasks_and_blocks_no_other_person() {
         let (mut quotas, ana) = (Quotas::default(), Account::Person(1));
-        let array = Usage::of_job(Submitter { name_hash: 1, has_tasks: true }, 1_000, false);
+        let array = Usage { bytes: 1_000, unfinished: 100 };
         (0..500).for_each(|_| quotas.add(ana, array));
         assert_eq!([false, true].map(|is_task| quotas.exceeded(ana, is_task, 0)), [Some(Exceeded::Unfinished), None]);
         assert_eq!(quotas.exceeded(ana, true, 4_000_000), Some(Exceeded::Memory));

@@ -256,7 +256,8 @@ impl Entry {
             return Some((Account::Files, Usage { bytes: bytes as u64, unfinished: 0 }));
         }
         let submitter = submitter?;
-        Some((Account::Person(submitter.name_hash), Usage::of_job(submitter, bytes as u64, self.state().is_terminal())))
+        let unfinished = if self.state().is_terminal() { 0 } else { submitter.jobs.into() };
+        Some((Account::Person(submitter.name_hash), Usage { bytes: bytes as u64, unfinished }))
     }
 
     fn add_to(&self, quotas: &mut Quotas) {

@@ -290,6 +290,11 @@ impl<W> Replication<W> {
         }
     }
 
+    /// Returns the number of changed records that wait for their push to `node`.
+    pub fn unsent_to(&self, node: NodeId) -> usize {
+        self.queues.get(&node).map_or(0, |queues| queues.urgent.len())
+    }
+
     /// Returns the number of records that wait for their handoff, counted once for each receiving node.
     pub fn handoffs_waiting(&self) -> u64 {
         self.queues.values().map(|queues| queues.handoff.len() as u64).sum()

@@ -148,6 +148,11 @@ impl StorageQueue {
         }
     }
 
+    /// Returns the number of changed records that wait for the next commit.
+    pub fn uncommitted(&self) -> usize {
+        self.next_batch.changed.len()
+    }
+
     /// Lets the next commit leave without waiting for more changes.
     pub fn end_delay(&mut self) {
         self.next_batch.delayed_until = None;

@@ -92,6 +92,9 @@ const CPU_PERIOD_US: i64 = 100_000;
 /// Smallest quota for a period that the kernel accepts, in microseconds.
 const MIN_CPU_QUOTA_US: i64 = 1_000;
 
+/// The lowest weight that the kernel accepts for processor time. The default is 1,024.
+const LOWEST_CPU_SHARES: i64 = 2;
+
 type Pieces = Pin<Box<dyn Stream<Item = Result<LogOutput, Error>> + Send>>;
 
 /// A container and the client for its daemon.
@@ -498,6 +501,7 @@ fn container_request<'a>(
             cap_drop: (must_stay_apart(spec) && !is_root).then(|| vec!["ALL".to_owned()]),
             // See `identity::end_first_without_memory`.
             oom_score_adj: must_stay_apart(spec).then_some(500),
+            cpu_shares: must_stay_apart(spec).then_some(LOWEST_CPU_SHARES),
             // The node reads the output and keeps it in its own log.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
             ulimits: Some(spec.limits.iter().map(|(limit, value)| ulimit(*limit, *value)).collect()),

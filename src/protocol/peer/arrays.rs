@@ -4,14 +4,21 @@
 //! the array or one of its tasks has changed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::model::id::ObjectId;
 use crate::model::job::{Job, JobState};
 use crate::model::member::{Member, majority_in_reach};
 use crate::model::time::Now;
 
-use super::super::arrays::{ArrayContext, ArraySteps, TasksToStop, have_expired};
+use super::super::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop, have_expired};
 use super::{MAX_WORK_PER_STEP, Peer};
+
+/// While more changed records wait for the disk or for the replicas, no new tasks are created.
+const MAX_BACKLOG: usize = 1_024;
+
+/// The time until the backlog is checked again.
+const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Peer {
     /// Runs an array whose first task is due.
@@ -22,7 +29,7 @@ impl Peer {
         let context = ArrayContext {
             slots: slots.sum::<u32>().saturating_add(early_claims as u32),
             has_majority: majority_in_reach(view),
-            has_memory: self.reason_to_hold_tasks(array).is_none(),
+            hold_for: self.delay_of_new_tasks(array),
         };
         let (tasks, exists) = (self.records.task_counts(array), |task| self.records.get(task).is_some());
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
@@ -41,6 +48,20 @@ impl Peer {
             let review = self.records.review_at(array);
             self.records.schedule_review(array, Some(review.map_or(at, |review| review.min(at))));
         }
+    }
+
+    /// Returns for how long an array or a schedule must create no tasks. `None` if it may create some now.
+    ///
+    /// Tasks can end without running, for example by their `queue_timeout`. Their owner would then create them faster than the
+    /// disks store them, and the records of other jobs would wait behind them.
+    pub(super) fn delay_of_new_tasks(&self, array: ObjectId) -> Option<Duration> {
+        // The fastest replica counts, so that one which does not answer stops no array.
+        let replicas = self.ring.other_replicas(self.records.partition_of(array));
+        let unsent = replicas.map(|node| self.replication.unsent_to(node)).min().unwrap_or_default();
+        if unsent.max(self.storage_queue.uncommitted()) > MAX_BACKLOG {
+            return Some(BACKLOG_DELAY);
+        }
+        self.reason_to_hold_tasks(array).map(|_| MEMORY_CHECK_INTERVAL)
     }
 
     /// Stops tasks, but only as many waiting ones as one step allows. Their changes cause another call.

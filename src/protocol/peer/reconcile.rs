@@ -287,7 +287,7 @@ impl Peer {
             }
             OwnerAction::TimeOut(reason) => self.stop_job(now, job, StopKind::TimedOut, reason, false),
             OwnerAction::CancelForToken => {
-                self.stop_job(now, job, StopKind::Cancelled, TOKEN_REVOKED.to_owned(), false)
+                self.stop_job(now, job, StopKind::Cancelled, TOKEN_REVOKED.to_owned(), false);
             }
             OwnerAction::AwaitJobs(review_at) => {
                 self.records.schedule_review(job, review_at);

@@ -16,7 +16,7 @@ use crate::model::request::{ErrorCode, RequestError, Response};
 use crate::model::schedule::{Overlap, run_spec};
 use crate::model::time::{Now, Timestamp};
 
-use super::super::arrays::{MEMORY_CHECK_INTERVAL, TasksToStop};
+use super::super::arrays::TasksToStop;
 use super::super::sabotage::Bug;
 use super::super::schedules::{DueRuns, due_runs};
 use super::{MAX_WORK_PER_STEP, Peer};
@@ -65,8 +65,8 @@ impl Peer {
         if record.is_paused() {
             return self.save_schedule(now, record, None);
         }
-        if self.reason_to_hold_tasks(id).is_some() {
-            self.records.schedule_review(id, Some(now.moment + MEMORY_CHECK_INTERVAL));
+        if let Some(delay) = self.delay_of_new_tasks(id) {
+            self.records.schedule_review(id, Some(now.moment + delay));
             return self.save_schedule(now, record, None);
         }
         let wall = self.schedule_time(now);

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use crate::model::job::{Job, JobState, StopKind, Submission};
 use crate::model::member::{Member, Status};
-use crate::model::packed::Submitter;
+use crate::model::packed::{JOBS_PER_ARRAY, Submitter};
 use crate::model::request::{
     ErrorCode, Explanation, JobSnapshot, JobToCreate, Receipt, Request, RequestError, Response, SubmitOutcome,
     Submitted,
@@ -28,7 +28,7 @@ use super::super::lifecycle::{OwnerAction, due_at, owner_decides};
 use super::super::long_polls::Topic;
 use super::super::membership::Protocol;
 use super::super::pending_reason::{obstacle_of_tasks, pending_reason};
-use super::super::quotas::{Account, Exceeded, JOBS_PER_ARRAY, MAX_UNFINISHED};
+use super::super::quotas::{Account, Exceeded, MAX_UNFINISHED};
 use super::super::records::{Held, Records};
 use super::super::ring::majority;
 use super::super::sabotage::Bug;
@@ -298,7 +298,9 @@ impl Peer {
             return refused(invalid.into());
         }
         let wanted = self.copies_wanted(submission.spec.durability, partition);
-        if let Some(held) = self.records.get(id) {
+        // Only 48 bits of an id depend on the spec, so another person could search for a spec with the same id.
+        let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
+        if let Some(held) = self.records.get(id).filter(is_of_submitter) {
             let existed = held.record().submission != submission;
             let revision = held.revision;
             if !self.replication.is_spreading(id) {
