@@ -17,7 +17,7 @@ use super::node_cgroup::Tick;
 use super::pod_marker::{self, PodMarker};
 use super::{Core, Executor, docker, now, removal, work_dirs};
 use crate::io::machine;
-use crate::io::private::Access;
+use crate::io::private::{self, Access};
 use crate::model::id::{AttemptKey, ObjectId};
 use crate::protocol::previous_run::PreviousRunOutcomes;
 
@@ -33,6 +33,9 @@ const ESCAPE_SEARCH_IDLE_FACTOR: u32 = 50;
 /// searches.
 const MAX_LEFTOVER_SEARCHES: u32 = 100;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long the start of a node waits for the removal of earlier work directories.
+const EARLIER_DIRS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Executor {
     /// Ends the pods that an earlier start of this node left running, and removes their work directories. Returns the
@@ -62,11 +65,8 @@ impl Executor {
             let public = work_dirs::earlier_public_dirs(origin.directory);
             for dir in public.iter().map(PathBuf::as_path).chain([core.work_dirs.dir()]) {
                 work_dirs::owners_in(dir).into_iter().for_each(|user| core.leftovers.remove_earlier(user));
-                if let Err(error) = remove_all(dir) {
-                    let dir = dir.display();
-                    tracing::warn!(%dir, %error, "cannot remove the work directories of an earlier start");
-                }
             }
+            remove_earlier_work_dirs(&core, public);
             keys
         });
         let mut keys = reaping.await.unwrap_or_default();
@@ -181,6 +181,34 @@ impl Core {
     }
 }
 
+/// Removes the work directories of earlier starts: those in the data directory, and those in `public`. Blocks for at most
+/// [`EARLIER_DIRS_TIMEOUT`]. A job can leave millions of files, so the removal then continues alone.
+fn remove_earlier_work_dirs(core: &Core, public: Vec<PathBuf>) {
+    let (used, set_aside) = (core.work_dirs.dir(), core.layout.dir.join("earlier-tmp"));
+    let remove = |dir: &Path| {
+        if let Err(error) = remove_all(dir) {
+            tracing::warn!(dir = %dir.display(), %error, "cannot remove the work directories of an earlier start");
+        }
+    };
+    let new_name = set_aside.join(format!("{:016x}", core.origin.start));
+    // A full disk may have no space for the new names.
+    if used.exists()
+        && private::create_dir(&set_aside, Access::Owner).and_then(|()| fs::rename(used, new_name)).is_err()
+    {
+        remove(used);
+    }
+    public.iter().for_each(|dir| make_private(dir));
+    let (done, removed) = std::sync::mpsc::channel::<()>();
+    let remove_dirs = move || {
+        public.iter().chain([&set_aside]).for_each(|dir| remove(dir));
+        drop(done);
+    };
+    if let Err(error) = std::thread::Builder::new().name("earlier-dirs".to_owned()).spawn(remove_dirs) {
+        tracing::warn!(%error, "the work directories of an earlier start stay until the next one");
+    }
+    let _ = removed.recv_timeout(EARLIER_DIRS_TIMEOUT);
+}
+
 /// Searches for processes that outlived their pods. One search covers all pods that ended within a period.
 pub(super) async fn watch_for_escaped_processes(core: Arc<Core>) {
     let mut pause = ESCAPE_SEARCH_DELAY;
@@ -207,11 +235,11 @@ fn remove_all(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Restricts a job's logs to the node's user. Version 0.1.0 let other users read them.
-fn make_private(job: &Path) {
-    let is_open = fs::metadata(job).is_ok_and(|found| found.mode() & 0o077 != 0);
-    if is_open && let Err(error) = fs::set_permissions(job, fs::Permissions::from_mode(Access::Owner.mode())) {
-        tracing::warn!(dir = %job.display(), %error, "other users can read the logs of this job");
+/// Restricts a directory to the node's user. Version 0.1.0 let other users read the logs of a job.
+fn make_private(dir: &Path) {
+    let is_open = fs::metadata(dir).is_ok_and(|found| found.mode() & 0o077 != 0);
+    if is_open && let Err(error) = fs::set_permissions(dir, fs::Permissions::from_mode(Access::Owner.mode())) {
+        tracing::warn!(dir = %dir.display(), %error, "other users can read the files in this directory");
     }
 }
 
