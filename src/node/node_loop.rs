@@ -198,7 +198,7 @@ impl NodeLoop {
         let mut done = Vec::new();
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut yielded_at = Instant::now();
-        self.peer.handle_revoked_tokens(inputs.revoked_tokens.borrow_and_update().clone());
+        self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
         let stopped = loop {
             if let LoopAction::Stop(why) = self.carry_out_effects() {
                 break why;
@@ -240,7 +240,7 @@ impl NodeLoop {
                 }
                 Some(blob) = inputs.damaged.recv() => self.peer.handle_blob_damaged(blob),
                 Ok(()) = inputs.revoked_tokens.changed() => {
-                    self.peer.handle_revoked_tokens(inputs.revoked_tokens.borrow_and_update().clone());
+                    self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
                 }
                 // Only handles send commands. All of them may be dropped while the node runs on.
                 _ = inputs.commands.recv_many(&mut commands, MAX_INPUTS_PER_ROUND), if !inputs.commands.is_closed() || !inputs.commands.is_empty() => {}

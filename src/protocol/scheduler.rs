@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::Job;
+use crate::model::job::{Job, Version};
 use crate::model::member::{ClusterView, Member};
 use crate::model::queue::Queue;
 use crate::model::resources::Resources;
@@ -70,6 +70,8 @@ impl Position {
 /// The properties of jobs that can start on the same nodes and under the same conditions.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobClass {
+    /// A hash of the names in `shape`, or 0 without any. It is compared first, because shapes can have many equal labels.
+    names_hash: u128,
     /// The requirements of the jobs on a node.
     pub shape: Shape,
     /// The nodes that the jobs avoid. See [`Job::unsuitable_nodes`].
@@ -165,8 +167,12 @@ impl Scheduler {
         if self.offers.contains_key(&job) {
             return;
         }
+        let shape = Shape::of(record.spec());
+        let has_names = !shape.require.is_empty() || !shape.need.named.is_empty();
+        let names = has_names.then(|| rmp_serde::to_vec(&(&shape.require, &shape.need.named)).unwrap_or_default());
         let class = JobClass {
-            shape: Shape::of(record.spec()),
+            names_hash: names.map_or(0, |names| Version::of(&names).0),
+            shape,
             unsuitable: record.unsuitable_nodes(),
             queue: record.spec().queue.clone(),
         };

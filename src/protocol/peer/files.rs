@@ -22,12 +22,16 @@ use crate::model::spec::Durability;
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::{MAX_KEPT_FILES, Message};
 
+use super::super::records::Held;
 use super::super::sabotage::Bug;
 use super::Peer;
 use super::serve::CreatedJob;
 
 /// How many times an owner postpones the end of a file within its retention. Single messages may be lost.
 const ROUNDS_PER_RETENTION: u32 = 4;
+
+/// How fast large directories are written again with their new time. Other records would wait behind a burst of them.
+const HEAVY_BYTES_PER_SECOND: f64 = 4e6;
 
 /// The jobs of this node that need files.
 #[derive(Debug)]
@@ -42,6 +46,8 @@ pub(super) struct KeptFiles {
     /// would otherwise write and push all its directories again.
     recent: BTreeSet<(ObjectId, bool)>,
     clear_recent_at: Moment,
+    /// Until when no further file is kept, after a heavy one.
+    paused_until: Option<Moment>,
 }
 
 impl KeptFiles {
@@ -53,11 +59,17 @@ impl KeptFiles {
             to_keep: BTreeMap::new(),
             recent: BTreeSet::new(),
             clear_recent_at: now,
+            paused_until: None,
         }
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.to_keep.is_empty()
+        !self.to_keep.is_empty() && self.paused_until.is_none()
+    }
+
+    /// Returns when the pause after a heavy file ends.
+    pub(super) fn poll_timeout(&self) -> Option<Moment> {
+        self.paused_until
     }
 }
 
@@ -196,9 +208,16 @@ impl Peer {
     /// A directory in a directory is kept, but not its files. No client needs that, and the work for deeply nested
     /// directories would have no limit.
     pub(super) fn keep_next_file(&mut self, now: Now) -> bool {
+        self.kept_files.paused_until.take_if(|until| *until <= now.moment);
+        if self.kept_files.paused_until.is_some() {
+            return false;
+        }
         let Some(((file, is_part), until)) = self.kept_files.to_keep.pop_first() else { return false };
         self.kept_files.recent.insert((file, is_part));
         self.count_work(file);
+        let heavy_bytes = self.records.get(file).filter(Held::is_heavy).map(|held| held.load_bytes() as f64);
+        self.kept_files.paused_until =
+            heavy_bytes.map(|bytes| now.moment + Duration::from_secs_f64(bytes / HEAVY_BYTES_PER_SECOND));
         let record = self.records.get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
         let content = record.as_ref().and_then(|record| record.submission.file.as_deref());
         if let Some(content) = content.filter(|content| !(is_part && matches!(content, FileContent::Directory(_)))) {

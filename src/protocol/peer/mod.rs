@@ -113,7 +113,10 @@ use serve::Caller;
 
 /// How much a node works before it handles new inputs, as the total weight of the records. A node that becomes the owner of
 /// a million jobs stays responsive.
-const MAX_WORK_PER_STEP: usize = 2_048;
+const MAX_WORK_PER_STEP: usize = 512;
+
+/// How many due jobs one step begins to review. Each may be reconciled twice, before and after its change.
+const MAX_REVIEWS_PER_STEP: usize = MAX_WORK_PER_STEP / 4;
 
 /// The settings and the stored state with which a [`Peer`] starts.
 #[derive(Debug)]
@@ -558,6 +561,7 @@ impl Peer {
             self.blobs.poll_timeout(),
             self.pods.poll_timeout(),
             self.full_disk.poll_timeout(),
+            self.kept_files.poll_timeout(),
             Some(self.next_comparison),
             self.continue_at,
             gossip,
@@ -586,9 +590,9 @@ impl Peer {
             self.begin_takeover(moment, partition, None);
         }
         self.end_overdue_delays(now);
-        while let Some(job) = self.records.take_due_review(moment) {
-            self.jobs_to_reconcile.insert(job);
-        }
+        // Further reviews stay due for the next steps. So a new job never waits behind thousands of them.
+        let due = std::iter::from_fn(|| self.records.take_due_review(moment));
+        self.jobs_to_reconcile.extend(due.take(MAX_REVIEWS_PER_STEP));
         while let Some((caller, request)) = self.long_polls.take_overdue(moment) {
             self.serve(now, caller, request);
         }

@@ -39,9 +39,11 @@ pub(super) const TOKEN_REVOKED: &str = "its token was revoked";
 
 impl Peer {
     /// Handles the present set of revoked tokens whose jobs are cancelled.
-    pub fn handle_revoked_tokens(&mut self, tokens: BTreeSet<KeyId>) {
+    pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
         if !tokens.is_subset(&self.revoked_tokens) {
-            self.jobs_to_reconcile.extend(self.records.open_with_token());
+            for job in self.records.open_with_token().collect::<Vec<_>>() {
+                self.records.schedule_review(job, Some(now.moment));
+            }
         }
         self.revoked_tokens = tokens;
     }
