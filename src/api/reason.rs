@@ -27,7 +27,9 @@ pub(super) fn of(record: &Job, pending: Option<&PendingReason>, names: Names<'_>
     let representative = record.representative_attempt();
     if let Some(runs) = record.counts_text().filter(|_| record.spec().schedule.is_some()) {
         let next = record.next_runs(now, 1).first().map(|next| format!("the next run begins at {next}"));
-        let next = next.unwrap_or_else(|| if record.stop.is_some() { "cancelled" } else { "paused" }.to_owned());
+        let next = next.unwrap_or_else(|| {
+            record.stop.as_ref().map_or_else(|| "paused".to_owned(), |stop| with_reason("cancelled", &stop.reason))
+        });
         return format!("{next}; recent runs: {}", runs.replace("runs ", ""));
     }
     if let (Some(progress), Some(counts)) = (&record.tasks, record.counts_text()) {

@@ -252,7 +252,6 @@ Examples:
   flockwork token create grafana --role read --for 365days
   flockwork token ls
   flockwork token revoke alice              # also cancels her jobs
-  flockwork token revoke alice --keep-jobs
 
 Roles: `read` sees jobs, nodes and outputs. `submit` can also submit jobs, and change its own. `admin` can do everything. On the machine of a node, the OS user who started it needs no token.
 

@@ -64,7 +64,7 @@ struct SendQueues {
     /// Records that this node has changed. Clients may wait for them.
     urgent: BTreeSet<ObjectId>,
     /// Some of the urgent records, for whose copies a client or a claim waits. They leave first, also behind a backlog.
-    awaited: BTreeSet<ObjectId>,
+    with_waiters: BTreeSet<ObjectId>,
     /// Changed records that wait for the next urgent one, or until `later_until`.
     later: BTreeSet<ObjectId>,
     later_until: Option<Moment>,
@@ -99,7 +99,7 @@ impl SendQueues {
 
     /// Removes the next urgent record.
     fn take_urgent(&mut self) -> Option<ObjectId> {
-        std::iter::from_fn(|| self.awaited.pop_first())
+        std::iter::from_fn(|| self.with_waiters.pop_first())
             .find(|job| self.urgent.remove(job))
             .or_else(|| self.urgent.pop_first())
     }
@@ -309,7 +309,7 @@ impl<W> Replication<W> {
             for node in spread.missing() {
                 let has_backlog = |queues: &&mut SendQueues| queues.unconfirmed >= MAX_UNCONFIRMED_PUSHES;
                 if let Some(queues) = self.queues.get_mut(&node).filter(has_backlog) {
-                    queues.awaited.insert(job);
+                    queues.with_waiters.insert(job);
                 }
             }
         }
