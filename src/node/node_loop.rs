@@ -422,7 +422,7 @@ impl NodeLoop {
                 self.change_roster(answer, move |transport| transport.set_secret(name, value));
             }
             Command::Snapshot(answer) => {
-                send_reply(answer, Ok(Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())))))
+                send_reply(answer, Ok(Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())))));
             }
             Command::Members(answer) => {
                 let mut report = self.peer.membership().report(now);

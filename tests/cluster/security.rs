@@ -613,6 +613,27 @@ async fn person_with_too_many_unfinished_jobs_is_refused_and_others_are_not() {
 }
 
 #[tokio::test]
+async fn processes_that_a_job_gives_to_its_node_are_reaped() {
+    let python = Path::new("/usr/bin/python3");
+    if !rustix::process::geteuid().is_root() || !python.exists() {
+        return eprintln!("skipped: this test needs root and {}", python.display());
+    }
+    let cluster = Cluster::of(1).await;
+    let (call, flags) = (libc::SYS_clone, libc::CLONE_PARENT | libc::SIGCHLD);
+    let script = format!(
+        "import ctypes, os, select
+child = ctypes.CDLL(None).syscall({call}, {flags}, 0, 0, 0, 0)
+if child == 0: os._exit(0)
+select.select([os.pidfd_open(child)], [], [])
+print(child)"
+    );
+    let job = cluster.submit(0, json!({"command": [python, "-c", script], "user": "isolated"})).await;
+    assert_eq!(cluster.ended(0, &job).await["state"], "succeeded");
+    let child: u32 = cluster.output(0, &job).await.trim().parse().unwrap();
+    assert!(!Path::new(&format!("/proc/{child}")).exists());
+}
+
+#[tokio::test]
 async fn docker_that_was_redirected_to_a_node_gets_no_answer() {
     let cluster = Cluster::of(1).await;
     let request = cluster.request(0, Method::GET, "/v1/jobs").header("User-Agent", "docker/28.2.2 go/go1.24.3");

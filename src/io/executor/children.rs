@@ -1,4 +1,4 @@
-//! Reaps orphaned processes for the node if the node is the first process (PID 1) of a container or machine.
+//! Reaps child processes that the node did not start: orphans if it is the first process (PID 1), and those of jobs.
 //!
 //! Linux makes PID 1 the parent of orphaned processes. When they end, they stay as zombies until PID 1 reads their exit
 //! status. The node must not read the status of a process that it started itself, because another task waits for that.
@@ -9,11 +9,13 @@
 //! - A process stays on the list until its status was read: [`reap`](Children::reap).
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io;
 use std::process::{Child, ExitStatus};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use std::time::Duration;
 
+use rustix::process::{Pid, WaitOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -99,13 +101,11 @@ impl Children {
                 // A start can hang, and this search must not delay the others.
                 Err(TryLockError::WouldBlock) => return false,
             };
-            let Some(ended) = ended_child() else { return true };
+            let Some(ended) = ended_child(None).map(|ended| ended.process) else { return true };
             if self.known().contains(&ended) {
                 return false;
             }
-            if let Some(pid) = rustix::process::Pid::from_raw(ended.cast_signed()) {
-                let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);
-            }
+            reap_unknown(ended);
         }
     }
 
@@ -114,17 +114,49 @@ impl Children {
     }
 }
 
-/// The process id of an ended child process, which is not reaped.
-fn ended_child() -> Option<u32> {
+/// Reaps the ended child processes of the users that `is_abandoned` accepts. Blocks.
+///
+/// A job can make the node the parent of further processes (`CLONE_PARENT`). Each would keep its process id for ever, until
+/// the machine has none left. `is_abandoned` must refuse the users of running pods, whose processes other tasks wait for.
+pub(super) fn reap_children_of(is_abandoned: impl Fn(u32) -> bool) {
+    if ended_child(None).is_none() {
+        return;
+    }
+    for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+        let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        for ended in children.split_whitespace().filter_map(|child| ended_child(Some(child.parse().ok()?))) {
+            if is_abandoned(ended.user) {
+                reap_unknown(ended.process);
+            }
+        }
+    }
+}
+
+fn reap_unknown(process: u32) {
+    if let Some(pid) = Pid::from_raw(process.cast_signed()) {
+        let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
+    }
+}
+
+/// A child process that has ended, and is not reaped.
+struct EndedChild {
+    process: u32,
+    /// Its real user id.
+    user: u32,
+}
+
+/// Returns the child with this process id if it has ended. Without an id, returns any ended child.
+fn ended_child(process: Option<u32>) -> Option<EndedChild> {
+    let (kind, id) = process.map_or((libc::P_ALL, 0), |process| (libc::P_PID, process));
     #[expect(
         unsafe_code,
         reason = "neither the standard library nor rustix says which process has ended without reaping it"
     )]
-    // SAFETY: the call writes to a value of the right type, for which zero is valid. The kernel sets the pid.
+    // SAFETY: the call writes to a value of the right type, for which zero is valid. The kernel sets the pid and the uid.
     unsafe {
         let mut ended: libc::siginfo_t = std::mem::zeroed();
-        let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
-        let outcome = libc::waitid(libc::P_ALL, 0, &raw mut ended, options);
-        (outcome == 0).then(|| ended.si_pid()).and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid > 0)
+        let outcome = libc::waitid(kind, id, &raw mut ended, libc::WEXITED | libc::WNOHANG | libc::WNOWAIT);
+        let process = u32::try_from(ended.si_pid()).ok().filter(|pid| outcome == 0 && *pid > 0)?;
+        Some(EndedChild { process, user: ended.si_uid() })
     }
 }

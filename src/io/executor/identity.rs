@@ -474,18 +474,19 @@ fn run_after_others(command: &mut Command) {
 /// - A job can delay the opening of its program. It would keep the ports of the node and the pipes of other jobs open. The
 ///   start of another job would wait for it, too.
 fn close_files_of_node(command: &mut Command) {
+    let random = rand::random();
     #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
     // SAFETY: these system calls are async-signal-safe, and the buffers are on the stack. Later steps use no inherited file.
     // A descriptor is borrowed only while the list shows it as open.
     unsafe {
-        command.pre_exec(|| {
+        command.pre_exec(move || {
             let list = match rustix::fs::open(c"/proc/self/fd", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
                 Err(Errno::NOENT) => return Ok(()),
                 list => list?,
             };
             let mut buffer = [MaybeUninit::uninit(); 2_048];
             let mut entries = RawDir::new(&list, &mut buffer);
-            let mut reports = SocketPairs::new();
+            let mut reports = SocketPairs::new(random);
             while let Some(entry) = entries.next().transpose()? {
                 let number = entry.file_name().to_str().ok().and_then(|name| name.parse::<RawFd>().ok());
                 let Some(file) = number.filter(|file| *file > libc::STDERR_FILENO && *file != list.as_raw_fd()) else {

@@ -46,7 +46,7 @@ use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
 use super::start_dir::{self, MAX_PATH_DIRS, StartDir};
 use super::work_dirs::{WorkDir, paths_below};
-use super::{Core, GuardProgram, Pod, files, job_tasks, streams, with_permit};
+use super::{Core, GuardProgram, Pod, children, files, job_tasks, streams, with_permit};
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::private;
 use crate::model::attempt::Exit;
@@ -311,6 +311,7 @@ pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     if let Some(user) = pod.user.get() {
         // A job can leave its process group and remove its marker, but it cannot change its user.
         core.leftovers.remove(*user).await;
+        reap_further_children(core, pod, *user).await;
     }
     if let Some(control) = spawned.control.take() {
         end_cgroup(pod, spec, control).await;
@@ -334,6 +335,19 @@ pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         return end;
     }
     Cause::end(cause, exit)
+}
+
+/// Reaps the processes whose parent the pod has made this node, and those of earlier isolated pods that ended late.
+async fn reap_further_children(core: &Arc<Core>, pod: &Arc<Pod>, user: Identity) {
+    let (core, pod) = (Arc::clone(core), Arc::clone(pod));
+    let is_abandoned = move |uid: u32| {
+        let runs_as_user =
+            |other: &Arc<Pod>| !Arc::ptr_eq(other, &pod) && other.user.get().is_some_and(|u| u.uid == uid);
+        (uid == user.uid || identity::is_isolated_user(uid))
+            && uid != rustix::process::geteuid().as_raw()
+            && !core.registry().pods.values().any(runs_as_user)
+    };
+    let _ = tokio::task::spawn_blocking(move || children::reap_children_of(is_abandoned)).await;
 }
 
 /// Kills what keeps a killed process from ending, if it has not ended after a moment. Returns after `timeout`, when its end

@@ -4,7 +4,8 @@
 //! that is started at the same moment inherits the whole pair, and must close it.
 //!
 //! - This code runs between `fork` and `exec`, so it allocates nothing.
-//! - The ends of a pair have no names. Each socket gets one from the kernel, which its other end then reports.
+//! - The ends of a pair have no names. Each socket gets a random one, which its other end then reports. The kernel must
+//!   not choose it: a job can take so many of its names that the search for a free one lasts for seconds.
 
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 
@@ -13,18 +14,20 @@ use rustix::net::{SocketAddrAny, SocketAddrUnix};
 /// How many sockets are remembered. Each start that is in progress adds one.
 const MAX_SOCKETS: usize = 512;
 
-/// A name that the kernel has chosen: five hexadecimal digits, see unix(7).
-type Name = [u8; 5];
+/// An abstract name of a socket, see unix(7).
+type Name = [u8; 16];
 
 /// The sockets whose other end was not found yet.
 #[derive(Debug)]
 pub(super) struct SocketPairs {
     single: [Option<(Name, RawFd)>; MAX_SOCKETS],
+    random: u128,
 }
 
 impl SocketPairs {
-    pub(super) fn new() -> Self {
-        Self { single: [None; MAX_SOCKETS] }
+    /// `random` is the source of the names, and must differ for each process.
+    pub(super) fn new(random: u128) -> Self {
+        Self { single: [None; MAX_SOCKETS], random }
     }
 
     /// Returns the other end of `socket`, if an earlier call got that end. Otherwise remembers `socket`.
@@ -34,7 +37,8 @@ impl SocketPairs {
             return Some(*other_end);
         }
         // A socket that has a name keeps it.
-        let _ = rustix::net::bind(socket, &SocketAddrUnix::new_unnamed());
+        self.random = self.random.wrapping_add(1);
+        let _ = rustix::net::bind(socket, &SocketAddrUnix::new_abstract_name(&self.random.to_ne_bytes()).ok()?);
         let name = name_in(rustix::net::getsockname(socket).ok()?)?;
         *self.single.iter_mut().find(|place| place.is_none())? = Some((name, socket.as_raw_fd()));
         None
@@ -58,8 +62,8 @@ mod tests {
         let pair = || rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
         let ((first, second), (own, end_of_parent)) = (pair().unwrap(), pair().unwrap());
         // Another new process has named this end already.
-        SocketPairs::new().other_end_of(end_of_parent.as_fd());
-        let mut pairs = SocketPairs::new();
+        SocketPairs::new(rand::random()).other_end_of(end_of_parent.as_fd());
+        let mut pairs = SocketPairs::new(rand::random());
         let found = [&first, &own, &second].map(|socket| pairs.other_end_of(socket.as_fd()));
         assert_eq!(found, [None, None, Some(first.as_raw_fd())]);
     }
