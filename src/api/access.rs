@@ -48,7 +48,7 @@ use crate::model::roster::{Permission, Role};
 /// Routes without job data that every user of this machine may read, so that programs which monitor it need no token.
 const LOCAL_ROUTES: [&str; 2] = ["/metrics", "/debug/convergence"];
 
-/// How often the token of a request is checked again while its answer is sent.
+/// How often the token of a request is checked again while the request is open.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Smaller answers fit into the buffer of a socket.
@@ -111,8 +111,17 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
         }
         count_until_sent(&app, next.run(request).await).await
     };
-    let mut response = caller.clone().handles(answering).await;
-    if let Some((connection, Ok(Some(token)))) = token
+    let token = token.and_then(|(connection, token)| Some((connection, token.ok()??)));
+    let token_ends = async {
+        let Some((connection, token)) = token.clone() else { return std::future::pending().await };
+        end_of_token(app.clone(), connection, token).await
+    };
+    let mut response = tokio::select! {
+        biased;
+        response = caller.clone().handles(answering) => response,
+        error = token_ends => return error.into_response(),
+    };
+    if let Some((connection, token)) = token
         && response.body().size_hint().exact().is_none()
     {
         response = response
@@ -154,10 +163,13 @@ async fn count_until_sent(app: &App, response: Response) -> Response {
     }
 }
 
-/// Returns when a token is not valid any more. So a stream of events or output also ends then.
-async fn end_of_token(app: App, connection: Connection, token: String) {
-    while check_token(&app, connection, &token).is_ok() {
+/// Returns when a token is not valid any more, with the reason. So uploads, waits and streams also end then.
+async fn end_of_token(app: App, connection: Connection, token: String) -> ApiError {
+    loop {
         sleep(TOKEN_CHECK_INTERVAL).await;
+        if let Err(error) = check_token(&app, connection, &token) {
+            return error;
+        }
     }
 }
 

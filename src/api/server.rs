@@ -38,6 +38,9 @@ use crate::io::https::Https;
 /// Largest size of the headers of a request.
 const MAX_HEADER_BYTES: usize = 64 << 10;
 
+/// How many connections the kernel keeps until they are accepted. Further clients repeat their request after a second.
+const ACCEPT_QUEUE_LENGTH: i32 = 4_096;
+
 /// Delay after a failed `accept`. The usual reason is that no file descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -61,6 +64,7 @@ pub(super) async fn run(
         listeners.iter().filter_map(|listener| Some(listener.local_addr().ok()?.ip().to_string())).collect();
     let names = [names, app.config().allowed_hosts.clone()].concat();
     let https = app.config().credentials.as_ref().map(|credentials| credentials.https(&names)).transpose()?;
+    listeners.iter().try_for_each(|listener| SockRef::from(listener).listen(ACCEPT_QUEUE_LENGTH))?;
     let slots = Arc::new(Semaphore::new(app.config().max_connections));
     let own_user = rustix::process::geteuid().as_raw();
     let mut connections = JoinSet::new();

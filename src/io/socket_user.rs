@@ -35,7 +35,8 @@ const HEADER_BYTES: usize = 16;
 /// # Errors
 /// The kernel does not answer such queries.
 pub fn user_of_peer(stream: &TcpStream) -> io::Result<Option<u32>> {
-    let (own, peer) = (stream.local_addr()?, stream.peer_addr()?);
+    // A connection that the client has reset has no peer.
+    let (own, Ok(peer)) = (stream.local_addr()?, stream.peer_addr()) else { return Ok(None) };
     // The peer's socket has both addresses the other way round.
     let user = user_of_socket(peer, own, ESTABLISHED, ANY_INTERFACE)?;
     // If this end is still connected, the socket that the kernel has found is its other end. See the module's comment.

@@ -129,6 +129,15 @@ impl Arrays {
         self.changed.remove(&array);
     }
 
+    /// Forgets an array whose end is stored, because its numbers and its template take much memory. If one of its tasks
+    /// changes later, the owner reads the array again.
+    pub fn remove_if_ended(&mut self, array: ObjectId) {
+        if self.running.get(&array).and_then(|array| array.stored).is_some_and(|stored| stored.tasks.unfinished() == 0)
+        {
+            self.remove(array);
+        }
+    }
+
     /// Notes that a task has changed. Returns `false` if this node does not run the array.
     pub fn handle_task_change(&mut self, array: ObjectId) -> bool {
         let is_running = self.running.contains_key(&array);
@@ -199,7 +208,7 @@ impl Arrays {
             return steps;
         } else if let Some(delay) = context.hold_for {
             steps.again_at = Some(now.moment + delay);
-        } else {
+        } else if uncreated > 0 {
             steps.create = array.create_tasks(now.moment, id, tasks, context, exists);
         }
         let progress = ArrayProgress {

@@ -634,6 +634,25 @@ print(child)"
 }
 
 #[tokio::test]
+async fn upload_ends_when_its_token_is_revoked() {
+    let cluster = Cluster::of(1).await;
+    let eve = create_token(&cluster, "eve", "submit").await;
+    let mut upload = TcpStream::connect(cluster.node(0).http_addr()).await.unwrap();
+    let head = format!(
+        "POST /v1/files HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\nContent-Length: 100\r\n\
+         Content-Type: application/octet-stream\r\nExpect: 100-continue\r\n\r\n",
+        eve.to_header()
+    );
+    upload.write_all(head.as_bytes()).await.unwrap();
+    let mut go_on = [0; "HTTP/1.1 100 Continue\r\n\r\n".len()];
+    upload.read_exact(&mut go_on).await.unwrap();
+    cluster.request(0, Method::DELETE, "/v1/tokens/eve").send().await.unwrap();
+    let mut status = [0; "HTTP/1.1 401".len()];
+    upload.read_exact(&mut status).await.unwrap();
+    assert!(go_on.starts_with(b"HTTP/1.1 100") && status.ends_with(b"401"), "{status:?}");
+}
+
+#[tokio::test]
 async fn docker_that_was_redirected_to_a_node_gets_no_answer() {
     let cluster = Cluster::of(1).await;
     let request = cluster.request(0, Method::GET, "/v1/jobs").header("User-Agent", "docker/28.2.2 go/go1.24.3");

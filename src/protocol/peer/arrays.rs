@@ -47,6 +47,8 @@ impl Peer {
         if let Some(at) = again_at {
             let review = self.records.review_at(array);
             self.records.schedule_review(array, Some(review.map_or(at, |review| review.min(at))));
+        } else {
+            self.arrays.remove_if_ended(array);
         }
     }
 
