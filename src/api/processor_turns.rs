@@ -4,21 +4,13 @@
 //! milliseconds. If hundreds of such answers were due at once, probes would wait behind them, and other nodes would declare
 //! this one down.
 //!
-//! - A task needs the turn of its token each time it runs. It holds no turn while it waits.
-//! - Tasks without the turn wait in a queue of their token, and not in that of the runtime.
-//! - A connection without a token uses the turn of its address. Administrators need no turn.
+//! A connection without a token uses the turn of its address. Administrators need no turn.
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Poll;
-use std::time::{Duration, Instant};
 
 use super::remotes::Share;
 use super::turns::{Turn, Work};
-
-/// After a longer run, a task lets the runtime read its sockets before the next task of the token runs.
-const LONG_RUN: Duration = Duration::from_millis(1);
+use crate::io::polling::poll_with_turns;
 
 /// Names the share whose turn a task needs. Clones name the same share.
 #[derive(Debug, Clone)]
@@ -37,27 +29,11 @@ impl ProcessorTurns {
 
     /// Runs `task`, and takes a turn for each of its polls.
     pub(super) async fn run<T>(&self, task: impl Future<Output = T>) -> T {
-        let mut task = pin!(task);
-        loop {
+        let take_turn = || {
             let share = self.share().clone();
-            let turn = match share {
-                Some(share) => Some(Turn::wait_for(share, Work::Processor).await),
-                None => None,
-            };
-            let begun = Instant::now();
-            let polled = poll_fn(|context| Poll::Ready(task.as_mut().poll(context))).await;
-            let is_long = turn.is_some() && begun.elapsed() >= LONG_RUN;
-            if is_long {
-                tokio::task::yield_now().await;
-            }
-            drop(turn);
-            match polled {
-                Poll::Ready(output) => return output,
-                // The task may have been woken during the yield, so it is polled again.
-                Poll::Pending if is_long => {}
-                Poll::Pending => next_wake().await,
-            }
-        }
+            async move { Some(Turn::wait_for(share?, Work::Processor).await) }
+        };
+        poll_with_turns(task, take_turn).await
     }
 
     fn share(&self) -> MutexGuard<'_, Option<Arc<Share>>> {
@@ -65,14 +41,10 @@ impl ProcessorTurns {
     }
 }
 
-/// Returns when the current task is woken the next time.
-async fn next_wake() {
-    let mut has_waited = false;
-    poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
-}
-
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
     use futures_util::FutureExt;
     use tokio::sync::oneshot;
 

@@ -17,6 +17,7 @@ pub mod keys;
 pub mod machine;
 pub mod pod_api;
 mod pod_token;
+pub(crate) mod polling;
 pub mod private;
 mod skew;
 pub mod socket_user;

@@ -55,6 +55,7 @@ use crate::model::time::Timestamp;
 use crate::protocol::effect::{PodEvent, PodReport, Rejected};
 
 use super::pod_token::TokenKey;
+use super::polling::poll_with_turns;
 use super::socket_user::user_of_peer;
 
 /// Path of the pod API.
@@ -508,6 +509,8 @@ impl Drop for Waiting<'_> {
 /// Accepts connections until the executor shuts down.
 async fn accept(shared: Arc<Shared>, listener: TcpListener) {
     let own_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    // The connections of all other users share one thread.
+    let turn_of_others = Arc::new(Semaphore::new(1));
     loop {
         let next = async {
             let own_slot = Arc::clone(&own_slots).acquire_owned().await.ok();
@@ -520,12 +523,14 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
         match accepted {
             Ok((socket, _)) => {
                 let Some(slot) = slot_of_user(&shared, &socket, own_slot) else { continue };
+                let turn = (!Arc::ptr_eq(slot.semaphore(), &own_slots)).then(|| Arc::clone(&turn_of_others));
                 let serving = Arc::clone(&shared);
                 shared.tracker.spawn(async move {
                     let _slot = slot;
+                    let take_turn = || async { turn.as_ref()?.acquire().await.ok() };
                     tokio::select! {
                         () = serving.closing.cancelled() => {}
-                        () = serve(&serving, socket) => {}
+                        () = poll_with_turns(serve(&serving, socket), take_turn) => {}
                     }
                 });
             }

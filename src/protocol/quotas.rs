@@ -31,7 +31,8 @@ pub enum Account {
 pub struct Usage {
     /// The memory of the records.
     pub bytes: u64,
-    /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs).
+    /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs), and counts at
+    /// least as its [weight](crate::model::packed::weight_of).
     pub unfinished: u64,
 }
 

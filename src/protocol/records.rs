@@ -248,15 +248,15 @@ impl Entry {
     }
 
     fn usage(&self) -> Option<(Account, Usage)> {
-        let (submitter, bytes) = match &self.body {
-            Body::Unpacked(record) => (Submitter::of(record), TYPICAL_RECORD_BYTES),
-            Body::Packed(packed) => (packed.submitter(), packed.len() + INDEX_BYTES),
+        let (submitter, bytes, weight) = match &self.body {
+            Body::Unpacked(record) => (Submitter::of(record), TYPICAL_RECORD_BYTES, 1),
+            Body::Packed(packed) => (packed.submitter(), packed.len() + INDEX_BYTES, packed.weight()),
         };
         if self.summary.is_file() {
             return Some((Account::Files, Usage { bytes: bytes as u64, unfinished: 0 }));
         }
         let submitter = submitter?;
-        let unfinished = if self.state().is_terminal() { 0 } else { submitter.jobs.into() };
+        let unfinished = if self.state().is_terminal() { 0 } else { u64::from(submitter.jobs).max(weight as u64) };
         Some((Account::Person(submitter.name_hash), Usage { bytes: bytes as u64, unfinished }))
     }
 

@@ -115,7 +115,7 @@ use serve::Caller;
 /// a million jobs stays responsive.
 const MAX_WORK_PER_STEP: usize = 512;
 
-/// How many due jobs one step begins to review. Each may be reconciled twice, before and after its change.
+/// The total weight of the due jobs that one step begins to review. Each may be reconciled twice, before and after its change.
 const MAX_REVIEWS_PER_STEP: usize = MAX_WORK_PER_STEP / 4;
 
 /// The settings and the stored state with which a [`Peer`] starts.
@@ -591,8 +591,13 @@ impl Peer {
         }
         self.end_overdue_delays(now);
         // Further reviews stay due for the next steps. So a new job never waits behind thousands of them.
-        let due = std::iter::from_fn(|| self.records.take_due_review(moment));
-        self.jobs_to_reconcile.extend(due.take(MAX_REVIEWS_PER_STEP));
+        let mut weight = 0;
+        while weight < MAX_REVIEWS_PER_STEP
+            && let Some(job) = self.records.take_due_review(moment)
+        {
+            weight += self.records.get(job).map_or(1, |held| held.weight());
+            self.jobs_to_reconcile.insert(job);
+        }
         while let Some((caller, request)) = self.long_polls.take_overdue(moment) {
             self.serve(now, caller, request);
         }

@@ -42,7 +42,12 @@ impl Peer {
     pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
         if !tokens.is_subset(&self.revoked_tokens) {
             for job in self.records.open_with_token().collect::<Vec<_>>() {
-                self.records.schedule_review(job, Some(now.moment));
+                // Running jobs come first. There are few of them.
+                if self.records.get(job).is_some_and(|held| held.state() == JobState::Running) {
+                    self.jobs_to_reconcile.insert(job);
+                } else {
+                    self.records.schedule_review(job, Some(now.moment));
+                }
             }
         }
         self.revoked_tokens = tokens;

@@ -360,7 +360,7 @@ impl Peer {
             (Account::Person(_), Exceeded::Unfinished) => (
                 format!(
                     "{person} has {MAX_UNFINISHED} unfinished jobs on node {node}, where an array or a schedule counts as \
-                     {JOBS_PER_ARRAY}"
+                     {JOBS_PER_ARRAY}, and a large job as several"
                 ),
                 "wait until some have ended, or cancel some; one array can have many tasks",
             ),
