@@ -124,12 +124,22 @@ pub(super) fn reap_children_of(is_abandoned: impl Fn(u32) -> bool) {
     }
     for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
         let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        for ended in children.split_whitespace().filter_map(|child| ended_child(Some(child.parse().ok()?))) {
-            if is_abandoned(ended.user) {
-                reap_unknown(ended.process);
+        for child in children.split_whitespace().filter_map(|child| child.parse().ok()) {
+            reap_threads_of(child);
+            if ended_child(Some(child)).is_some_and(|ended| is_abandoned(ended.user)) {
+                reap_unknown(child);
             }
         }
     }
+}
+
+/// Reaps the ended threads of a child process, except its first one. Blocks.
+///
+/// A thread can ask the node to trace it (`PTRACE_TRACEME`). Its process then ends only after the node has reaped the thread.
+pub(super) fn reap_threads_of(child: u32) {
+    let threads = fs::read_dir(format!("/proc/{child}/task")).into_iter().flatten().flatten();
+    let threads = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
+    threads.filter(|thread| *thread != child).for_each(reap_unknown);
 }
 
 fn reap_unknown(process: u32) {

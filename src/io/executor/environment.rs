@@ -16,11 +16,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
 
+use super::identity::is_isolated_user;
+use super::proc_files;
+
 /// How long the kernel may take to return one environment, and all slow ones of a user in one search.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A read that takes this long is slow. Usually it takes microseconds.
 const SLOW_READ: Duration = Duration::from_millis(20);
+
+/// A larger environment counts like a slow read, with [`TIME_PER_BYTE`] for searching it.
+const LARGE_ENVIRONMENT_BYTES: usize = 32 << 10;
+const TIME_PER_BYTE: Duration = Duration::from_nanos(10);
 
 /// How much of an environment is read. Linux starts no program with more, but a process can later declare terabytes of its
 /// memory to be its environment.
@@ -34,6 +41,8 @@ static LEFT_BEHIND: Mutex<BTreeMap<Skipped, JoinHandle<()>>> = Mutex::new(BTreeM
 enum Skipped {
     /// The processes of this user.
     User(u32),
+    /// The processes of all isolated jobs. One person can have many of these users.
+    Isolated,
     /// This process of the node's own user, who means no harm.
     Process(NonZeroI32),
 }
@@ -41,11 +50,15 @@ enum Skipped {
 impl Skipped {
     /// Returns the processes to skip if this one cannot be read. Returns `None` if it has ended.
     fn because_of(process: Pid) -> Option<Self> {
-        let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).ok()?;
+        let status = proc_files::read(process, "status")?;
         let users = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
         let user = users.split_whitespace().next()?.parse().ok()?;
         let is_own = user == rustix::process::geteuid().as_raw();
-        Some(if is_own { Self::Process(process.as_raw_nonzero()) } else { Self::User(user) })
+        Some(match user {
+            _ if is_own => Self::Process(process.as_raw_nonzero()),
+            _ if is_isolated_user(user) => Self::Isolated,
+            _ => Self::User(user),
+        })
     }
 }
 
@@ -91,10 +104,11 @@ impl EnvironmentReader {
         reading.processes.send(process).ok()?;
         let begun = Instant::now();
         let answer = reading.environments.recv_timeout(READ_TIMEOUT);
-        if begun.elapsed() >= SLOW_READ
+        let bytes = answer.iter().flatten().map(Vec::len).sum::<usize>();
+        if (begun.elapsed() >= SLOW_READ || bytes > LARGE_ENVIRONMENT_BYTES)
             && let Some(skipped) = Skipped::because_of(process)
         {
-            *self.slow.entry(skipped).or_default() += begun.elapsed();
+            *self.slow.entry(skipped).or_default() += begun.elapsed() + TIME_PER_BYTE * bytes as u32;
         }
         if let Ok(environment) = answer {
             self.thread = Some(reading);

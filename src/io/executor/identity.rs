@@ -24,6 +24,7 @@ use rustix::net::SocketType;
 use rustix::net::sockopt::socket_type;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
+use super::proc_files;
 use super::socket_pairs::SocketPairs;
 use crate::io::{machine, private};
 use crate::model::spec::{ISOLATED_USER, Limit, Spec};
@@ -230,8 +231,7 @@ impl Identity {
         if self.is_isolated() {
             return self.kill_all_processes();
         }
-        let status =
-            |pid: Pid| fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
+        let status = |pid: Pid| proc_files::read(pid, "status").unwrap_or_default();
         let tracer = status(killed).lines().find_map(|line| line.strip_prefix("TracerPid:")?.trim().parse().ok());
         if let Some(tracer) = tracer.and_then(Pid::from_raw)
             && status(tracer).contains(&self.in_status())
@@ -242,7 +242,7 @@ impl Identity {
 
     /// How `/proc/PID/status` begins to name this user.
     fn in_status(self) -> String {
-        format!("Uid:\t{}\t", self.uid)
+        format!("\nUid:\t{}\t", self.uid)
     }
 
     /// Kills the processes of this user that `/proc` lists.
@@ -250,8 +250,9 @@ impl Identity {
         let user = self.in_status();
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let pid = entry.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
-            let status = || fs::read_to_string(entry.path().join("status")).unwrap_or_default();
-            if let Some(pid) = pid.filter(|_| status().contains(&user)) {
+            if let Some(pid) =
+                pid.filter(|pid| proc_files::read(*pid, "status").is_some_and(|status| status.contains(&user)))
+            {
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
             }
         }

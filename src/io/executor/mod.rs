@@ -55,6 +55,7 @@ mod pod_access;
 mod pod_cgroups;
 mod pod_deadlines;
 mod pod_marker;
+mod proc_files;
 mod process;
 mod process_group_table;
 mod removal;

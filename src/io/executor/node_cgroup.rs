@@ -171,7 +171,7 @@ struct ProcessAncestry {
 /// Reads the parent and the start time of a process. Returns `None` if the process has ended, even if it is not reaped
 /// yet.
 fn origin_of(pid: Pid) -> Option<ProcessAncestry> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    let stat = super::proc_files::read(pid, "stat")?;
     // The program's name may contain any character. After its closing parenthesis follow the state, the parent and
     // other fields.
     let mut fields = stat.rsplit(')').next()?.split_whitespace();

@@ -15,6 +15,7 @@ use std::os::unix::fs::DirEntryExt;
 use rustix::process::{Pid, PidfdFlags, Signal};
 
 use super::environment::EnvironmentReader;
+use super::proc_files;
 use crate::model::id::{Actor, AttemptKey, Dot, Generation, NodeId};
 
 /// Name of the environment variable.
@@ -134,8 +135,8 @@ fn kill_if(pid: Pid, environments: &mut EnvironmentReader, doomed: impl Fn(&PodM
 /// Whether the process leads its process group. Reads `/proc`, because `getpgid` fails for a group outside of this
 /// process's pid namespace. The kernel shows the number of such a group as 0.
 fn leads_its_group(pid: Pid) -> bool {
+    let stat = proc_files::read(pid, "stat").unwrap_or_default();
     let pid = pid.as_raw_nonzero().to_string();
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The program's name may contain any character. After its closing parenthesis follow the state, the parent and the
     // group.
     let group = stat.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(2));

@@ -355,7 +355,11 @@ async fn reap_further_children(core: &Arc<Core>, pod: &Arc<Pod>, user: Identity)
 async fn wait_for_killed(pod: &Pod, killed: Pid, timeout: Duration) {
     tokio::time::sleep(RELEASE_DELAY).await;
     if let Some(user) = pod.user.get().copied() {
-        let _ = tokio::task::spawn_blocking(move || user.kill_blockers_of(killed)).await;
+        let release = move || {
+            user.kill_blockers_of(killed);
+            children::reap_threads_of(killed.as_raw_nonzero().get().cast_unsigned());
+        };
+        let _ = tokio::task::spawn_blocking(release).await;
     }
     tokio::time::sleep(timeout).await;
     tracing::warn!(process = %killed, "a killed process of a job does not end; the job counts as ended");
