@@ -33,6 +33,7 @@ use super::errors::{ApiError, ErrorBody};
 use super::processor_turns::ProcessorTurns;
 use super::remotes::{Remotes, Share};
 use super::stream::TimeoutStream;
+use crate::io::executor::is_isolated_user;
 use crate::io::https::Https;
 
 /// Largest size of the headers of a request.
@@ -50,6 +51,9 @@ const KEEPALIVE_DELAY: Duration = Duration::from_secs(60);
 /// This part of the connections is for the user of the node and root.
 const RESERVED_SHARE: usize = 16;
 
+/// All isolated jobs together get this part of the connections.
+const JOBS_SHARE: usize = 4;
+
 /// The first byte of a TLS connection. No HTTP request begins with it.
 const FIRST_TLS_BYTE: u8 = 0x16;
 
@@ -66,6 +70,7 @@ pub(super) async fn run(
     let https = app.config().credentials.as_ref().map(|credentials| credentials.https(&names)).transpose()?;
     listeners.iter().try_for_each(|listener| SockRef::from(listener).listen(ACCEPT_QUEUE_LENGTH))?;
     let slots = Arc::new(Semaphore::new(app.config().max_connections));
+    let slots_of_jobs = Arc::new(Semaphore::new(app.config().max_connections.div_ceil(JOBS_SHARE)));
     let own_user = rustix::process::geteuid().as_raw();
     let mut connections = JoinSet::new();
     loop {
@@ -91,7 +96,9 @@ pub(super) async fn run(
                 // The last connections are for the user of the node and root.
                 let is_full = !is_trusted && slots.available_permits() < app.config().max_connections / RESERVED_SHARE;
                 let slot_of_address = Arc::clone(&share.connections).try_acquire_owned();
-                let Some(slot_of_address) = slot_of_address.ok().filter(|_| !is_full) else {
+                let is_job = user.is_some_and(is_isolated_user);
+                let slot_of_jobs = is_job.then(|| Arc::clone(&slots_of_jobs).try_acquire_owned()).transpose();
+                let (Ok(slot_of_address), Ok(slot_of_jobs), false) = (slot_of_address, slot_of_jobs, is_full) else {
                     refuse(socket);
                     continue;
                 };
@@ -105,7 +112,7 @@ pub(super) async fn run(
                 };
                 connections.spawn(async move {
                     turns.run(server.serve(socket, client, share)).await;
-                    drop((slot, slot_of_address));
+                    drop((slot, slot_of_address, slot_of_jobs));
                 });
             }
             Some(Err(error)) => {

@@ -64,6 +64,10 @@ impl Extensible for Submission {
 
 keep_unknown_fields!(Submission);
 
+/// Copies of a record share their submission. With this trait, `Arc` compares them by their address first. A valid spec has no
+/// number that differs from itself.
+impl Eq for Submission {}
+
 impl Submission {
     /// Creates the submission of a job that retries no other job.
     pub fn new(spec: Spec, submitted_at: Timestamp, coordinator: NodeId, preference_list: Vec<NodeId>) -> Self {

@@ -587,11 +587,15 @@ async fn revoking_a_token_cancels_its_jobs_on_all_nodes_unless_they_are_kept() {
     for path in ["/v1/tokens/bob?keep_jobs=true", "/v1/tokens/eve"] {
         assert_eq!(cluster.request(0, Method::DELETE, path).send().await.unwrap().status(), 204);
     }
-    for job in of_thief {
-        let job = cluster.ended(1, &job).await;
+    for job in &of_thief {
+        let job = cluster.ended(1, job).await;
         assert!(job["state"] == "cancelled" && text(&job["reason"]).contains("its token was revoked"), "{job}");
     }
-    assert_eq!(cluster.get(1, &format!("/v1/jobs/{kept}")).await.1["state"], "pending");
+    let retry = cluster.request(0, Method::POST, &format!("/v1/jobs/{}/retry", of_thief[0])).json(&json!({}));
+    let retried = text(&send_request(retry).await.1["id"]);
+    for job in [kept, retried] {
+        assert_eq!(cluster.get(1, &format!("/v1/jobs/{job}")).await.1["state"], "pending");
+    }
 }
 
 #[tokio::test]

@@ -12,10 +12,15 @@ use crate::model::member::{Member, majority_in_reach};
 use crate::model::time::Now;
 
 use super::super::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop, have_expired};
+use super::super::records::Held;
 use super::{MAX_WORK_PER_STEP, Peer};
 
-/// While more changed records wait for the disk or for the replicas, no new tasks are created.
+/// While more changed records wait for the disk, the replicas or a decision, no new tasks are created. For heavy tasks, this
+/// number is divided by their weight.
 const MAX_BACKLOG: usize = 1_024;
+
+/// A backlog of this length holds no array, however heavy its tasks are.
+const MIN_BACKLOG: usize = 16;
 
 /// The time until the backlog is checked again.
 const BACKLOG_DELAY: Duration = Duration::from_millis(100);
@@ -60,10 +65,17 @@ impl Peer {
         // The fastest replica counts, so that one which does not answer stops no array.
         let replicas = self.ring.other_replicas(self.records.partition_of(array));
         let unsent = replicas.map(|node| self.replication.unsent_to(node)).min().unwrap_or_default();
-        if unsent.max(self.storage_queue.uncommitted()) > MAX_BACKLOG {
+        let backlog = unsent.max(self.storage_queue.uncommitted()).max(self.jobs_to_reconcile.len());
+        let weight = self.newest_task(array).map_or(1, |task| task.weight());
+        if backlog > (MAX_BACKLOG / weight).max(MIN_BACKLOG) {
             return Some(BACKLOG_DELAY);
         }
         self.reason_to_hold_tasks(array).map(|_| MEMORY_CHECK_INTERVAL)
+    }
+
+    /// Returns the task of an array or a schedule that has the highest number.
+    pub(super) fn newest_task(&self, array: ObjectId) -> Option<Held<'_>> {
+        self.records.get(array.of_task(self.records.newest_task(array)?.0))
     }
 
     /// Stops tasks, but only as many waiting ones as one step allows. Their changes cause another call.

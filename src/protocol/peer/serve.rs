@@ -382,8 +382,7 @@ impl Peer {
 
     /// Whether the tasks of a person with a token are large, and this node has no memory for them.
     fn has_no_memory_for_tasks(&self, array: ObjectId) -> bool {
-        let newest = self.records.newest_task(array).and_then(|(number, _)| self.records.get(array.of_task(number)));
-        let newest = newest.filter(Held::is_heavy).map(|held| held.record());
+        let newest = self.newest_task(array).filter(Held::is_heavy).map(|held| held.record());
         newest.is_some_and(|task| task.spec().submitted_by.is_some() && self.has_no_memory_for(&task.submission))
     }
 
