@@ -1,5 +1,6 @@
 //! Handles requests that list, read, cancel, locate and explain jobs, or wait for them.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use futures_util::future::OptionFuture;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -32,6 +34,12 @@ use crate::protocol::snapshot::Snapshot;
 
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000;
+
+/// The highest `limit` with `fields=row`. The node reads such a page in parts of [`MAX_LIMIT`] jobs.
+const MAX_LIMIT_OF_ROWS: u32 = 10_000;
+
+/// After this time, a page gets no further part.
+const MAX_PAGE_TIME: Duration = Duration::from_secs(1);
 
 /// A page ends when its jobs exceed this size, even if it has fewer jobs than `limit`.
 const MAX_LIST_BYTES: usize = 8 << 20;
@@ -61,7 +69,7 @@ pub(super) struct ListView {
 }
 
 /// The values of the parameter `fields`.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fields {
     All,
     Short,
@@ -69,6 +77,7 @@ enum Fields {
 }
 
 /// Jobs as JSON, each followed by a comma.
+#[derive(Default)]
 struct WrittenJobs {
     json: Vec<u8>,
     count: usize,
@@ -88,7 +97,7 @@ struct WrittenJobs {
         ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
         ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs"),
-        ("limit" = Option<u32>, Query, description = "Number of jobs on a page: 1 to 1000. The default is 100. A page can have fewer, or none, if the jobs are large or the search takes long. Only a page without `next_cursor` is the last one"),
+        ("limit" = Option<u32>, Query, description = "Number of jobs on a page: 1 to 1000, or to 10000 with `fields=row`. The default is 100. A page can have fewer, or none, if the jobs are large or the search takes long. Only a page without `next_cursor` is the last one"),
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
     ),
     responses((status = 200, body = ListView)))]
@@ -128,21 +137,44 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         "row" => Ok(Fields::Row),
         _ => Err(format!("`{text}` is invalid: use `short` or `row`, or leave it out")),
     })?;
+    let max_limit = if fields == Some(Fields::Row) { MAX_LIMIT_OF_ROWS } else { MAX_LIMIT };
     let limit = query.take("limit", |text| match text.parse::<u32>() {
-        Ok(limit) if (1..=MAX_LIMIT).contains(&limit) => Ok(limit),
-        _ => Err(format!("must be a number from 1 to {MAX_LIMIT}")),
+        Ok(limit) if (1..=max_limit).contains(&limit) => Ok(limit),
+        _ => Err(format!("must be a number from 1 to {max_limit}")),
     })?;
     let after = query.take("cursor", |text| {
         cursor_of(text).ok_or_else(|| "is invalid: use the `next_cursor` of the previous page".to_owned())
     })?;
     query.finish()?;
     let _turn = app.turn(Work::ManyJobs).await;
-    let listing =
-        Arc::new(app.in_time(app.handle().list_encoded(filter, after, limit.unwrap_or(DEFAULT_LIMIT))).await?);
-    let jobs = write_page(&listing, &snapshot, fields.unwrap_or(Fields::All)).await?;
-    let is_cut = jobs.count < listing.records.len();
-    let next = if is_cut { Some(listing.records[jobs.count - 1].position()) } else { listing.next() };
-    let missing: Vec<NodeId> = listing.missing.iter().copied().collect();
+    let (mut jobs, mut missing) = (WrittenJobs::default(), BTreeSet::new());
+    let read = async |after, left: usize| {
+        let limit = MAX_LIMIT.min(left as u32);
+        app.in_time(app.handle().list_encoded(filter.clone(), after, limit)).await.map(Arc::new)
+    };
+    let limit = limit.unwrap_or(DEFAULT_LIMIT) as usize;
+    let until = Instant::now() + MAX_PAGE_TIME;
+    let mut part = read(after, limit).await?;
+    let next = loop {
+        // The nodes search the next part while this one is written.
+        let left = limit.saturating_sub(jobs.count + part.records.len());
+        let goes_on = left > 0
+            && part.records.len() == MAX_LIMIT as usize
+            && jobs.json.len() < MAX_LIST_BYTES / 2
+            && Instant::now() < until;
+        let following = OptionFuture::from(part.next().filter(|_| goes_on).map(|after| read(Some(after), left)));
+        let (following, written) = tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All)));
+        let WrittenJobs { json, count } = written?;
+        jobs.json.extend(json);
+        jobs.count += count;
+        missing.extend(part.missing.iter().copied());
+        match following {
+            _ if count < part.records.len() => break Some(part.records[count - 1].position()),
+            Some(following) => part = following?,
+            None => break part.next(),
+        }
+    };
+    let missing = Vec::from_iter(missing);
     let empty =
         ListView { next_cursor: next.map(cursor_text), partial: !missing.is_empty(), missing, jobs: Vec::new() };
     let empty = serde_json::to_vec(&empty).map_err(cannot_write)?;

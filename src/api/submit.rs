@@ -265,7 +265,8 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     let owner = draft.spec.submitted_by.clone().filter(|_| draft.retry_of.is_some());
     // An administrator can retry a job that was cancelled with its token.
     let credentials = app.config().credentials.as_ref();
-    let is_revoked = |token: &KeyId| credentials.is_some_and(|known| known.revoked_with_jobs().borrow().contains(token));
+    let is_revoked =
+        |token: &KeyId| credentials.is_some_and(|known| known.revoked_with_jobs().borrow().contains(token));
     let token_id = draft.spec.token_id.filter(|token| draft.retry_of.is_some() && !is_revoked(token));
     let mut spec = Requester::current().sign(draft.spec)?;
     // If an administrator retries a job, the new one has the same owner, and no more rights.

@@ -31,6 +31,9 @@ const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of jobs on one page of a list.
 const PAGE_SIZE: u32 = 1_000;
 
+/// The same for pages with only the fields of a table.
+const ROWS_PAGE_SIZE: usize = 5_000;
+
 /// A list reserves space for up to so many jobs, so that it is not copied while it grows. Unused space takes no memory.
 const MAX_RESERVED_ENTRIES: usize = 1 << 18;
 
@@ -133,8 +136,9 @@ async fn list(
     let is_short = matches!(form, OutputForm::Table | OutputForm::Wide | OutputForm::Id);
     let has_rows = args.watch || printer.is_for_people();
     let wanted = if args.all { usize::MAX } else { args.limit };
+    let page_size = if is_short { ROWS_PAGE_SIZE } else { PAGE_SIZE as usize };
     let request = |cursor: Option<&str>, count: usize| {
-        let mut request = Request::get("/v1/jobs").query("limit", count.min(PAGE_SIZE as usize));
+        let mut request = Request::get("/v1/jobs").query("limit", count.min(page_size));
         for (name, value) in [
             ("state", args.state.map(StateName::as_str)),
             ("name", args.name.as_deref()),
@@ -154,7 +158,7 @@ async fn list(
     let mut body = client.read_body(&request(None, wanted)).await?;
     loop {
         // The node writes the next page while this one is read.
-        let early_cursor = leading_cursor(&body).filter(|_| wanted - entries.len() >= 2 * PAGE_SIZE as usize);
+        let early_cursor = leading_cursor(&body).filter(|_| wanted - entries.len() >= 2 * page_size);
         let following = async {
             let Some(cursor) = early_cursor else { return Ok(None) };
             client.read_body(&request(Some(&cursor), wanted)).await.map(Some)

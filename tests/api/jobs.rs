@@ -164,6 +164,23 @@ async fn job_list_can_be_filtered_and_paged() {
 }
 
 #[tokio::test]
+async fn pages_of_rows_can_be_long_and_have_each_job_once() {
+    let world = world().await;
+    let specs = vec![json!({"command": ["true"]}); 2_600];
+    assert_eq!(send(world.client.post(world.url("/v1/jobs")).json(&specs)).await.0, 201);
+    assert_eq!(world.get("/v1/jobs?limit=2500").await.0, 422);
+    let (mut ids, mut cursor) = (Vec::new(), Some(String::new()));
+    while let Some(after) = cursor {
+        let page = world.get(&format!("/v1/jobs?limit=2500&fields=row{after}")).await.1;
+        let jobs = page["jobs"].as_array().unwrap();
+        assert!(jobs.len() <= 2_500);
+        ids.extend(jobs.iter().map(|job| job["id"].to_string()));
+        cursor = page["next_cursor"].as_str().map(|next| format!("&cursor={next}"));
+    }
+    assert_eq!((ids.len(), std::collections::BTreeSet::from_iter(&ids).len()), (2_600, 2_600));
+}
+
+#[tokio::test]
 async fn page_of_large_jobs_ends_before_its_limit() {
     let world = world().await;
     let large = json!({"command": ["true", "x".repeat(900_000)]});

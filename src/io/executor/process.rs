@@ -691,7 +691,8 @@ fn control_group(
     let is_bounded = spec.cpus.millis > 0 || spec.memory.bytes > 0 || processes.is_some();
     // Only a group shows which processes of a named user belong to this pod, so that none of them outlives it.
     let shares_user = runs_after_others && identity.is_some_and(|user| !user.is_isolated());
-    let is_needed = |groups: &&PodCgroups| is_bounded || shares_user || runs_after_others && groups.sessions_have_shares();
+    let is_needed =
+        |groups: &&PodCgroups| is_bounded || shares_user || runs_after_others && groups.sessions_have_shares();
     let Some(groups) = core.pod_cgroups.as_ref().filter(is_needed) else { return Ok(None) };
     let wrong =
         |error: io::Error| node_cannot_start(&format!("this node cannot make a control group for the job: {error}"));
