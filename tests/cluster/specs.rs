@@ -182,6 +182,11 @@ async fn jobs_use_the_free_slots_of_all_nodes_and_the_rest_waits() {
 async fn every_node_lists_all_jobs_and_sends_all_events() {
     let mut cluster = Cluster::of(3).await;
     let mut events = cluster.events(0).await;
+    // Node 0 gets the events of others from its first question on. It asks them at the latest with the first list, and the
+    // second one follows on the same connections.
+    for _ in 0..2 {
+        cluster.list(0, 1, "").await;
+    }
     let specs: Vec<Value> = (0..25).map(|n| json!({"command": ["true"], "name": format!("job {}", n % 2)})).collect();
     let mut ids = BTreeSet::new();
     for specs in specs.chunks(5) {
