@@ -20,7 +20,7 @@ const FILES_MEMORY_DIVISOR: u64 = 4;
 
 /// The party for which a record counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Account {
+pub enum QuotaHolder {
     /// The person with this [hash of the name](crate::model::packed::Submitter::name_hash).
     Person(u32),
     Files,
@@ -28,7 +28,7 @@ pub enum Account {
 
 /// The part of a quota that one or more records use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct QuotaUsage {
     /// The memory of the records.
     pub bytes: u64,
     /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs), and counts at
@@ -36,36 +36,36 @@ pub struct Usage {
     pub unfinished: u64,
 }
 
-/// A limit that an account has reached.
+/// A limit that a holder has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exceeded {
     Memory,
     Unfinished,
 }
 
-/// The usage of all accounts.
+/// The usage of all holders.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Quotas(BTreeMap<Account, Usage>);
+pub struct Quotas(BTreeMap<QuotaHolder, QuotaUsage>);
 
 impl Quotas {
-    pub fn add(&mut self, account: Account, usage: Usage) {
-        let sum = self.0.entry(account).or_default();
-        *sum = Usage { bytes: sum.bytes + usage.bytes, unfinished: sum.unfinished + usage.unfinished };
+    pub fn add(&mut self, holder: QuotaHolder, usage: QuotaUsage) {
+        let sum = self.0.entry(holder).or_default();
+        *sum = QuotaUsage { bytes: sum.bytes + usage.bytes, unfinished: sum.unfinished + usage.unfinished };
     }
 
     /// Subtracts a usage that was added before.
-    pub fn subtract(&mut self, account: Account, usage: Usage) {
-        let sum = self.0.entry(account).or_default();
-        *sum = Usage { bytes: sum.bytes - usage.bytes, unfinished: sum.unfinished - usage.unfinished };
-        if *sum == Usage::default() {
-            self.0.remove(&account);
+    pub fn subtract(&mut self, holder: QuotaHolder, usage: QuotaUsage) {
+        let sum = self.0.entry(holder).or_default();
+        *sum = QuotaUsage { bytes: sum.bytes - usage.bytes, unfinished: sum.unfinished - usage.unfinished };
+        if *sum == QuotaUsage::default() {
+            self.0.remove(&holder);
         }
     }
 
-    /// Returns the limit that forbids a further record of the account. `node_memory` is in bytes, or 0 if it is not known.
-    pub fn exceeded(&self, account: Account, is_task: bool, node_memory: u64) -> Option<Exceeded> {
-        let usage = self.0.get(&account)?;
-        let divisor = if account == Account::Files { FILES_MEMORY_DIVISOR } else { PERSON_MEMORY_DIVISOR };
+    /// Returns the limit that forbids a further record of the holder. `node_memory` is in bytes, or 0 if it is not known.
+    pub fn exceeded(&self, holder: QuotaHolder, is_task: bool, node_memory: u64) -> Option<Exceeded> {
+        let usage = self.0.get(&holder)?;
+        let divisor = if holder == QuotaHolder::Files { FILES_MEMORY_DIVISOR } else { PERSON_MEMORY_DIVISOR };
         if node_memory > 0 && usage.bytes >= node_memory / divisor {
             return Some(Exceeded::Memory);
         }
@@ -79,12 +79,12 @@ mod tests {
 
     #[test]
     fn person_with_too_many_arrays_gets_only_tasks_and_blocks_no_other_person() {
-        let (mut quotas, ana) = (Quotas::default(), Account::Person(1));
-        let array = Usage { bytes: 1_000, unfinished: 100 };
+        let (mut quotas, ana) = (Quotas::default(), QuotaHolder::Person(1));
+        let array = QuotaUsage { bytes: 1_000, unfinished: 100 };
         (0..500).for_each(|_| quotas.add(ana, array));
         assert_eq!([false, true].map(|is_task| quotas.exceeded(ana, is_task, 0)), [Some(Exceeded::Unfinished), None]);
         assert_eq!(quotas.exceeded(ana, true, 4_000_000), Some(Exceeded::Memory));
-        assert_eq!(quotas.exceeded(Account::Person(2), false, 4_000_000), None);
+        assert_eq!(quotas.exceeded(QuotaHolder::Person(2), false, 4_000_000), None);
         quotas.subtract(ana, array);
         assert_eq!(quotas.exceeded(ana, false, 4_000_000), None);
     }

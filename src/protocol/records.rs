@@ -31,7 +31,7 @@ use crate::model::wire::TYPICAL_RECORD_BYTES;
 use crate::protocol::chunked_sorted_set::ChunkedSortedSet;
 use crate::protocol::heavy_records::HeavyRecords;
 use crate::protocol::queues::Queues;
-use crate::protocol::quotas::{Account, Quotas, Usage};
+use crate::protocol::quotas::{QuotaHolder, QuotaUsage, Quotas};
 
 /// The maximum number of unpacked records in the cache. Each takes about 2 KiB of memory.
 const MAX_UNPACKED_RECORDS: usize = 8_192;
@@ -243,32 +243,32 @@ impl Entry {
     }
 
     /// Returns for which quota the record counts. `None` for the jobs of administrators.
-    pub fn account(&self) -> Option<Account> {
-        self.usage().map(|(account, _)| account)
+    pub fn quota_holder(&self) -> Option<QuotaHolder> {
+        self.usage().map(|(holder, _)| holder)
     }
 
-    fn usage(&self) -> Option<(Account, Usage)> {
+    fn usage(&self) -> Option<(QuotaHolder, QuotaUsage)> {
         let (submitter, bytes, weight) = match &self.body {
             Body::Unpacked(record) => (Submitter::of(record), TYPICAL_RECORD_BYTES, 1),
             Body::Packed(packed) => (packed.submitter(), packed.len() + INDEX_BYTES, packed.weight()),
         };
         if self.summary.is_file() {
-            return Some((Account::Files, Usage { bytes: bytes as u64, unfinished: 0 }));
+            return Some((QuotaHolder::Files, QuotaUsage { bytes: bytes as u64, unfinished: 0 }));
         }
         let submitter = submitter?;
         let unfinished = if self.state().is_terminal() { 0 } else { u64::from(submitter.jobs).max(weight as u64) };
-        Some((Account::Person(submitter.name_hash), Usage { bytes: bytes as u64, unfinished }))
+        Some((QuotaHolder::Person(submitter.name_hash), QuotaUsage { bytes: bytes as u64, unfinished }))
     }
 
     fn add_to(&self, quotas: &mut Quotas) {
-        if let Some((account, usage)) = self.usage() {
-            quotas.add(account, usage);
+        if let Some((holder, usage)) = self.usage() {
+            quotas.add(holder, usage);
         }
     }
 
     fn subtract_from(&self, quotas: &mut Quotas) {
-        if let Some((account, usage)) = self.usage() {
-            quotas.subtract(account, usage);
+        if let Some((holder, usage)) = self.usage() {
+            quotas.subtract(holder, usage);
         }
     }
 
@@ -849,7 +849,7 @@ impl Records {
 
     /// Returns the jobs of people with the role `submit` that have not ended.
     pub fn open_with_token(&self) -> impl Iterator<Item = ObjectId> + '_ {
-        self.open.iter().copied().filter(|job| self.held.get(job).is_some_and(|entry| entry.account().is_some()))
+        self.open.iter().copied().filter(|job| self.held.get(job).is_some_and(|entry| entry.quota_holder().is_some()))
     }
 
     /// Returns the ended jobs that are not sealed yet.

@@ -116,7 +116,7 @@ use serve::Caller;
 const MAX_WORK_PER_STEP: usize = 512;
 
 /// The total weight of the due jobs that one step begins to review. Each may be reconciled twice, before and after its change.
-const MAX_REVIEWS_PER_STEP: usize = MAX_WORK_PER_STEP / 4;
+const MAX_REVIEW_WEIGHT_PER_STEP: usize = MAX_WORK_PER_STEP / 4;
 
 /// The settings and the stored state with which a [`Peer`] starts.
 #[derive(Debug)]
@@ -592,7 +592,7 @@ impl Peer {
         self.end_overdue_delays(now);
         // Further reviews stay due for the next steps. So a new job never waits behind thousands of them.
         let mut weight = 0;
-        while weight < MAX_REVIEWS_PER_STEP
+        while weight < MAX_REVIEW_WEIGHT_PER_STEP
             && let Some(job) = self.records.take_due_review(moment)
         {
             weight += self.records.get(job).map_or(1, |held| held.weight());

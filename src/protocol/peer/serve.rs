@@ -28,7 +28,7 @@ use super::super::lifecycle::{OwnerAction, due_at, owner_decides};
 use super::super::long_polls::Topic;
 use super::super::membership::Protocol;
 use super::super::pending_reason::{obstacle_of_tasks, pending_reason};
-use super::super::quotas::{Account, Exceeded, MAX_UNFINISHED};
+use super::super::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
 use super::super::records::{Held, Records};
 use super::super::ring::majority;
 use super::super::sabotage::Bug;
@@ -345,19 +345,19 @@ impl Peer {
 
     /// Returns the error for a new job or file whose quota is used up.
     fn refusal_by_quota(&self, submission: &Submission) -> Option<RequestError> {
-        let of_person = Submitter::name_hash_of(&submission.spec).map(Account::Person);
-        let account = if submission.file.is_some() { Account::Files } else { of_person? };
-        let exceeded = self.records.quotas().exceeded(account, false, self.config.capacity.memory.bytes)?;
+        let of_person = Submitter::name_hash_of(&submission.spec).map(QuotaHolder::Person);
+        let holder = if submission.file.is_some() { QuotaHolder::Files } else { of_person? };
+        let exceeded = self.records.quotas().exceeded(holder, false, self.config.capacity.memory.bytes)?;
         let (node, person) = (&self.membership.me().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
-        let (message, hint) = match (account, exceeded) {
-            (Account::Files, _) => {
+        let (message, hint) = match (holder, exceeded) {
+            (QuotaHolder::Files, _) => {
                 (format!("node {node} has no memory for more files"), "store many small files as one archive")
             }
-            (Account::Person(_), Exceeded::Memory) => (
+            (QuotaHolder::Person(_), Exceeded::Memory) => (
                 format!("the jobs of {person} use all their memory on node {node}"),
                 "ended jobs count until they are deleted: wait for that, and use `--ttl` for new ones",
             ),
-            (Account::Person(_), Exceeded::Unfinished) => (
+            (QuotaHolder::Person(_), Exceeded::Unfinished) => (
                 format!(
                     "{person} has {MAX_UNFINISHED} unfinished jobs on node {node}, where an array or a schedule counts as \
                      {JOBS_PER_ARRAY}, and a large job as several"
@@ -373,8 +373,8 @@ impl Peer {
         if self.has_no_memory_for_tasks(array) {
             return Some("its owner has no memory for more large tasks: give their input as a file, with `--in FILE`");
         }
-        let account = self.records.get(array)?.account()?;
-        Some(match self.records.quotas().exceeded(account, true, self.config.capacity.memory.bytes)? {
+        let holder = self.records.get(array)?.quota_holder()?;
+        Some(match self.records.quotas().exceeded(holder, true, self.config.capacity.memory.bytes)? {
             Exceeded::Memory => "the jobs of its submitter use all their memory: it continues when some are deleted",
             Exceeded::Unfinished => "its submitter has too many unfinished jobs: it continues when some have ended",
         })
