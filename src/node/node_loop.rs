@@ -122,7 +122,6 @@ pub(super) struct NodeLoop {
     log_readers: Arc<Semaphore>,
     log_requests: Arc<Semaphore>,
     leave_deadline: Option<Moment>,
-    /// Whether the store has not finished the last commit yet.
     /// When the node began to write to its disk, if it has not finished.
     committing_since: Option<Instant>,
     commit_times: Histogram,

@@ -36,8 +36,8 @@ impl SocketPairs {
         if let Some((_, other_end)) = self.single.iter().flatten().find(|(name, _)| Some(*name) == peer) {
             return Some(*other_end);
         }
-        // A socket that has a name keeps it.
         self.random = self.random.wrapping_add(1);
+        // A socket that has a name keeps it.
         let _ = rustix::net::bind(socket, &SocketAddrUnix::new_abstract_name(&self.random.to_ne_bytes()).ok()?);
         let name = name_in(rustix::net::getsockname(socket).ok()?)?;
         *self.single.iter_mut().find(|place| place.is_none())? = Some((name, socket.as_raw_fd()));
