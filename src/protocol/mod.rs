@@ -38,6 +38,7 @@ pub mod records;
 pub mod replication;
 pub mod reported_outcomes;
 pub mod reservations;
+pub mod review_batch;
 pub mod ring;
 pub mod sabotage;
 pub mod scheduler;

@@ -101,6 +101,7 @@ use super::records::Records;
 use super::replication::Replication;
 use super::reported_outcomes::ReportedOutcomes;
 use super::reservations::Reservations;
+use super::review_batch::ReviewBatch;
 use super::ring::Ring;
 use super::sabotage::{Bug, Sabotage};
 use super::scheduler::Scheduler;
@@ -189,6 +190,7 @@ pub struct Peer {
     jobs_to_reconcile: BTreeSet<ObjectId>,
     /// The ID at which the next step continues with `jobs_to_reconcile`. So busy jobs with low IDs starve no others.
     reconcile_from: ObjectId,
+    review_batch: ReviewBatch,
     /// The work since the last step ended. See [`MAX_WORK_PER_STEP`].
     work: usize,
     /// When to continue, if a step ended with work left.
@@ -353,6 +355,7 @@ impl Peer {
             records,
             jobs_to_reconcile,
             reconcile_from: ObjectId(0),
+            review_batch: ReviewBatch::default(),
             work: 0,
             continue_at: None,
         }
@@ -529,6 +532,11 @@ impl Peer {
                 // The remaining jobs are reconciled in the next step, after the inputs that arrived in the meantime.
                 self.work = 0;
                 self.quarantine.end_step();
+                self.review_batch.update(|job| {
+                    !self.jobs_to_reconcile.contains(&job)
+                        && self.storage_queue.is_stored(job)
+                        && self.replication.is_complete(job)
+                });
                 let has_work = self.heavy_requests.end_step() | self.scheduler.end_step()
                     || !self.jobs_to_reconcile.is_empty()
                     || !self.fetches.is_empty()
@@ -556,7 +564,7 @@ impl Peer {
             self.client_requests.poll_timeout(),
             self.ownership.poll_timeout(),
             self.ring.poll_timeout(),
-            self.records.next_review_at(),
+            self.records.next_review_at().map(|due| self.review_batch.next_begins_at(due)),
             self.long_polls.poll_timeout(),
             self.blobs.poll_timeout(),
             self.pods.poll_timeout(),
@@ -590,14 +598,7 @@ impl Peer {
             self.begin_takeover(moment, partition, None);
         }
         self.end_overdue_delays(now);
-        // Further reviews stay due for the next steps. So a new job never waits behind thousands of them.
-        let mut weight = 0;
-        while weight < MAX_REVIEW_WEIGHT_PER_STEP
-            && let Some(job) = self.records.take_due_review(moment)
-        {
-            weight += self.records.get(job).map_or(1, |held| held.weight());
-            self.jobs_to_reconcile.insert(job);
-        }
+        self.begin_reviews(moment);
         while let Some((caller, request)) = self.long_polls.take_overdue(moment) {
             self.serve(now, caller, request);
         }
@@ -620,6 +621,22 @@ impl Peer {
             self.expire_objects(now);
             self.keep_needed_files(now);
             self.records.evict_idle();
+        }
+    }
+
+    /// Begins one batch of the reviews that are due. The others stay due, so a new job never waits behind thousands of them.
+    fn begin_reviews(&mut self, now: Moment) {
+        if self.review_batch.next_begins_at(now) > now {
+            return;
+        }
+        let (mut jobs, mut weight) = (Vec::new(), 0);
+        while let Some(job) = self.records.take_due_review(now) {
+            weight += self.records.get(job).map_or(1, |held| held.weight());
+            self.jobs_to_reconcile.insert(job);
+            jobs.push(job);
+            if weight >= MAX_REVIEW_WEIGHT_PER_STEP {
+                return self.review_batch.handle_full(now, jobs);
+            }
         }
     }
 
