@@ -110,7 +110,8 @@ pub(super) async fn list(State(app): State<App>, _: NoQuery) -> Json<TokensView>
 /// Revoke a token
 ///
 /// All nodes refuse it from then on. If it has the role `submit`, the nodes cancel the unfinished jobs and
-/// schedules that were submitted with it.
+/// schedules that were submitted with it, or with an earlier token of this name. So this also works for a token that is
+/// revoked already.
 #[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "nodes", operation_id = "revoke_token", security(("token" = ["admin"])),
     params(("id" = String, Path, description = "Name of the token. If several have it, all of them are revoked"),
         ("keep_jobs" = Option<bool>, Query, description = "`true`: its jobs continue. They can use secrets, but no longer the HTTP interface")),

@@ -210,7 +210,9 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
             let request = Request::delete(format!("/v1/tokens/{name}"), RetrySafety::Freely);
             client.ask(&if *keep_jobs { request.query("keep_jobs", true) } else { request }).await?;
             note(&format!("the token of {} is not valid any more", printable(name)));
-            if has_role(Role::Submit) && !keep_jobs {
+            // A token that was revoked earlier is not in the list. The node accepts its name only to cancel its jobs.
+            let was_revoked = tokens.iter().all(|token| token.name != *name);
+            if (has_role(Role::Submit) || was_revoked) && !keep_jobs {
                 note("the nodes cancel its unfinished jobs and schedules");
             }
             if has_role(Role::Admin) {

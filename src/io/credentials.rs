@@ -16,7 +16,7 @@ use std::time::Duration;
 use crate::model::id::{KeyId, NodeId};
 use crate::model::invite::{Invite, Secret, Token};
 use crate::model::job::Version;
-use crate::model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Roster, Statement};
+use crate::model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Role, Roster, Statement};
 use crate::model::time::Timestamp;
 use crate::model::wire::{Credential, MAX_PROOF_STATEMENTS};
 
@@ -288,14 +288,20 @@ impl Credentials {
         Ok((token, self.add(&mut roster, vec![statement])))
     }
 
-    /// Revokes all tokens with this name. Returns the statements that the other members must get. `None` if there is no
-    /// such token.
+    /// Revokes all tokens with this name. `cancels_jobs` also applies to those that were revoked earlier without their jobs.
+    /// Returns the statements that the other members must get. `None` if this changes nothing.
     ///
     /// # Errors
     /// The cryptography library has failed.
     pub(super) fn revoke_token(&self, name: &str, cancels_jobs: bool) -> Result<Option<Vec<Statement>>, KeyError> {
         let mut roster = self.roster();
-        let named = roster.tokens().filter(|(_, permission)| permission.name == name);
+        let is_changed = |key: KeyId, permission: &Permission| {
+            let keeps_jobs = permission.role == Role::Submit && !roster.revoked_with_jobs().contains(&key);
+            roster.permission(key).is_some() || cancels_jobs && keeps_jobs
+        };
+        let named = roster
+            .tokens_ever_made()
+            .filter(|(key, permission)| permission.name == name && is_changed(*key, permission));
         let contents: Vec<Content> =
             named.map(|(key, _)| Content::Revoke { key, keep: BTreeSet::new(), cancels_jobs }).collect();
         if contents.is_empty() {
@@ -381,7 +387,7 @@ impl Credentials {
 
     /// The permissions of all tokens, also of those that have ended. Their jobs and files may still exist.
     pub(super) fn tokens_ever_made(&self) -> Vec<Permission> {
-        self.roster().tokens_ever_made().cloned().collect()
+        self.roster().tokens_ever_made().map(|(_, permission)| permission.clone()).collect()
     }
 
     /// Returns all tokens that are not revoked, sorted by name. Some may have ended.
@@ -460,7 +466,6 @@ fn read_roster(path: &Path, key: &FileKey) -> Result<Option<Roster>, Credentials
 mod tests {
     use super::*;
     use crate::io::keys::found_cluster;
-    use crate::model::roster::Role;
 
     const NOW: Timestamp = Timestamp(1_000_000);
     const HOUR: Duration = Duration::from_secs(3_600);

@@ -447,11 +447,11 @@ impl Roster {
         self.tokens.iter().map(|(key, permission)| (*key, permission))
     }
 
-    /// The permissions of all tokens, also of revoked ones.
-    pub fn tokens_ever_made(&self) -> impl Iterator<Item = &Permission> {
+    /// All tokens, also revoked ones.
+    pub fn tokens_ever_made(&self) -> impl Iterator<Item = (KeyId, &Permission)> {
         self.statements.values().filter_map(|entry| {
-            let Content::Token { permission, .. } = entry.content.as_ref()? else { return None };
-            Some(permission)
+            let Content::Token { key, permission } = entry.content.as_ref()? else { return None };
+            Some((*key, permission))
         })
     }
 

@@ -593,9 +593,13 @@ async fn revoking_a_token_cancels_its_jobs_on_all_nodes_unless_they_are_kept() {
     }
     let retry = cluster.request(0, Method::POST, &format!("/v1/jobs/{}/retry", of_thief[0])).json(&json!({}));
     let retried = text(&send_request(retry).await.1["id"]);
-    for job in [kept, retried] {
+    for job in [&kept, &retried] {
         assert_eq!(cluster.get(1, &format!("/v1/jobs/{job}")).await.1["state"], "pending");
     }
+    for status in [204, 404] {
+        assert_eq!(cluster.request(0, Method::DELETE, "/v1/tokens/bob").send().await.unwrap().status(), status);
+    }
+    assert_eq!(cluster.ended(1, &kept).await["state"], "cancelled");
 }
 
 #[tokio::test]
