@@ -121,6 +121,8 @@ async fn console_fits_on_a_phone_and_keeps_the_focus() {
         (format!("jobs/{array}?state=failed"), "exit code 1".to_owned()),
         (format!("jobs/{impossible}"), reason_of(&cluster, &impossible).await),
         (format!("jobs/{plot}"), "plots/loss.png".to_owned()),
+        // Browsers read a backslash as a slash, and the result of a job can look like another job.
+        (format!("jobs/{plot}\\result"), "This page does not exist".to_owned()),
     ]);
     for (address, text) in views {
         for (width, scheme) in [(390, "light"), (1400, "dark")] {
