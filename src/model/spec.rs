@@ -29,6 +29,27 @@ pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 /// The variables that [`Spec::submitter_env`] may hold.
 pub const SUBMITTER_VARIABLES: [&str; 3] = ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX"];
 
+/// Variables that list where programs search for code, separated by colons. A node removes the entries that the jobs of other
+/// people could fill. The Python package sends its own search path as `FLOCKRUN_PATH`.
+pub const SEARCH_PATH_VARIABLES: [&str; 16] = [
+    "BASH_ENV",
+    "CLASSPATH",
+    "CONDA_PREFIX",
+    "FLOCKRUN_PATH",
+    "JULIA_LOAD_PATH",
+    "LD_LIBRARY_PATH",
+    "LD_PRELOAD",
+    "NODE_PATH",
+    "PATH",
+    "PERL5LIB",
+    "PYTHONHOME",
+    "PYTHONPATH",
+    "RUBYLIB",
+    "R_LIBS",
+    "R_LIBS_USER",
+    "VIRTUAL_ENV",
+];
+
 /// The value of [`Spec::user`] that gives each attempt an OS user of its own.
 pub const ISOLATED_USER: &str = "isolated";
 
@@ -303,7 +324,8 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
     #[schema(value_type = Option<String>)]
     pub delay: Option<Duration>,
-    /// How long the nodes keep the job after its end. The default is the retention time of the nodes.
+    /// How long the nodes keep the job after its end. The default is the retention time of the nodes. The role `submit` can
+    /// ask for at most this time, or one day.
     #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
     #[schema(value_type = Option<String>)]
     pub ttl: Option<Duration>,

@@ -4,7 +4,9 @@
 //! Only a few pieces are in memory at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
 use super::handle::Handle;
-use crate::io::executor::{FileReader, FileStore, InputCount};
+use crate::io::executor::{FileReader, FileStore, JobInputs};
 use crate::io::machine::has_space_for_files;
 use crate::model::blob::Blob;
 use crate::model::file::{FileContent, FileRef, MAX_INPUT_FILES, MAX_PIECES, PIECE_BYTES, check_path};
@@ -168,25 +170,19 @@ impl ClusterFiles {
 
     /// Writes an input file of a job into its directory `dir`. See `files_in` of [`Spec`](crate::model::spec::Spec) for
     /// the meaning of `name`.
-    async fn write_input(
-        &self,
-        file: FileRef,
-        dir: &Path,
-        name: &str,
-        inputs: &InputCount,
-    ) -> Result<(), RequestError> {
+    async fn write_input(&self, file: FileRef, dir: &Path, name: &str, inputs: &JobInputs) -> Result<(), RequestError> {
         let own_path = name.strip_suffix('/').unwrap_or(name);
         check_path("files_in", own_path)
             .map_err(|invalid| RequestError::new(ErrorCode::NotFound, invalid.to_string()))?;
         inputs.add([own_path])?;
         let path = dir.join(name);
         let (content, _) = self.content(file).await?;
-        let FileContent::Directory(files) = content else { return self.write_file(file, &path).await };
+        let FileContent::Directory(files) = content else { return self.write_file(file, &path, inputs).await };
         if !name.ends_with('/') {
             let own = files.get(name).ok_or_else(|| {
                 RequestError::new(ErrorCode::NotFound, "the stored directory has no file with this path")
             })?;
-            return self.write_file(*own, &path).await;
+            return self.write_file(*own, &path, inputs).await;
         }
         self.write_files(files, &path, inputs).await
     }
@@ -197,25 +193,26 @@ impl ClusterFiles {
         &self,
         mut files: BTreeMap<String, FileRef>,
         dir: &Path,
-        inputs: &InputCount,
+        inputs: &JobInputs,
     ) -> Result<(), RequestError> {
         files.retain(|name, _| !name.starts_with('/'));
         inputs.add(files.keys().map(String::as_str))?;
         let writing = stream::iter(files).map(|(name, file)| {
             let path = dir.join(name);
-            async move { self.write_file(file, &path).await }
+            async move { self.write_file(file, &path, inputs).await }
         });
         writing.buffer_unordered(MAX_PARALLEL_FILES).try_collect().await
     }
 
     /// Writes the files that a job, or all tasks of an array, left into `dir`.
-    async fn write_left(&self, job: ObjectId, dir: &Path, inputs: &InputCount) -> Result<(), RequestError> {
+    async fn write_left(&self, job: ObjectId, dir: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
         let found = self.look_up(job).await?;
         if !found.record.state().is_terminal() {
             // The owner has seen the end of the job, but this replica has not.
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
         }
-        tokio::fs::create_dir_all(dir).await.map_err(|error| cannot_write(dir, &error))?;
+        let new_dir = dir.to_owned();
+        inputs.create(|| fs::create_dir_all(new_dir)).await.map_err(|error| cannot_write(dir, &error))?;
         let (_turn, left) = if found.record.has_tasks() {
             (Some(inputs.uncounted_list.lock().await), self.left_by_tasks(job).await?)
         } else {
@@ -258,14 +255,14 @@ impl ClusterFiles {
         }
     }
 
-    async fn write_file(&self, file: FileRef, path: &Path) -> Result<(), RequestError> {
+    async fn write_file(&self, file: FileRef, path: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
         let cannot_write = |error: io::Error| cannot_write(path, &error);
-        if let Some(dir) = path.parent() {
-            tokio::fs::create_dir_all(dir).await.map_err(cannot_write)?;
-        }
-        let mut options = tokio::fs::OpenOptions::new();
-        let mode = if file.executable { 0o755 } else { 0o644 };
-        let mut written = options.create_new(true).write(true).mode(mode).open(path).await.map_err(cannot_write)?;
+        let (new_file, mode) = (path.to_owned(), if file.executable { 0o755 } else { 0o644 });
+        let creating = inputs.create(move || {
+            new_file.parent().map(fs::create_dir_all).transpose()?;
+            fs::File::options().create_new(true).write(true).mode(mode).open(new_file)
+        });
+        let mut written = tokio::fs::File::from_std(creating.await.map_err(cannot_write)?);
         let mut parts = std::pin::pin!(self.read(file, 0).await?);
         while let Some(part) = parts.next().await {
             let part = part?;
@@ -290,7 +287,7 @@ impl FileStore for ClusterFiles {
         file: FileRef,
         dir: PathBuf,
         name: String,
-        inputs: &'a InputCount,
+        inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move { self.write_input(file, &dir, &name, inputs).await })
     }
@@ -299,7 +296,7 @@ impl FileStore for ClusterFiles {
         &'a self,
         job: ObjectId,
         dir: PathBuf,
-        inputs: &'a InputCount,
+        inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move { self.write_left(job, &dir, inputs).await })
     }

@@ -215,3 +215,19 @@ async fn stored_output_of_a_job_is_not_written_outside_of_another() {
     let job = cluster.ended(0, &id).await;
     assert_eq!(job["state"], "succeeded", "{job}");
 }
+
+#[tokio::test]
+async fn inputs_of_a_job_that_did_not_start_never_reach_the_next_job() {
+    let cluster = Cluster::with(1, |_| "--slots 1".to_owned()).await;
+    let upload = cluster.request(0, Method::POST, "/v1/files").header("Content-Type", "application/octet-stream");
+    let (_, file) = send_request(upload.body("x")).await;
+    // The last input is missing, while the directories of the others are still being created.
+    let mut inputs: serde_json::Map<_, _> =
+        (0..7).map(|number| (format!("{number}{}", "/a".repeat(450)), file.clone())).collect();
+    inputs.extend((0..6).map(|number| (format!("f{number}"), file.clone())));
+    inputs.insert("z".to_owned(), json!({"id": "1".repeat(32), "size": 1}));
+    let pair = [json!({"command": ["true"], "files_in": inputs}), json!({"command": ["sh", "-c", "[ -z $(ls) ]"]})];
+    let specs: Vec<_> = pair.iter().cycle().take(40).cloned().collect();
+    let jobs = cluster.all_ended(0, &cluster.submit_all(0, &specs, false).await).await;
+    assert_eq!(jobs.iter().filter(|job| job["state"] == "succeeded").count(), 20);
+}

@@ -7,7 +7,7 @@ use std::path::Path;
 use flockwork::model::array::{Array, numbers_of};
 use flockwork::model::queue::Queue;
 use flockwork::model::resources::{Cpus, Gpus, Memory};
-use flockwork::model::spec::{Driver, Spec, Stdin};
+use flockwork::model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
 use jiff::ZonedDateTime;
 
 use super::super::Session;
@@ -145,6 +145,10 @@ async fn spec_of(
         ("SLURM_CPUS_PER_TASK", flags.cpus_per_task.unwrap_or(1).to_string()),
         ("SLURM_CPUS_ON_NODE", cpus.to_string()),
     ];
+    // The node checks search paths, but sees only those in `env`. It needs its own `PATH` to start the job.
+    let (mut env, environment): (BTreeMap<_, _>, _) =
+        environment.into_iter().partition(|(name, _)| name != "PATH" && SEARCH_PATH_VARIABLES.contains(&name.as_str()));
+    env.insert("SLURM_JOB_USER".to_owned(), user());
     job.environment = environment;
     job.environment.extend(variables.map(|(name, value)| (name.to_owned(), value)));
     if memory > 0 {
@@ -184,7 +188,7 @@ async fn spec_of(
     Ok(Spec {
         command: COMMAND.map(str::to_owned).to_vec(),
         name: Some(name),
-        env: BTreeMap::from([("SLURM_JOB_USER".to_owned(), user())]),
+        env,
         stdin: Some(Stdin(serde_json::to_vec(&job)?)),
         cwd: context.cwd,
         submitter_env: if has_path { context.submitter_env } else { BTreeMap::new() },

@@ -399,13 +399,7 @@ fn prepare_directories(
     work_dir: Option<WorkDir>,
 ) -> Result<ContainerCreateBody, PodEnd> {
     let spec = &start.submission.spec;
-    let work_dirs = core.work_dirs_for(spec);
-    let work_dir = work_dir.map_or_else(|| work_dirs.take(), Ok).map_err(|error| {
-        node_cannot_start(&format!(
-            "cannot create a work directory for the job in {}: {error}",
-            work_dirs.dir().display()
-        ))
-    })?;
+    let work_dir = work_dir.map_or_else(|| core.take_work_dir(spec), Ok)?;
     let dirs = [(work_dir.own(), "tmp"), (work_dir.exchange(), "exchange")];
     let account = if must_stay_apart(spec) { account_of(core, pod, spec, &work_dir) } else { Ok(None) };
     let checkpoint_file = work_dir.checkpoint_file();
@@ -505,15 +499,18 @@ fn container_request<'a>(
             // The node reads the output and keeps it in its own log.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
             ulimits: Some(spec.limits.iter().map(|(limit, value)| ulimit(*limit, *value)).collect()),
-            ..limits(spec, core.share_of_processes)
+            ..limits(core, spec)
         }),
         ..ContainerCreateBody::default()
     }
 }
 
-/// Limits of the container's control group. CPU and memory that the job does not request are not limited.
-fn limits(spec: &Spec, share_of_processes: u64) -> HostConfig {
-    let memory = (spec.memory.bytes > 0).then(|| i64::try_from(spec.memory.bytes).unwrap_or(i64::MAX));
+/// Limits of the container's control group. CPU and memory that the job does not request are not limited, except for the
+/// memory of a job that must stay apart.
+fn limits(core: &Core, spec: &Spec) -> HostConfig {
+    let of_others = if must_stay_apart(spec) { core.memory_of_others.bytes } else { 0 };
+    let memory = [spec.memory.bytes, of_others].into_iter().filter(|bytes| *bytes > 0).min();
+    let memory = memory.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
     let millis = i64::from(spec.cpus.millis);
     let quota = millis.saturating_mul(CPU_PERIOD_US / 1_000).max(MIN_CPU_QUOTA_US);
     HostConfig {
@@ -521,7 +518,8 @@ fn limits(spec: &Spec, share_of_processes: u64) -> HostConfig {
         // Limit for memory and swap together, so the container gets no swap.
         memory_swap: memory,
         // The container's user may be root, for whom the ulimit has no effect. One more process for Docker's init.
-        pids_limit: process_limit(spec, share_of_processes).map(|most| i64::try_from(most).unwrap_or(i64::MAX - 1) + 1),
+        pids_limit: process_limit(spec, core.share_of_processes)
+            .map(|most| i64::try_from(most).unwrap_or(i64::MAX - 1) + 1),
         cpu_period: (millis > 0).then_some(CPU_PERIOD_US),
         cpu_quota: (millis > 0).then_some(quota),
         ..HostConfig::default()

@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::identity::Identity;
 use super::log::AttemptLog;
@@ -65,7 +66,7 @@ pub trait FileStore: Debug + Send + Sync {
         file: FileRef,
         dir: PathBuf,
         name: String,
-        inputs: &'a InputCount,
+        inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>>;
 
     /// Writes the files that another job left into `dir`. `inputs` counts the files of the job that gets them.
@@ -73,7 +74,7 @@ pub trait FileStore: Debug + Send + Sync {
         &'a self,
         job: ObjectId,
         dir: PathBuf,
-        inputs: &'a InputCount,
+        inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>>;
 
     /// Stores a file.
@@ -83,15 +84,28 @@ pub trait FileStore: Debug + Send + Sync {
     fn store_directory(&self, files: BTreeMap<String, FileRef>) -> BoxFuture<'_, Result<FileRef, RequestError>>;
 }
 
-/// Counts the input files of one job, with their directories.
+/// Counts the input files of one job, with their directories, and follows the threads that create them.
 #[derive(Debug, Default)]
-pub struct InputCount {
+pub struct JobInputs {
     files: AtomicUsize,
+    threads: TaskTracker,
     /// Allows one list of the files of an array in memory that is not counted yet.
     pub(crate) uncounted_list: tokio::sync::Mutex<()>,
 }
 
-impl InputCount {
+impl JobInputs {
+    /// Runs `create`, which blocks and uses paths in the work directory. It continues if the caller stops waiting, so the node
+    /// waits for its end before another job gets the directory.
+    ///
+    /// # Errors
+    /// The error of `create`.
+    pub async fn create<T: Send + 'static>(
+        &self,
+        create: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        self.threads.spawn_blocking(create).await?
+    }
+
     /// Counts the files with these relative paths, and the directories in the paths. The paths must be sorted. Call this
     /// before the files are written.
     ///
@@ -122,28 +136,28 @@ pub(super) async fn fetch_inputs(core: &Arc<Core>, pod: &Pod, spec: &Spec) -> Re
         return Ok(None);
     }
     let (taking, of) = (Arc::clone(core), spec.clone());
-    let taken = tokio::task::spawn_blocking(move || taking.work_dirs_for(&of).take()).await;
-    let taken = taken.map_err(|_| node_cannot_start("this node is shutting down"))?;
-    let work_dir = taken.map_err(|error| node_cannot_start(&format!("cannot create a work directory: {error}")))?;
+    let taken = tokio::task::spawn_blocking(move || taking.take_work_dir(&of)).await;
+    let work_dir = taken.map_err(|_| node_cannot_start("this node is shutting down"))??;
     let files = core.files.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
     let dir = work_dir.own();
-    let count = InputCount::default();
-    let stored = spec.files_in.iter().map(|(path, file)| (path, files.fetch(*file, dir.clone(), path.clone(), &count)));
-    let left = spec.files_from.iter().map(|(path, job)| (path, files.fetch_left(*job, dir.join(path), &count)));
-    let mut inputs = Vec::with_capacity(spec.files_in.len() + spec.files_from.len());
+    let inputs = JobInputs::default();
+    let stored =
+        spec.files_in.iter().map(|(path, file)| (path, files.fetch(*file, dir.clone(), path.clone(), &inputs)));
+    let left = spec.files_from.iter().map(|(path, job)| (path, files.fetch_left(*job, dir.join(path), &inputs)));
+    let mut all = Vec::with_capacity(spec.files_in.len() + spec.files_from.len());
     for (path, fetching) in stored.chain(left) {
-        inputs.push(async move { fetching.await.map_err(|error| (path.clone(), error)) });
+        all.push(async move { fetching.await.map_err(|error| (path.clone(), error)) });
     }
-    let fetching = stream::iter(inputs).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>();
-    let fetched = tokio::select! {
-        fetched = fetching => fetched,
-        () = pod.stop.cancelled() => {
-            *pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner) = Some(work_dir);
-            return Err(Cause::Stopped.before_start());
-        }
-    };
-    let Err((path, error)) = fetched else { return Ok(Some(work_dir)) };
+    let fetching = stream::iter(all).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>();
+    let fetched = pod.stop.run_until_cancelled(fetching).await;
+    // These threads have the rights of the node. The next job in this directory could lead them anywhere with a link.
+    inputs.threads.close();
+    inputs.threads.wait().await;
+    if matches!(fetched, Some(Ok(()))) {
+        return Ok(Some(work_dir));
+    }
     *pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner) = Some(work_dir);
+    let Some(Err((path, error))) = fetched else { return Err(Cause::Stopped.before_start()) };
     let reason = format!("the input `{path}` cannot be read: {error}");
     // On another node, the same input would be missing, have the same path as another one, or be too large.
     let is_lasting = matches!(error.code, ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::TooLarge);
@@ -428,7 +442,7 @@ mod tests {
 
     #[test]
     fn input_files_and_their_directories_are_limited() {
-        let inputs = InputCount::default();
+        let inputs = JobInputs::default();
         inputs.add(["a/b/1", "a/b/2", "a/c", "d"]).unwrap();
         assert_eq!(inputs.files.load(Ordering::Relaxed), 6, "four files in two directories");
         let many: Vec<String> = (6..MAX_INPUT_FILES).map(|number| format!("{number:06}")).collect();

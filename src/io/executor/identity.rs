@@ -27,6 +27,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal};
 use super::proc_files;
 use super::socket_pairs::SocketPairs;
 use crate::io::{machine, private};
+use crate::model::resources::Memory;
 use crate::model::spec::{ISOLATED_USER, Limit, Spec};
 
 /// A user id and a group id.
@@ -379,6 +380,16 @@ pub(super) fn share_of_processes(slots: u32) -> u64 {
     // Only root could raise the limit of the node.
     let highest = rustix::process::getrlimit(Resource::Nproc).maximum.unwrap_or(u64::MAX);
     share.clamp(MIN_PROCESSES_APART, MAX_PROCESSES_APART).min(highest)
+}
+
+/// The memory that jobs which must stay apart leave to the node and the system. Small machines keep a quarter.
+const RESERVED_MEMORY_BYTES: u64 = 2 << 30;
+
+/// The memory of a machine that all jobs which must stay apart can use together. Zero if `machine` is not known.
+///
+/// Shared memory belongs to no process. So without this limit, the kernel would kill the node after the job that has taken it.
+pub(super) fn memory_of_others(machine: Memory) -> Memory {
+    Memory { bytes: machine.bytes - RESERVED_MEMORY_BYTES.min(machine.bytes / 4) }
 }
 
 /// Returns the limit of processes and threads for a job. A job that must stay apart gets at most `share`.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::identity::Identity;
+use super::identity::{Identity, is_isolated_user};
 use super::removal;
 
 /// Directories in which every user may create files.
@@ -30,8 +30,8 @@ pub(super) struct Leftovers(OnceLock<Sender<Ended>>);
 type Ended = (Identity, oneshot::Sender<()>);
 
 impl Leftovers {
-    /// Kills all processes of an isolated user whose attempt has ended, and deletes everything that belongs to the user,
-    /// with the rights of this user. Does nothing for other users. After [`DELETE_TIMEOUT`], the deletion continues alone.
+    /// Kills all processes of an isolated user whose attempt has ended, and deletes everything that belongs to the user.
+    /// Does nothing for other users. After [`DELETE_TIMEOUT`], the deletion continues alone.
     pub(super) async fn remove(&self, user: Identity) {
         if user.is_isolated() {
             let _ = tokio::task::spawn_blocking(move || user.kill_all_processes()).await;
@@ -72,12 +72,9 @@ impl Leftovers {
 }
 
 fn delete_all_of(user: Identity) {
-    let deleted = user.look_up(|| {
-        OPEN_DIRS.iter().for_each(|dir| delete_files(Path::new(dir), user.uid));
-        delete_shared_objects(user.uid);
-    });
-    if let Err(error) = deleted {
-        tracing::warn!(user = user.uid, %error, "files of an ended job may be left in {}", OPEN_DIRS.join(", "));
+    OPEN_DIRS.iter().for_each(|dir| delete_files(Path::new(dir), user.uid));
+    if let Err(error) = user.look_up(|| delete_shared_objects(user.uid)) {
+        tracing::warn!(user = user.uid, %error, "shared memory of an ended job may be left");
     }
 }
 
@@ -86,7 +83,12 @@ fn delete_files(dir: &Path, user: u32) {
         // This call does not follow links.
         let Some(found) = entry.metadata().ok().filter(|found| found.uid() == user) else { continue };
         let path = entry.path();
-        let deleted = if found.is_dir() { removal::remove(&path).map(drop) } else { fs::remove_file(&path) };
+        // The directory can contain private ones of other isolated jobs.
+        let deleted = if found.is_dir() {
+            removal::remove_if_owned(&path, is_isolated_user).map(drop)
+        } else {
+            fs::remove_file(&path)
+        };
         if let Err(error) = deleted {
             tracing::debug!(path = %path.display(), %error, "cannot delete a file of an ended job");
         }

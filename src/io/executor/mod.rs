@@ -89,7 +89,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use super::pod_api::ReportError;
-pub use files::{FileReader, FileStore, InputCount};
+pub use files::{FileReader, FileStore, JobInputs};
 pub use guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};
 pub use identity::{MAX_PROCESSES_APART, is_isolated_user};
@@ -98,6 +98,7 @@ pub use job_tasks::TASKS_ARGUMENT;
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::credentials::Credentials;
 use crate::io::inherited;
+use crate::io::machine::Machine;
 use crate::io::machine::OwnGroups;
 use crate::io::pod_api::{PodApi, PodSession};
 use crate::io::private::{self, Access};
@@ -106,6 +107,7 @@ use crate::model::attempt::{Exit, Usage};
 use crate::model::blob::{Blob, MAX_RESULT_BYTES};
 use crate::model::id::{AttemptKey, Generation, ObjectId};
 use crate::model::request::Receipt;
+use crate::model::resources::Memory;
 use crate::model::spec::{Driver, Spec};
 use crate::model::time::Timestamp;
 use crate::model::wire::{LogChunk, LogRequest};
@@ -239,6 +241,8 @@ struct Core {
     older_processes: HashSet<ListedProcess>,
     /// How many processes and threads a job of another user can have.
     share_of_processes: u64,
+    /// See [`identity::memory_of_others`].
+    memory_of_others: Memory,
     spawning: Semaphore,
     sweeping: Semaphore,
     /// Wakes the search for processes that left their pod's process group. Notified when a pod ends.
@@ -367,6 +371,7 @@ impl Executor {
         // After the guard was started: it must stay outside of this control group.
         let node_cgroup = node_cgroup.and_then(node_cgroup::enter);
         let share_of_processes = identity::share_of_processes(config.slots);
+        let memory_of_others = identity::memory_of_others(Machine::new(&layout.dir).capacity().memory);
         let closing = CancellationToken::new();
         let pod_api = PodApi::start(events.clone(), tracker.clone(), closing.clone())?;
         let core = Arc::new(Core {
@@ -393,6 +398,7 @@ impl Executor {
             leftovers: Leftovers::default(),
             older_processes: pod_marker::processes().collect(),
             share_of_processes,
+            memory_of_others,
             spawning: Semaphore::new(MAX_PARALLEL_SPAWNS),
             sweeping: Semaphore::new(1),
             escape_search: Notify::new(),
@@ -599,6 +605,16 @@ impl Core {
     fn work_dirs_for(&self, spec: &Spec) -> &WorkDirPool {
         let public = self.public_work_dirs.as_ref().filter(|_| spec.user.is_some());
         public.unwrap_or(&self.work_dirs)
+    }
+
+    /// Returns an empty work directory for this job. Blocks.
+    fn take_work_dir(&self, spec: &Spec) -> Result<WorkDir, PodEnd> {
+        let pool = self.work_dirs_for(spec);
+        let taken = if spec.user.is_some() { pool.take_unique() } else { pool.take() };
+        taken.map_err(|error| {
+            let dir = pool.dir().display();
+            process::node_cannot_start(&format!("cannot create a work directory for the job in {dir}: {error}"))
+        })
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {

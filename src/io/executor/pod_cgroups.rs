@@ -4,8 +4,9 @@
 //! process cannot leave its control group, and the group's limits apply to all of its processes together.
 //!
 //! - Making a control group takes time, so a pod gets one only if its job needs it: the job requests CPU or memory, or
-//!   it runs as root and limits its number of processes. For root, `setrlimit` has no effect on that number. Jobs of other
-//!   people also need one where [each session has its own share](PodCgroups::sessions_have_shares) of the processors.
+//!   it runs as root and limits its number of processes. For root, `setrlimit` has no effect on that number.
+//! - Jobs of other people always get one, below the common group [`OTHERS`]. It limits their memory together, and gets only the
+//!   processor time that the jobs of administrators leave.
 //! - Not every machine allows a node to make control groups. Then CPU and memory are reserved but not enforced, and the
 //!   node logs this when it starts.
 //! - The groups are made below the node's own group, so that the limits of the node also apply to its pods.
@@ -44,6 +45,9 @@ const MIN_CPU_QUOTA_US: u64 = 1_000;
 const MAX_TRIES: u32 = 200;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
+/// The name of the group with the groups of other people's pods.
+const OTHERS: &str = "others";
+
 /// Makes the control groups of a node's pods.
 #[derive(Debug)]
 pub(super) struct PodCgroups {
@@ -63,8 +67,8 @@ pub(super) struct CgroupLimits {
     pub(super) memory: Memory,
     /// Maximum number of processes and threads.
     pub(super) processes: Option<u64>,
-    /// Whether the group gets only the processor time that its siblings leave.
-    pub(super) runs_after_others: bool,
+    /// For a pod of another person: the limit for the memory of all such pods together.
+    pub(super) among_others: Option<Memory>,
 }
 
 /// Directory of a group, with the version of its hierarchy.
@@ -79,6 +83,23 @@ impl Hierarchy {
         match self {
             Self::V1(path) | Self::V2(path) => path,
         }
+    }
+
+    /// Limits the memory of the group, and gives it no swap space where the kernel supports this.
+    fn limit_memory(&self, memory: Memory) -> io::Result<()> {
+        let bytes = memory.bytes.to_string();
+        match self {
+            Self::V1(dir) => {
+                fs::write(dir.join("memory.limit_in_bytes"), &bytes)?;
+                // The limit for memory and swap together.
+                let _ = fs::write(dir.join("memory.memsw.limit_in_bytes"), &bytes);
+            }
+            Self::V2(dir) => {
+                fs::write(dir.join("memory.max"), &bytes)?;
+                let _ = fs::write(dir.join("memory.swap.max"), "0");
+            }
+        }
+        Ok(())
     }
 
     fn of(&self, pod: &str) -> Self {
@@ -152,15 +173,22 @@ impl PodCgroups {
         unique_dirs(&self.memory, &self.cpu, self.pids.as_ref(), self.unified.as_deref())
     }
 
-    /// Whether the kernel gives each session of a pod without a group as much processor time as the whole node. It does so
-    /// only in the root group (see "autogroup" in sched(7)). Blocks.
-    pub(super) fn sessions_have_shares(&self) -> bool {
-        let is_in_root = match &self.cpu {
-            Hierarchy::V1(base) => base.with_file_name("release_agent").exists(),
-            Hierarchy::V2(base) => !base.with_file_name("cgroup.type").exists(),
+    /// Creates the group [`OTHERS`] with this limit, if it does not exist. Returns the maker of the groups below it.
+    fn open_others(&self, memory: Memory) -> io::Result<Self> {
+        let others = Self {
+            memory: self.memory.of(OTHERS),
+            cpu: self.cpu.of(OTHERS),
+            pids: self.pids.as_ref().map(|hierarchy| hierarchy.of(OTHERS)),
+            unified: self.unified.as_ref().map(|base| base.join(OTHERS)),
         };
-        is_in_root
-            && fs::read_to_string("/proc/sys/kernel/sched_autogroup_enabled").is_ok_and(|text| text.trim() == "1")
+        self.open()?;
+        others.open()?;
+        // Linux before 5.15 does not have this file.
+        let _ = fs::write(others.cpu.path().join("cpu.idle"), "1");
+        if memory.bytes > 0 {
+            others.memory.limit_memory(memory)?;
+        }
+        Ok(others)
     }
 
     /// Whether the number of processes can be limited.
@@ -173,6 +201,9 @@ impl PodCgroups {
     /// # Errors
     /// If the group cannot be made. Nothing is left of it then.
     pub(super) fn make(&self, pod: &str, bounds: CgroupLimits) -> io::Result<PodCgroup> {
+        if let Some(memory) = bounds.among_others {
+            return self.open_others(memory)?.make(pod, CgroupLimits { among_others: None, ..bounds });
+        }
         let group = PodCgroup {
             memory: self.memory.of(pod),
             cpu: self.cpu.of(pod),
@@ -229,29 +260,16 @@ impl PodCgroup {
         unique_dirs(&self.memory, &self.cpu, self.pids.as_ref(), self.unified.as_deref())
     }
 
-    fn limit(&self, CgroupLimits { cpus, memory, processes, runs_after_others }: CgroupLimits) -> io::Result<()> {
-        if runs_after_others {
-            // Linux before 5.15 does not have this file.
-            let _ = fs::write(self.cpu.path().join("cpu.idle"), "1");
-        }
+    fn limit(&self, CgroupLimits { cpus, memory, processes, .. }: CgroupLimits) -> io::Result<()> {
         if let (Some(processes), Some(pids)) = (processes, &self.pids) {
             // The file has the same name in both versions.
             fs::write(pids.path().join("pids.max"), processes.to_string())?;
         }
         if memory.bytes > 0 {
-            let bytes = memory.bytes.to_string();
-            match &self.memory {
-                Hierarchy::V1(dir) => {
-                    fs::write(dir.join("memory.limit_in_bytes"), &bytes)?;
-                    // Limit for memory and swap together. Not every kernel supports it.
-                    let _ = fs::write(dir.join("memory.memsw.limit_in_bytes"), &bytes);
-                }
-                Hierarchy::V2(dir) => {
-                    fs::write(dir.join("memory.max"), &bytes)?;
-                    let _ = fs::write(dir.join("memory.swap.max"), "0");
-                    // If memory runs out, the kernel kills the whole pod, because a part of it would be of no use.
-                    let _ = fs::write(dir.join("memory.oom.group"), "1");
-                }
+            self.memory.limit_memory(memory)?;
+            if let Hierarchy::V2(dir) = &self.memory {
+                // If memory runs out, the kernel kills the whole pod, because a part of it would be of no use.
+                let _ = fs::write(dir.join("memory.oom.group"), "1");
             }
         }
         if cpus.millis > 0 {
@@ -483,6 +501,13 @@ mod tests {
         groups.make("pod", bounds).unwrap();
         let written = |name| fs::read_to_string(base.join("pod").join(name)).unwrap();
         assert_eq!((written("cpu.max"), written("memory.max")), ("150000 100000".into(), "1048576".into()));
+
+        fs::create_dir(base.join(OTHERS)).unwrap();
+        fs::write(base.join("others/cgroup.subtree_control"), "cpu memory\n").unwrap();
+        groups.make("pod", CgroupLimits { among_others: Some(Memory { bytes: 1 << 30 }), ..bounds }).unwrap();
+        let limits =
+            ["others/memory.max", "others/pod/memory.max"].map(|file| fs::read_to_string(base.join(file)).unwrap());
+        assert_eq!(limits, ["1073741824", "1048576"]);
     }
 
     #[test]

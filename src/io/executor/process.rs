@@ -17,6 +17,7 @@
 //! - Blocking work (look-ups, spawning, writing logs, removing directories) runs on threads for it. Waiting for the end
 //!   of a process does not block: it is an event of its pidfd.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -408,19 +409,13 @@ pub(super) fn spawn(
     work_dir: Option<WorkDir>,
 ) -> Result<Spawned, PodEnd> {
     let spec = &start.submission.spec;
-    let work_dirs = core.work_dirs_for(spec);
-    let work_dir = work_dir.map_or_else(|| work_dirs.take(), Ok).map_err(|error| {
-        node_cannot_start(&format!(
-            "cannot create a work directory for the job in {}: {error}",
-            work_dirs.dir().display()
-        ))
-    })?;
+    let work_dir = work_dir.map_or_else(|| core.take_work_dir(spec), Ok)?;
     let places =
         AttemptPaths { checkpoint: work_dir.checkpoint_file(), result: work_dir.result_file(), tmp: work_dir.own() };
     let (own, variables) = (work_dir.own(), job_variables(core, pod, start, places));
     let account = account_of(core, pod, spec, &work_dir);
     let (mut owned, checkpoint_file) = (vec![work_dir.own(), work_dir.exchange()], work_dir.checkpoint_file());
-    let above = [work_dirs.dir().to_owned(), work_dir.path().to_owned()];
+    let above = [core.work_dirs_for(spec).dir().to_owned(), work_dir.path().to_owned()];
     // From here on, the work directory is returned to the pool when the attempt ends, even after an error.
     *pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner) = Some(work_dir);
     if let Some(saved) = saved {
@@ -436,7 +431,6 @@ pub(super) fn spawn(
         if spec.has_input_files() {
             owned.extend(paths_below(&own));
         }
-        // The permissions change here, so the pool will remove this work directory instead of reusing it.
         let reachable = || allow_traversal(&above);
         if let Err(error) = account.identity.owns(&owned).and_then(|()| reachable()) {
             return Err(could_not_start(126, format!("this node cannot run the job as another user: {error}")));
@@ -448,13 +442,10 @@ pub(super) fn spawn(
         core.config.credentials.as_ref().and_then(|credentials| OtherUsers::new(uid, credentials.tokens_ever_made()));
     let choose = || {
         let others = others.as_ref();
-        let is_safe = |(name, dir): &(&String, &String)| {
-            *name != "PATH" && !others.is_some_and(|others| others.may_control(Path::new(dir)))
-        };
-        let of_submitter = spec.submitter_env.iter().filter(is_safe).collect();
-        (StartDir::choose(spec, &own, node, others), search_path(core, spec, others), of_submitter)
+        let start_dir = StartDir::choose(spec, &own, node, others);
+        (start_dir, others.map(|others| others.safe_search_paths(spec)).unwrap_or_default())
     };
-    let (chosen, path, of_submitter) = match &account {
+    let (chosen, safe_paths) = match &account {
         Some(account) => account
             .identity
             .look_up(choose)
@@ -462,7 +453,8 @@ pub(super) fn spawn(
         None => choose(),
     };
     let mut start_dir = chosen.map_err(|why| could_not_start(126, why))?;
-    let launch = Launch { core, pod, start, account, variables, access, path, of_submitter, own: &own };
+    let path = search_path(core, spec, &safe_paths);
+    let launch = Launch { core, pod, start, account, variables, access, path, safe_paths, others, own: &own };
     let mut launched = launch.start_in(&start_dir.path);
     if let (Err(NotStarted::NoEntry(user)), Some(cwd)) = (&launched, &spec.cwd)
         && spec.cwd_optional
@@ -522,8 +514,9 @@ struct Launch<'a> {
     access: Vec<(String, String)>,
     /// The value of `PATH`.
     path: OsString,
-    /// The other variables of the submitter's shell, such as `VIRTUAL_ENV`.
-    of_submitter: Vec<(&'a String, &'a String)>,
+    /// The values that replace search paths of the job, because the jobs of `others` may control some entries.
+    safe_paths: BTreeMap<&'static str, String>,
+    others: Option<OtherUsers>,
     /// The job's directory within the attempt's work directory.
     own: &'a Path,
 }
@@ -552,6 +545,7 @@ impl Launch<'_> {
         let Some((name, arguments)) = runs_tasks.as_ref().unwrap_or(&spec.command).split_first() else {
             return Err(could_not_start(126, "there is no command to run".to_owned()).into());
         };
+        self.refuse_planted_program(cwd)?;
         let path = &self.path;
         // A path is checked only if it cannot be executed, which is rare.
         let program = if name.contains('/') { cwd.join(name) } else { self.find_program(name, path, cwd)? };
@@ -620,6 +614,23 @@ impl Launch<'_> {
         })
     }
 
+    /// Refuses a job whose command names a file that the job of another person may have created.
+    fn refuse_planted_program(&self, cwd: &Path) -> Result<(), PodEnd> {
+        let spec = &self.start.submission.spec;
+        // The tasks of one job can have different programs, whose names are not known here.
+        let is_path = |name: &&String| name.contains('/') && !(spec.array.is_some() && name.contains('{'));
+        let (Some(others), Some(name)) = (&self.others, spec.command.first().filter(is_path)) else { return Ok(()) };
+        let check = || others.may_control(&cwd.join(name));
+        match self.account.as_ref().map_or_else(|| Ok(check()), |account| account.identity.look_up(check)) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(could_not_start(
+                127,
+                format!("`{name}` does not exist on this node, or belongs to the jobs of another person"),
+            )),
+            Err(error) => Err(node_cannot_start(&format!("this node cannot look up `{name}`: {error}"))),
+        }
+    }
+
     /// Sets the standard streams. Returns the node's ends of standard output and standard error.
     fn set_streams(&self, command: &mut Command) -> io::Result<[OwnedFd; 2]> {
         let (spec, is_of_other_user) = (&self.start.submission.spec, self.account.is_some());
@@ -657,21 +668,31 @@ impl Launch<'_> {
         if let Some(addr) = self.core.config.client_addr.filter(|_| self.account.is_none()) {
             command.env("FLOCKWORK_ADDR", addr.to_string());
         }
-        command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(self.of_submitter.iter().copied()).env("PATH", path);
+        command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(&spec.submitter_env);
         let gpus = GpuVariables::of_process(self.start);
         command.envs(gpus.defaults).envs(&spec.env).envs(gpus.fixed);
+        for (name, list) in &self.safe_paths {
+            // For some programs, an empty list means the working directory.
+            if list.is_empty() {
+                command.env_remove(name)
+            } else {
+                command.env(name, list)
+            };
+        }
+        command.env("PATH", path);
         command.envs(self.access.iter().map(|(name, value)| (name, value)));
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
     }
 }
 
-/// The job's own `PATH`. Without one, the submitter's directories followed by those of this node. Blocks.
-fn search_path(core: &Core, spec: &Spec, others: Option<&OtherUsers>) -> OsString {
-    if let Some(path) = spec.env.get("PATH") {
+/// The job's own `PATH`. Without one, the submitter's directories followed by those of this node.
+fn search_path(core: &Core, spec: &Spec, safe_paths: &BTreeMap<&str, String>) -> OsString {
+    let of_job = safe_paths.get("PATH").or_else(|| spec.env.get("PATH")).or_else(|| spec.submitter_env.get("PATH"));
+    if let Some(path) = of_job.filter(|_| spec.env.contains_key("PATH")) {
         return path.into();
     }
     let of_node = core.inherited_environment.iter().find(|(name, _)| *name == "PATH").map(|(_, path)| path.as_os_str());
-    start_dir::search_path(spec.submitter_env.get("PATH").map(String::as_str), of_node.unwrap_or_default(), others)
+    start_dir::search_path(of_job.map(String::as_str), of_node.unwrap_or_default())
 }
 
 /// Creates the pod's control group if the job has limits that need one. `command` will start in it.
@@ -686,14 +707,10 @@ fn control_group(
     if processes.is_some() && !core.pod_cgroups.as_ref().is_some_and(PodCgroups::can_count_processes) {
         return Err(could_not_start(126, PROCESS_LIMIT_UNAVAILABLE.to_owned()));
     }
-    let runs_after_others = identity.is_some() && identity::must_stay_apart(spec);
-    let bounds = CgroupLimits { cpus: spec.cpus, memory: spec.memory, processes, runs_after_others };
-    let is_bounded = spec.cpus.millis > 0 || spec.memory.bytes > 0 || processes.is_some();
-    // Only a group shows which processes of a named user belong to this pod, so that none of them outlives it.
-    let shares_user = runs_after_others && identity.is_some_and(|user| !user.is_isolated());
-    let is_needed =
-        |groups: &&PodCgroups| is_bounded || shares_user || runs_after_others && groups.sessions_have_shares();
-    let Some(groups) = core.pod_cgroups.as_ref().filter(is_needed) else { return Ok(None) };
+    let among_others = (identity.is_some() && identity::must_stay_apart(spec)).then_some(core.memory_of_others);
+    let bounds = CgroupLimits { cpus: spec.cpus, memory: spec.memory, processes, among_others };
+    let is_needed = spec.cpus.millis > 0 || spec.memory.bytes > 0 || processes.is_some() || among_others.is_some();
+    let Some(groups) = core.pod_cgroups.as_ref().filter(|_| is_needed) else { return Ok(None) };
     let wrong =
         |error: io::Error| node_cannot_start(&format!("this node cannot make a control group for the job: {error}"));
     let group = groups.make(&pod_cgroups::name_of(&start.key), bounds).map_err(wrong)?;
@@ -713,7 +730,9 @@ async fn end_cgroup(pod: &Pod, spec: &Spec, control: PodCgroup) {
     if seen.memory_kills > 0 {
         let processes = if seen.memory_kills == 1 { "process" } else { "processes" };
         let killed = format!("the kernel killed {} {processes} of the job", seen.memory_kills);
-        pod.note(if spec.memory.bytes > 0 {
+        // The memory of the machine, or that of other people's jobs, can run out before the job reaches its limit.
+        let is_near_limit = seen.usage.peak_memory_bytes.is_none_or(|peak| peak >= spec.memory.bytes / 10 * 9);
+        pod.note(if spec.memory.bytes > 0 && is_near_limit {
             format!("out of memory: the job reached its limit of {}, and {killed}", spec.memory)
         } else {
             format!("out of memory: {killed}")

@@ -22,8 +22,17 @@ const MAX_PASSES: u32 = 100;
 /// # Errors
 /// The directory does not exist, or something in it cannot be deleted.
 pub(super) fn remove(dir: &Path) -> io::Result<u64> {
+    remove_if_owned(dir, |_| true)
+}
+
+/// Like [`remove`], but fails at the first directory for whose owner `is_allowed` does not hold. A job can move a directory into
+/// its own, although it may not empty it.
+///
+/// # Errors
+/// See [`remove`].
+pub(super) fn remove_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Result<u64> {
     let (parent, name) = split(dir)?;
-    until_empty(&parent, &name, || empty(dir))
+    until_empty(&parent, &name, || empty_if_owned(dir, is_allowed))
 }
 
 /// Deletes everything in a directory, but not the directory. See [`remove`].
@@ -31,6 +40,14 @@ pub(super) fn remove(dir: &Path) -> io::Result<u64> {
 /// # Errors
 /// See [`remove`].
 pub(super) fn empty(dir: &Path) -> io::Result<u64> {
+    empty_if_owned(dir, |_| true)
+}
+
+fn empty_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Result<u64> {
+    let open = |parent: &OwnedFd, name: &CStr| {
+        let opened = open(parent, name)?;
+        if is_allowed(rustix::fs::fstat(&opened)?.st_uid) { Ok(opened) } else { Err(io::Error::from(Errno::PERM)) }
+    };
     let (parent, name) = split(dir)?;
     let top = open(&parent, &name)?;
     // Only the modes of the directories above protect some files, and these directories go first.

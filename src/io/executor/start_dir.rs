@@ -89,11 +89,9 @@ fn check(dir: &Path) -> Result<(), DirError> {
 }
 
 /// Joins two search paths: the submitter's directories, followed by those of the node that are not among them.
-/// Blocks if there are `others`.
-pub(super) fn search_path(submitter: Option<&str>, node: &OsStr, others: Option<&OtherUsers>) -> OsString {
+pub(super) fn search_path(submitter: Option<&str>, node: &OsStr) -> OsString {
     let Some(submitter) = submitter.filter(|path| !path.is_empty()) else { return node.to_owned() };
-    let is_safe = |dir: &&str| !others.is_some_and(|others| others.may_control(Path::new(dir)));
-    let mut dirs: Vec<&[u8]> = submitter.split(':').take(MAX_PATH_DIRS).filter(is_safe).map(str::as_bytes).collect();
+    let mut dirs: Vec<&[u8]> = submitter.split(':').take(MAX_PATH_DIRS).map(str::as_bytes).collect();
     for dir in node.as_bytes().split(|byte| *byte == b':') {
         if !dirs.contains(&dir) {
             dirs.push(dir);
@@ -127,11 +125,8 @@ mod tests {
     #[test]
     fn joined_search_path_has_no_duplicates() {
         let node = OsStr::new("/opt/bin:/usr/bin:/bin");
-        assert_eq!(
-            search_path(Some("/home/ana/venv/bin:/usr/bin"), node, None),
-            "/home/ana/venv/bin:/usr/bin:/opt/bin:/bin"
-        );
-        assert_eq!(search_path(None, node, None), node);
-        assert_eq!(search_path(Some(""), node, None), node);
+        assert_eq!(search_path(Some("/home/ana/venv/bin:/usr/bin"), node), "/home/ana/venv/bin:/usr/bin:/opt/bin:/bin");
+        assert_eq!(search_path(None, node), node);
+        assert_eq!(search_path(Some(""), node), node);
     }
 }

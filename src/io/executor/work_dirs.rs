@@ -11,6 +11,9 @@
 //! Jobs of other users must be able to enter their directories. If the data directory of the node is below a private one,
 //! such as the home directory of root, or below `/tmp`, these jobs get theirs in [`PUBLIC_PARENT`].
 //!
+//! A job of another user gets a new directory with a random name, which is never reused. A process or a stored `PATH` of an
+//! earlier job can still name a directory of the pool, and the next user could put its own programs there.
+//!
 //! A job can change its work directory in any way. If owner, mode or structure differ afterwards, the directory is
 //! removed instead of reused.
 //!
@@ -89,6 +92,9 @@ const MIN_FINE_CHANGE_AGE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct WorkDir {
     path: PathBuf,
+    /// No other work directory of this start of the node has this number.
+    number: u64,
+    is_reusable: bool,
     /// Change times of the three directories after the last cleanup. `None` for a new work directory.
     changed: Option<[Change; 3]>,
     /// Whether `changed` was old enough when the attempt began, so that any later change is visible.
@@ -100,7 +106,7 @@ type Change = (i64, i64);
 
 impl WorkDir {
     fn at(path: PathBuf) -> Self {
-        Self { path, changed: None, is_settled: false }
+        Self { path, number: 0, is_reusable: true, changed: None, is_settled: false }
     }
 
     /// Whether the attempt certainly changed nothing. Costs three `stat` calls, which the kernel answers from its
@@ -130,7 +136,7 @@ impl WorkDir {
 
     /// The number of this work directory. No other one of this start of the node has it.
     pub(super) fn number(&self) -> u64 {
-        self.path.file_name().and_then(|name| name.to_str()?.parse().ok()).unwrap_or_default()
+        self.number
     }
 
     /// The parent of both directories.
@@ -161,7 +167,8 @@ impl WorkDir {
     /// Empties both directories. Returns whether the work directory can be reused. Adds the number of deleted job files
     /// to `removed`.
     fn clear(&self, removed: &mut u64) -> io::Result<bool> {
-        let is_intact = has_original_owner_and_mode(&self.path)?
+        let is_intact = self.is_reusable
+            && has_original_owner_and_mode(&self.path)?
             && has_original_owner_and_mode(&self.own())?
             && has_original_owner_and_mode(&self.exchange())?;
         if !is_intact {
@@ -197,7 +204,21 @@ impl WorkDirPool {
             work_dir.is_settled = work_dir.is_settled_at(now);
             return Ok(work_dir);
         }
-        let work_dir = WorkDir::at(self.dir.join(self.made.fetch_add(1, Ordering::Relaxed).to_string()));
+        let number = self.made.fetch_add(1, Ordering::Relaxed);
+        let work_dir = WorkDir { number, ..WorkDir::at(self.dir.join(number.to_string())) };
+        work_dir.make()?;
+        Ok(work_dir)
+    }
+
+    /// Returns a work directory whose path no other attempt ever has. Blocks.
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
+    pub(super) fn take_unique(&self) -> io::Result<WorkDir> {
+        self.make_parent()?;
+        let path = self.dir.join(format!("{:016x}", rand::random::<u64>()));
+        let work_dir =
+            WorkDir { number: self.made.fetch_add(1, Ordering::Relaxed), is_reusable: false, ..WorkDir::at(path) };
         work_dir.make()?;
         Ok(work_dir)
     }
@@ -366,5 +387,19 @@ mod tests {
             assert!(!old.is_untouched());
             work_dirs.give_back(old).unwrap();
         }
+    }
+
+    #[test]
+    fn job_of_another_user_shares_no_path_with_earlier_or_later_jobs() {
+        let dir = tempfile::tempdir().unwrap();
+        let work_dirs = WorkDirPool::new(dir.path().to_owned());
+        let pooled = work_dirs.take().unwrap();
+        let pooled_path = pooled.own();
+        work_dirs.give_back(pooled).unwrap();
+        let unique = work_dirs.take_unique().unwrap();
+        let unique_path = unique.own();
+        work_dirs.give_back(unique).unwrap();
+        assert!(unique_path != pooled_path && !unique_path.exists());
+        assert_eq!(work_dirs.take().unwrap().own(), pooled_path);
     }
 }
