@@ -4,12 +4,14 @@
 - Any node answers for the whole cluster. A request goes to the node that answered last, and then to the others.
 - Every request here may be sent twice: submits have idempotency keys. So a lost answer is no error.
 - The program `flockwork` says which nodes, token and certificates to use. So this package follows its settings.
+- Without a token, the client keeps to the OS users whose programs listened at its first answer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import functools
 import html
 import json
 import os
@@ -25,6 +27,7 @@ import httpx
 
 from .background import iterate, run
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
+from .listeners import user_of_listener
 from .program import find_program
 from .types import Attempt, Node, SpecArgs, State, Stream
 
@@ -172,6 +175,7 @@ class AsyncClient:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connection: _Connection | None = None
         self._retry_timeout = 0
+        self._node_users: set[int | None] | None = None
 
     async def __aenter__(self) -> Self:
         return self
@@ -284,7 +288,7 @@ class AsyncClient:
                     raise
             await asyncio.sleep(delay)
             delay = min(2 * delay, 2)
-        self._retry_timeout = RETRY_TIMEOUT
+        self._retry_timeout, self._node_users = RETRY_TIMEOUT, connection.node_users
         if response.is_error:
             raise FlockworkError(await _message(response))
         return response
@@ -296,14 +300,14 @@ class AsyncClient:
             self._loop, self._lock, self._connection = loop, asyncio.Lock(), None
         async with self._lock:
             if self._connection is None or self._connection is failed:
-                self._connection = await asyncio.to_thread(_Connection, self._addr, self._token)
+                self._connection = await asyncio.to_thread(_Connection, self._addr, self._token, self._node_users)
             return self._connection
 
 
 class _Connection:
     """The nodes of a cluster, as the program `flockwork` finds them."""
 
-    def __init__(self, addr: str | None, token: str | None) -> None:
+    def __init__(self, addr: str | None, token: str | None, node_users: set[int | None] | None) -> None:
         command = [find_program(), *(["--addr", addr] if addr else []), "client-config"]
         environment = os.environ | ({"FLOCKWORK_TOKEN": token} if token else {})
         answer = subprocess.run(command, env=environment, capture_output=True, text=True)
@@ -318,6 +322,7 @@ class _Connection:
             certificates.load_verify_locations(cadata=base64.b64decode(certificate))
         self.addresses: list[str] = config["addresses"]
         self.token = config["token"]
+        self.node_users = node_users or {0, os.geteuid(), *map(user_of_listener, self.addresses)}
         self.http = httpx.AsyncClient(
             verify=certificates,
             trust_env=False,  # proxies are for the web, not for this cluster
@@ -332,6 +337,8 @@ class _Connection:
             request = self.http.build_request(method, address + path, **options)
             if address.startswith("https://"):
                 request.headers["Authorization"] = f"Bearer {self.token}"
+            else:
+                request.extensions["trace"] = functools.partial(self._check_listener, address)
             try:
                 response = await self.http.send(request, stream=stream)
             except httpx.TransportError as error:
@@ -343,6 +350,12 @@ class _Connection:
             self.addresses.sort(key=lambda other: other != address)  # the next request begins with this node
             return response
         raise ClusterUnreachable(f"no node answers: {'; '.join(failures)}\nhint: `flockwork up` starts a cluster")
+
+    async def _check_listener(self, address: str, event: str, details: Mapping[str, Any]) -> None:
+        """Closes a new connection before its first request, if another OS user has taken the port."""
+        if event == "connection.connect_tcp.complete" and user_of_listener(address) not in self.node_users:
+            await details["return_value"].aclose()
+            raise httpx.ConnectError("a program of another OS user answers there")
 
 
 class Client:

@@ -203,15 +203,17 @@ class Executor(StandardExecutor):
         self._waiting.extendleft(reversed(bundle[len(outcomes) :]))
 
     async def _outcomes(self, bundle: list[Call]) -> list[tuple[bool, bytes]]:
+        cwd, sys_path = os.getcwd(), [os.path.abspath(entry) for entry in sys.path]
         work = {
             "calls": [call.pickled for call in bundle],
             "seconds": 2 * self._job_seconds,
             "cwd": self._cwd,
-            "submitter_cwd": os.getcwd(),
-            "sys_path": [os.path.abspath(entry) for entry in sys.path],
+            "submitter_cwd": cwd,
+            "sys_path": sys_path,
         }
         # The results are read at once, so the nodes need not keep these jobs for a week.
         spec: SpecArgs = {"name": bundle[0].name, "ttl": "1day", **self._spec}
+        spec["env"] = {**spec.get("env", {}), "FLOCKRUN_PATH": ":".join([os.fspath(self._cwd or cwd), *sys_path])}
         content, path = pickle.dumps(work, protocol=4), "-"
         if len(content) <= MAX_STDIN_BYTES:
             spec["stdin"] = content

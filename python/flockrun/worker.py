@@ -3,6 +3,7 @@
 - VERSION is the Python version of the caller. With another one, the worker runs nothing and returns its own version.
 - FILE has the calls; `-` is standard input. The result of the job has one outcome for each call that was run.
 - Calls and outcomes are pickled one by one. So a value that cannot be read affects only its own call.
+- FLOCKRUN_PATH lists the directories of the caller. The node removes those that the jobs of other people could fill.
 """
 
 from __future__ import annotations
@@ -26,8 +27,10 @@ def main(version: str, path: str) -> int:
     if own_version == version:
         with sys.stdin.buffer if path == "-" else open(path, "rb") as file:
             work = pickle.load(file)
-        sys.path += [entry for entry in work["sys_path"] if entry not in sys.path]
-        if work["cwd"] or os.path.isdir(work["submitter_cwd"]):
+        sys.path += [entry for entry in work["sys_path"] if entry not in sys.path and is_safe(entry)]
+        if work["cwd"] and not is_safe(work["cwd"]):
+            sys.exit(f"the directory {work['cwd']} does not exist here, or jobs of other people can change it")
+        if work["cwd"] or is_safe(work["submitter_cwd"]) and os.path.isdir(work["submitter_cwd"]):
             os.chdir(work["cwd"] or work["submitter_cwd"])
         started = time.monotonic()
         with contextlib.suppress(Exception):
@@ -43,6 +46,11 @@ def main(version: str, path: str) -> int:
         pickle.dump((own_version, setup, seconds, outcomes), file, protocol=4)
     # A failed call makes its job fail, so that `retries` works, and `flockwork ps` shows it.
     return 0 if all(succeeded for succeeded, _ in outcomes) else 1
+
+
+def is_safe(directory: str) -> bool:
+    """Whether the node has left a directory in FLOCKRUN_PATH. Its name may contain colons, too."""
+    return f":{directory}:" in f":{os.environ.get('FLOCKRUN_PATH', '')}:"
 
 
 def run(call: bytes) -> tuple[bool, bytes]:

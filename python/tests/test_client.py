@@ -1,5 +1,7 @@
 import asyncio
 import os
+import select
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -105,6 +107,23 @@ def test_client_goes_on_at_another_node(cluster) -> None:
     cluster.kill("node-1")
     assert "last\n" in list(lines)
     assert job.wait().state == "succeeded"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can listen as another OS user")
+def test_client_sends_nothing_to_another_user_on_the_port_of_a_dead_node(cluster) -> None:
+    cluster.client.nodes()
+    node = os.pidfd_open(cluster.nodes[0]["pid"])
+    cluster.kill("node-1")
+    select.select([node], [], [], 10)  # the port is free when the process has ended
+    host, port = cluster.nodes[0]["http_addr"].split(":")
+    with socket.socket() as thief:
+        os.fchown(thief.fileno(), 65534, 65534)
+        thief.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        thief.bind((host, int(port)))
+        thief.listen()
+        thief.settimeout(10)
+        assert len(cluster.client.nodes()) == 3
+        assert thief.accept()[0].recv(100) == b""
 
 
 def test_client_works_after_a_fork(client: Client) -> None:
