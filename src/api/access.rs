@@ -31,7 +31,6 @@ use futures_util::StreamExt;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::App;
 use super::console;
 use super::errors::ApiError;
 use super::files;
@@ -40,6 +39,7 @@ use super::processor_turns::ProcessorTurns;
 use super::requester::Requester;
 use super::tokens::time_of_cluster;
 use super::turns::Turn;
+use super::{ApiConfig, App};
 use crate::io::clock;
 use crate::io::socket_user::user_of_peer;
 use crate::model::invite::Token;
@@ -94,7 +94,7 @@ const ROOT: u32 = 0;
 pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) -> Response {
     let needed = needed_role(&request);
     let checked = check_caller(&app, needed, &request).and_then(|caller| {
-        check_web_page(&app.config().allowed_hosts, &caller, &request)?;
+        check_web_page(app.config(), &caller, &request)?;
         Ok(caller)
     });
     let caller = match checked {
@@ -178,28 +178,39 @@ fn needed_role(request: &Request) -> Option<Role> {
     if console::is_file(request.uri().path()) {
         return None;
     }
-    let route = request.extensions().get::<MatchedPath>().and_then(|route| documented_roles().get(route.as_str()));
-    let method = if request.method() == Method::HEAD { &Method::GET } else { request.method() };
-    let documented = route.and_then(|methods| methods.iter().find(|(known, _)| known == method));
     // A request without a handler only gets an error.
-    documented.map_or(Some(Role::Read), |(_, role)| *role)
+    operation_of(request).map_or(Some(Role::Read), |operation| operation.role)
 }
 
-type Roles = BTreeMap<String, Vec<(Method, Option<Role>)>>;
+/// What the OpenAPI document says about a method of a route.
+struct Operation {
+    method: Method,
+    /// `None` if everyone may use it. An operation that names no role needs the highest one.
+    role: Option<Role>,
+    has_body: bool,
+}
 
-/// Reads the role of each route from the OpenAPI document. A route that names none needs the highest role.
-fn documented_roles() -> &'static Roles {
-    static ROLES: OnceLock<Roles> = OnceLock::new();
-    ROLES.get_or_init(|| {
-        let roles_of = |(path, item): (&String, &utoipa::openapi::PathItem)| {
+fn operation_of(request: &Request) -> Option<&'static Operation> {
+    let route = documented_operations().get(request.extensions().get::<MatchedPath>()?.as_str())?;
+    let method = if request.method() == Method::HEAD { &Method::GET } else { request.method() };
+    route.iter().find(|operation| operation.method == method)
+}
+
+/// Reads the operations of each route from the OpenAPI document.
+fn documented_operations() -> &'static BTreeMap<String, Vec<Operation>> {
+    static OPERATIONS: OnceLock<BTreeMap<String, Vec<Operation>>> = OnceLock::new();
+    OPERATIONS.get_or_init(|| {
+        let operations_of = |(path, item): (&String, &utoipa::openapi::PathItem)| {
             let methods = [(Method::GET, &item.get), (Method::POST, &item.post), (Method::DELETE, &item.delete)];
             let documented = methods.into_iter().filter_map(|(method, operation)| {
-                let security = serde_json::to_value(&operation.as_ref()?.security).unwrap_or_default();
-                Some((method, role_in(&security).unwrap_or(Some(Role::Admin))))
+                let operation = operation.as_ref()?;
+                let security = serde_json::to_value(&operation.security).unwrap_or_default();
+                let role = role_in(&security).unwrap_or(Some(Role::Admin));
+                Some(Operation { method, role, has_body: operation.request_body.is_some() })
             });
             (path.clone(), documented.collect())
         };
-        super::openapi().paths.paths.iter().map(roles_of).collect()
+        super::openapi().paths.paths.iter().map(operations_of).collect()
     })
 }
 
@@ -217,9 +228,14 @@ fn role_in(security: &serde_json::Value) -> Option<Option<Role>> {
 /// Reads the body of a short request, and then reserves one of `max_requests` for it. In this order, clients that never
 /// send their bodies cannot block others.
 pub(super) async fn take_slot(State(app): State<App>, request: Request, next: Next) -> Response {
+    let refuses_body = operation_of(&request).is_some_and(|operation| !operation.has_body);
     let (parts, body) = request.into_parts();
     let admitted = async {
         let body = input::read_body(&app, &parts, body).await?;
+        // A job can redirect a program of the node's user to this route. The body was then meant for another server.
+        if refuses_body && !matches!(body.bytes.trim_ascii(), b"" | b"{}") {
+            return Err(ApiError::malformed("this route takes no body").with_hint("send its parameters in the query"));
+        }
         let of_stranger =
             Requester::current().role().is_none().then(|| Arc::clone(&app.0.of_strangers).try_acquire_owned());
         let too_many = |_| ApiError::slow_down("this node has too many requests without a token");
@@ -343,7 +359,7 @@ fn check_token(app: &App, connection: Connection, token: &str) -> Result<Permiss
     Ok(permission)
 }
 
-fn check_web_page(allowed_hosts: &[String], caller: &Requester, request: &Request) -> Result<(), ApiError> {
+fn check_web_page(config: &ApiConfig, caller: &Requester, request: &Request) -> Result<(), ApiError> {
     let headers = request.headers();
     let host = single_header(headers, header::HOST.as_str())?;
     let requested_host = match (request.uri().authority(), host) {
@@ -351,8 +367,13 @@ fn check_web_page(allowed_hosts: &[String], caller: &Requester, request: &Reques
         (None, Some(host)) => host,
         (None, None) => return Err(ApiError::malformed("the Host header is missing").with_field("Host")),
     };
-    if matches!(caller, Requester::Trusted) && !is_allowed(&requested_host, allowed_hosts) {
-        let name = host_of(&requested_host).filter(|name| !name.is_empty()).unwrap_or("NAME");
+    let name = host_of(&requested_host).filter(|name| !name.is_empty()).unwrap_or("NAME");
+    if matches!(caller, Requester::Trusted) && !config.allows_localhost && name.eq_ignore_ascii_case("localhost") {
+        return Err(ApiError::forbidden("the name `localhost` can also lead to another program with this port")
+            .with_hint("use the IP address of the node")
+            .with_field("Host"));
+    }
+    if matches!(caller, Requester::Trusted) && !is_allowed(&requested_host, &config.allowed_hosts) {
         return Err(ApiError::forbidden(format!("this node does not allow requests to the name `{requested_host}`"))
             .with_hint(format!("use the IP address of the node, or start the node with --allow-host {name}"))
             .with_field("Host"));

@@ -103,6 +103,9 @@ pub struct ApiConfig {
     /// node answers 403 to any other name. Otherwise a hostile website could make its own domain name point to this
     /// node, and the browsers of its visitors would let it read the answers (DNS rebinding).
     pub allowed_hosts: Vec<String>,
+    /// Whether clients without a token may use the name `localhost`. The default is `true`. Set it to `false` if another
+    /// program can listen on the same port of `127.0.0.1` or `::1`: browsers would treat its pages like those of the node.
+    pub allows_localhost: bool,
     /// Longest time in which a client sends the headers of a request, and longest idle time between two requests. The
     /// default is 15 s. A higher value helps slow clients, but idle clients then keep their connections for longer.
     pub header_timeout: Duration,
@@ -146,6 +149,7 @@ impl Default for ApiConfig {
     fn default() -> Self {
         Self {
             allowed_hosts: Vec::new(),
+            allows_localhost: true,
             insecure: false,
             credentials: None,
             header_timeout: Duration::from_secs(15),

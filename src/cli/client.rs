@@ -249,6 +249,7 @@ impl Client {
             .tls_backend_preconfigured(tls)
             .tls_info(true)
             .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .user_agent(concat!("flockwork/", env!("CARGO_PKG_VERSION")))
             .build()

@@ -2,12 +2,13 @@
 //!
 //! - The HTTP listener is bound before the node starts, because other nodes need its address. It answers 503 until the
 //!   node is ready.
-//! - A node that listens for clients on another address also answers on loopback, so that commands on its machine need
-//!   no address.
+//! - A node also answers clients on both loopback addresses. So commands on its machine need no address, and no job can
+//!   answer for the name `localhost`.
 //! - With `--idle-exit`, the node drains and leaves when it has been idle for that time and the others do not need it.
 //! - With the first SIGTERM or Ctrl-C, the node leaves the cluster. The second one ends the process at once.
 
-use std::net::Ipv4Addr;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use flockwork::api::{self, ApiConfig};
@@ -22,6 +23,7 @@ use flockwork::model::member::{Member, Status};
 use flockwork::node::handle::Handle;
 use flockwork::node::options::NodeOptions;
 use flockwork::node::{Node, StartError, Stopped};
+use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -49,15 +51,7 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
         .map_err(|error| failed(format!("cannot listen for clients on {}: {error}", plan.http.value)))?;
     let bound = listener.local_addr().map_err(|error| failed(format!("the listener has no address: {error}")))?;
     let mut listeners = vec![listener];
-    if !bound.ip().is_loopback() && !bound.ip().is_unspecified() {
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, bound.port())).await {
-            Ok(local) => listeners.push(local),
-            Err(error) => note(&format!(
-                "commands on this machine need --addr {bound}, because 127.0.0.1:{} cannot be used: {error}",
-                bound.port()
-            )),
-        }
-    }
+    let owns_localhost = listen_on_loopback(bound, &mut listeners).await;
     let machine = Machine::new(&plan.data_dir.value);
     let found = gpus::find(plan.gpus.value.clone()).await;
     found.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -90,6 +84,7 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     let stop = CancellationToken::new();
     let config = ApiConfig {
         allowed_hosts: plan.host_names(),
+        allows_localhost: owns_localhost || plan.insecure.value,
         insecure: plan.insecure.value,
         credentials: node.credentials(),
         faults,
@@ -119,6 +114,32 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     // Connections that are still open after the timeout end with the process.
     let _ = tokio::time::timeout(HTTP_SHUTDOWN_TIMEOUT, serving).await;
     ended.map(|()| exit::SUCCESS)
+}
+
+/// Adds listeners for the loopback addresses that `bound` does not cover. Returns `false` if another program has one of them.
+async fn listen_on_loopback(bound: SocketAddr, listeners: &mut Vec<TcpListener>) -> bool {
+    // `[::]` includes IPv4, unless the machine has `net.ipv6.bindv6only`.
+    let has_ipv4 =
+        bound.is_ipv4() || listeners.iter().any(|first| SockRef::from(first).only_v6().is_ok_and(|only| !only));
+    let is_covered = |ip: &IpAddr| {
+        *ip == bound.ip() || bound.ip().is_unspecified() && if ip.is_ipv4() { has_ipv4 } else { bound.is_ipv6() }
+    };
+    let mut has_all = true;
+    for ip in [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into_iter().filter(|ip| !is_covered(ip)) {
+        let local = SocketAddr::new(ip, bound.port());
+        match TcpListener::bind(local).await {
+            Ok(listener) => listeners.push(listener),
+            // The machine has no IPv6.
+            Err(error) if ip.is_ipv6() && error.kind() != ErrorKind::AddrInUse => {}
+            Err(error) => {
+                has_all = false;
+                note(&format!(
+                    "clients on this machine need the address {bound}, because {local} cannot be used: {error}"
+                ));
+            }
+        }
+    }
+    has_all
 }
 
 fn failed(message: String) -> Failure {

@@ -101,7 +101,8 @@ struct Collector {
 
 impl Collector {
     fn new(args: &TracesArgs) -> Result<Self, Failure> {
-        let http = reqwest::Client::builder().timeout(SEND_TIMEOUT).build();
+        // The receiver could redirect this program to a node, which would trust its OS user.
+        let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(SEND_TIMEOUT).build();
         let http = http.map_err(|error| Failure::internal(format!("cannot create an HTTP client: {error}")))?;
         let base = args.collector.trim_end_matches('/');
         if !base.starts_with("http://") && !base.starts_with("https://") {
