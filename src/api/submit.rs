@@ -19,7 +19,7 @@ use super::secrets;
 use super::turns::Work;
 use super::views::SubmittedView;
 use crate::model::dependency::{Condition, Dependency};
-use crate::model::id::{JobIdPrefix, KeyId, ObjectId};
+use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::job::JobState;
 use crate::model::member::ClusterView;
 use crate::model::request::{ErrorCode, JobDraft, JobFilter, RequestError, Submitted};
@@ -263,11 +263,14 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
 /// Adds to a draft who submits it, and checks that its secrets exist.
 fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     let owner = draft.spec.submitted_by.clone().filter(|_| draft.retry_of.is_some());
-    // An administrator can retry a job that was cancelled with its token.
-    let credentials = app.config().credentials.as_ref();
-    let is_revoked =
-        |token: &KeyId| credentials.is_some_and(|known| known.revoked_with_jobs().borrow().contains(token));
-    let token_id = draft.spec.token_id.filter(|token| draft.retry_of.is_some() && !is_revoked(token));
+    let token_id = draft.spec.token_id.filter(|_| draft.retry_of.is_some());
+    // A thief can leave a failed job with a name that a later `retry --name` selects.
+    if let (Some(token), Some(credentials)) = (token_id, &app.config().credentials)
+        && credentials.revoked_with_jobs().borrow().contains(&token)
+    {
+        return Err(ApiError::conflict("the token with which the job was submitted is revoked")
+            .with_hint("if you trust its command, submit it as a new job"));
+    }
     let mut spec = Requester::current().sign(draft.spec)?;
     // If an administrator retries a job, the new one has the same owner, and no more rights.
     spec.submitted_by = owner.or(spec.submitted_by);

@@ -207,7 +207,7 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
         TokenCommand::Revoke { name, keep_jobs } => {
             let Tokens { tokens } = client.read(&Request::get("/v1/tokens")).await?;
             let has_role = |role: Role| tokens.iter().any(|token| token.name == *name && token.role == role.name());
-            let request = Request::delete(format!("/v1/tokens/{name}"), RetrySafety::Freely);
+            let request = Request::delete(format!("/v1/tokens/{}", super::fetch::encoded(name)), RetrySafety::Freely);
             client.ask(&if *keep_jobs { request.query("keep_jobs", true) } else { request }).await?;
             note(&format!("the token of {} is not valid any more", printable(name)));
             // A token that was revoked earlier is not in the list. The node accepts its name only to cancel its jobs.

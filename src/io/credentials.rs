@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -78,6 +79,8 @@ pub struct Credentials {
     tls: Tls,
     roster: Mutex<Roster>,
     roster_file: PathBuf,
+    /// True if the last attempt to write the roster has failed.
+    is_file_outdated: AtomicBool,
     file_key: FileKey,
     /// The tokens of attempts that run here. No other node knows them.
     attempts: Mutex<BTreeMap<KeyId, AttemptToken>>,
@@ -130,6 +133,7 @@ impl Credentials {
             key,
             roster: Mutex::new(roster),
             roster_file,
+            is_file_outdated: AtomicBool::new(false),
             file_key,
             attempts: Mutex::default(),
             revoked_with_jobs,
@@ -155,7 +159,14 @@ impl Credentials {
         let content = (roster.cluster(), roster.statements().collect::<Vec<_>>());
         let content = rmp_serde::to_vec_named(&content).map_err(|error| failed(io::Error::other(error)))?;
         let content = self.file_key.seal(content)?;
-        private::replace(&self.roster_file, &content).map_err(failed)
+        let written = private::replace(&self.roster_file, &content);
+        self.is_file_outdated.store(written.is_err(), Ordering::Relaxed);
+        written.map_err(failed)
+    }
+
+    /// Whether a restart would lose statements, because the roster could not be written.
+    pub(super) fn is_file_outdated(&self) -> bool {
+        self.is_file_outdated.load(Ordering::Relaxed)
     }
 
     /// Adds statements with valid signatures, and writes the roster if it has changed. Returns what was new.
@@ -167,7 +178,7 @@ impl Credentials {
         if !news.is_empty()
             && let Err(error) = self.save(roster)
         {
-            // The node gets the statements from other members again.
+            // The transport tries again. After a restart, the node gets the statements from other members.
             tracing::warn!(%error, "the roster is not on the disk");
         }
         news

@@ -442,6 +442,7 @@ impl NodeLoop {
             let changed = change(&transport);
             let code = |error: &RosterError| match error {
                 RosterError::UnknownToken(_) | RosterError::UnknownSecret(_) => ErrorCode::NotFound,
+                RosterError::NotStored => ErrorCode::Full,
                 RosterError::Insecure
                 | RosterError::UnknownNode
                 | RosterError::TooManySecrets

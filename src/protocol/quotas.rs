@@ -31,6 +31,8 @@ pub enum QuotaHolder {
 pub struct QuotaUsage {
     /// The memory of the records.
     pub bytes: u64,
+    /// Their [size without compression](super::records::Records::large_bytes), if they are large.
+    pub large_bytes: u64,
     /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs), and counts at
     /// least as its [weight](crate::model::packed::weight_of).
     pub unfinished: u64,
@@ -50,16 +52,25 @@ pub struct Quotas(BTreeMap<QuotaHolder, QuotaUsage>);
 impl Quotas {
     pub fn add(&mut self, holder: QuotaHolder, usage: QuotaUsage) {
         let sum = self.0.entry(holder).or_default();
-        *sum = QuotaUsage { bytes: sum.bytes + usage.bytes, unfinished: sum.unfinished + usage.unfinished };
+        sum.bytes += usage.bytes;
+        sum.large_bytes += usage.large_bytes;
+        sum.unfinished += usage.unfinished;
     }
 
     /// Subtracts a usage that was added before.
     pub fn subtract(&mut self, holder: QuotaHolder, usage: QuotaUsage) {
         let sum = self.0.entry(holder).or_default();
-        *sum = QuotaUsage { bytes: sum.bytes - usage.bytes, unfinished: sum.unfinished - usage.unfinished };
+        sum.bytes -= usage.bytes;
+        sum.large_bytes -= usage.large_bytes;
+        sum.unfinished -= usage.unfinished;
         if *sum == QuotaUsage::default() {
             self.0.remove(&holder);
         }
+    }
+
+    /// Returns what a holder uses.
+    pub fn usage(&self, holder: QuotaHolder) -> QuotaUsage {
+        self.0.get(&holder).copied().unwrap_or_default()
     }
 
     /// Returns the limit that forbids a further record of the holder. `node_memory` is in bytes, or 0 if it is not known.
@@ -80,7 +91,7 @@ mod tests {
     #[test]
     fn person_with_too_many_arrays_gets_only_tasks_and_blocks_no_other_person() {
         let (mut quotas, ana) = (Quotas::default(), QuotaHolder::Person(1));
-        let array = QuotaUsage { bytes: 1_000, unfinished: 100 };
+        let array = QuotaUsage { bytes: 1_000, large_bytes: 0, unfinished: 100 };
         (0..500).for_each(|_| quotas.add(ana, array));
         assert_eq!([false, true].map(|is_task| quotas.exceeded(ana, is_task, 0)), [Some(Exceeded::Unfinished), None]);
         assert_eq!(quotas.exceeded(ana, true, 4_000_000), Some(Exceeded::Memory));

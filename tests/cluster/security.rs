@@ -592,10 +592,9 @@ async fn revoking_a_token_cancels_its_jobs_on_all_nodes_unless_they_are_kept() {
         assert!(job["state"] == "cancelled" && text(&job["reason"]).contains("its token was revoked"), "{job}");
     }
     let retry = cluster.request(0, Method::POST, &format!("/v1/jobs/{}/retry", of_thief[0])).json(&json!({}));
-    let retried = text(&send_request(retry).await.1["id"]);
-    for job in [&kept, &retried] {
-        assert_eq!(cluster.get(1, &format!("/v1/jobs/{job}")).await.1["state"], "pending");
-    }
+    assert_eq!(send_request(retry).await.0, 409);
+    assert_eq!(cluster.job(1, &kept).await["state"], "pending");
+    assert_ne!(cluster.flockwork(&[0], &["token", "revoke", "bob#2"]).await.code, Some(0), "this is another name");
     for status in [204, 404] {
         assert_eq!(cluster.request(0, Method::DELETE, "/v1/tokens/bob").send().await.unwrap().status(), status);
     }
@@ -683,7 +682,7 @@ async fn job_of_another_person_does_not_extend_a_flow() {
 
 #[tokio::test]
 async fn array_with_large_tasks_waits_when_their_memory_is_used_up() {
-    let cluster = Cluster::with(1, |_| "--slots 2 --memory 2MiB".to_owned()).await;
+    let cluster = Cluster::with(1, |_| "--slots 2 --memory 4MiB".to_owned()).await;
     let bob = create_token(&cluster, "bob", "submit").await;
     let spec = json!({"command": ["true"], "stdin": "x".repeat(100_000), "array": {"range": "1-50"}});
     let path = format!("/v1/jobs/{}/explain", text(&submit_with(&cluster, &bob, spec).await.1["id"]));
@@ -692,6 +691,103 @@ async fn array_with_large_tasks_waits_when_their_memory_is_used_up() {
         let (_, array) = send_request(cluster.request(0, Method::GET, path.trim_end_matches("/explain"))).await;
         let waits = text(&explained["reason"]).contains("no memory") && array["tasks"]["succeeded"] == 4;
         if waits && array["tasks"]["running"] == 0 { Ok(()) } else { Err(format!("{explained} {}", array["tasks"])) }
+    })
+    .await;
+    let (ana, large) = (create_token(&cluster, "ana", "submit").await, "x".repeat(100_000));
+    assert_eq!(submit_with(&cluster, &ana, json!({"command": ["true"], "stdin": large})).await.0, 201);
+    let (status, refused) = submit_with(&cluster, &ana, json!({"command": ["true"], "ttl": "99years"})).await;
+    assert_eq!((status, &refused["error"]["field"]), (422, &json!("ttl")), "{refused}");
+}
+
+#[tokio::test]
+async fn jobs_use_no_programs_that_the_job_of_another_person_has_planted() {
+    if !rustix::process::geteuid().is_root() {
+        eprintln!("skipped: only root can run jobs as other OS users");
+        return;
+    }
+    let cluster = Cluster::of(1).await;
+    let eve = create_token(&cluster, "eve", "submit").await;
+    let plant = "mkdir /tmp/$FLOCKWORK_JOB_ID && cp /bin/true /tmp/$FLOCKWORK_JOB_ID && sleep 600";
+    let (_, planter) = submit_with(&cluster, &eve, json!({"command": ["sh", "-c", plant]})).await;
+    let (planter, dir) = (text(&planter["id"]), format!("/tmp/{}", text(&planter["id"])));
+    let program = format!("{dir}/true");
+    eventually("the program is planted", seconds(10), async || {
+        std::fs::metadata(&program).map(drop).map_err(|error| error.to_string())
+    })
+    .await;
+
+    let job = cluster.ended(0, &cluster.submit(0, json!({"command": [program]})).await).await;
+    assert!(text(&job["reason"]).contains("belongs to the jobs of another person"), "{job}");
+    let env = json!({"PYTHONPATH": format!("{dir}:/opt/own:/tmp"), "LD_LIBRARY_PATH": dir, "OUTPUT": dir});
+    let echo = ["sh", "-c", "echo $PYTHONPATH ${LD_LIBRARY_PATH-unset} $OUTPUT"];
+    let id = cluster.submit(0, json!({"command": echo, "env": env})).await;
+    cluster.ended(0, &id).await;
+    assert_eq!(cluster.output(0, &id).await, format!("/opt/own unset {dir}\n"));
+    cluster.cancel(0, &planter, "").await;
+    cluster.ended(0, &planter).await;
+}
+
+#[tokio::test]
+async fn no_other_program_can_answer_for_localhost_and_get_the_rights_of_the_user() {
+    if std::net::TcpListener::bind("[::1]:0").is_err() {
+        eprintln!("skipped: this machine has no IPv6");
+        return;
+    }
+    let mut cluster = Cluster::of(1).await;
+    let other_address = cluster.node(0).http_addr().replace("127.0.0.1", "[::1]");
+    let status = async |cluster: &Cluster| {
+        send_request(cluster.request(0, Method::GET, "/v1/nodes").header("host", "localhost")).await.0
+    };
+    assert!(std::net::TcpListener::bind(&other_address).is_err());
+    assert_eq!(status(&cluster).await, 200);
+    cluster.kill(0).await;
+    let _of_job = std::net::TcpListener::bind(&other_address).unwrap();
+    cluster.restart(&[0]).await;
+    assert_eq!(status(&cluster).await, 403);
+}
+
+#[tokio::test]
+async fn request_that_was_meant_for_another_server_creates_no_token() {
+    let cluster = Cluster::of(1).await;
+    let redirected = cluster.request(0, Method::POST, "/v1/tokens?name=eve").json(&json!({"resourceSpans": []}));
+    assert_eq!(send_request(redirected).await.0, 400);
+}
+
+#[tokio::test]
+async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
+    let mut cluster = Cluster::of(1).await;
+    let eve = create_token(&cluster, "eve", "submit").await;
+    let roster = cluster.node(0).data_dir().join("roster");
+    let (before, obstacle) =
+        (std::fs::read(&roster).unwrap(), roster.with_extension(format!("{}.new", cluster.pid(0))));
+    std::fs::create_dir(&obstacle).unwrap();
+    assert_eq!(send_request(cluster.request(0, Method::DELETE, "/v1/tokens/eve")).await.0, 507);
+    std::fs::remove_dir(&obstacle).unwrap();
+    eventually("the roster is written", seconds(20), async || {
+        (std::fs::read(&roster).unwrap() != before).then_some(()).ok_or_else(String::new)
+    })
+    .await;
+    cluster.kill(0).await;
+    cluster.restart(&[0]).await;
+    assert_eq!(status_of(&cluster, 0, &eve, "GET", "/v1/jobs").await, 401);
+}
+
+#[tokio::test]
+async fn files_that_one_isolated_job_hides_in_the_directory_of_another_are_deleted() {
+    if !rustix::process::geteuid().is_root() {
+        eprintln!("skipped: only root can run jobs as other OS users");
+        return;
+    }
+    let cluster = Cluster::of(1).await;
+    let dir = format!("/dev/shm/flockwork-test-{}", cluster.pid(0));
+    let scripts = [
+        format!("mkdir -m 777 {dir} && until [ -e {dir}/done ]; do sleep 0.05; done"),
+        format!("until mkdir -m 700 {dir}/private; do sleep 0.05; done; touch {dir}/private/file {dir}/done"),
+    ];
+    let specs = scripts.map(|script| json!({"command": ["sh", "-c", script], "user": "isolated"}));
+    cluster.all_ended(0, &cluster.submit_all(0, &specs, false).await).await;
+    eventually("the directory is deleted", seconds(10), async || {
+        if Path::new(&dir).exists() { Err(dir.clone()) } else { Ok(()) }
     })
     .await;
 }

@@ -44,20 +44,29 @@ pub enum RosterError {
     /// The cluster has too many secrets.
     #[error("a cluster has at most {MAX_SECRETS} secrets: remove one first")]
     TooManySecrets,
+    /// A revocation is in effect, but not on the disk of this node.
+    #[error(
+        "the revocation is in effect, but this node cannot write it to its disk, so a restart may undo it: free some \
+         disk space, and the node tries again"
+    )]
+    NotStored,
     /// The cryptography library has failed.
     #[error(transparent)]
     Key(#[from] KeyError),
 }
 
-/// Compares the roster with one random peer again and again, until the node stops.
+/// Compares the roster with one random peer again and again, until the node stops. Also repeats a failed write.
 pub(super) async fn compare_regularly(shared: Arc<Shared>) {
-    if shared.config.credentials.is_none() {
-        return;
-    }
+    let Some(credentials) = &shared.config.credentials else { return };
     while tokio::time::timeout(COMPARE_INTERVAL, shared.stop.cancelled()).await.is_err() {
         let peer = shared.peers().values().filter(|peer| peer.is_open()).choose(&mut rand::rng()).cloned();
         if let Some(peer) = peer {
             shared.compare_roster_with(&peer);
+        }
+        if credentials.is_file_outdated() {
+            let credentials = Arc::clone(credentials);
+            // The first failure was logged.
+            let _ = tokio::task::spawn_blocking(move || credentials.store()).await;
         }
     }
 }
@@ -148,7 +157,7 @@ impl Transport {
         let news =
             credentials.revoke_token(name, cancels_jobs)?.ok_or_else(|| RosterError::UnknownToken(name.to_owned()))?;
         self.shared.spread(&news);
-        Ok(())
+        if credentials.is_file_outdated() { Err(RosterError::NotStored) } else { Ok(()) }
     }
 
     /// Sets the value of a secret. `None` removes it.
@@ -172,7 +181,7 @@ impl Transport {
         let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
         let news = credentials.revoke(node)?.ok_or(RosterError::UnknownNode)?;
         self.shared.spread(&news);
-        Ok(())
+        if credentials.is_file_outdated() { Err(RosterError::NotStored) } else { Ok(()) }
     }
 
     /// Whether the key of this node was revoked. The node must then stop.

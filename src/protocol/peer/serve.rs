@@ -8,6 +8,7 @@
 //!   `NotOwner`.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use crate::model::job::{Job, JobState, StopKind, Submission};
@@ -18,7 +19,7 @@ use crate::model::request::{
     Submitted,
 };
 use crate::model::shape::Shape;
-use crate::model::spec::Durability;
+use crate::model::spec::{Durability, InvalidField};
 use crate::model::time::{Now, Timestamp};
 use crate::model::wire::{MAX_LIST_RECORDS, Message};
 
@@ -41,6 +42,9 @@ const MAX_IDS_IN_HINT: usize = 4;
 
 /// A node accepts jobs with much input until they use the memory that it offers to jobs, divided by this number.
 const INPUT_MEMORY_DIVISOR: u64 = 4;
+
+/// People with the role `submit` may ask for this `ttl`, also if the retention time of the nodes is shorter.
+const ALWAYS_ALLOWED_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Where a request came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -333,20 +337,27 @@ impl Peer {
     fn has_no_memory_for(&self, submission: &Submission) -> bool {
         // Zero means that the memory of the machine is not known.
         let limit = self.config.capacity.memory.bytes / INPUT_MEMORY_DIVISOR;
-        let limit = match &submission.spec.submitted_by {
-            // The rest is left for jobs.
-            _ if submission.file.is_some() => limit / 4,
-            // The other half is left for administrators.
-            Some(_) => limit / 2,
-            None => limit,
+        let used_by = |holder| self.records.quotas().usage(holder).large_bytes;
+        let of_jobs = self.records.large_bytes() - used_by(QuotaHolder::Files);
+        let is_used_up = match Submitter::name_hash_of(&submission.spec) {
+            _ if submission.file.is_some() => used_by(QuotaHolder::Files) >= limit / 4,
+            // One person leaves something for the others, and all of them leave half for administrators.
+            Some(person) => used_by(QuotaHolder::Person(person)) >= limit / 4 || of_jobs >= limit / 2,
+            None => of_jobs >= limit,
         };
-        limit > 0 && self.records.large_bytes() >= limit && Records::is_large(submission)
+        limit > 0 && is_used_up && Records::is_large(submission)
     }
 
-    /// Returns the error for a new job or file whose quota is used up.
+    /// Returns the error for a new job or file whose quota is used up, or that would use it for too long.
     fn refusal_by_quota(&self, submission: &Submission) -> Option<RequestError> {
         let of_person = Submitter::name_hash_of(&submission.spec).map(QuotaHolder::Person);
         let holder = if submission.file.is_some() { QuotaHolder::Files } else { of_person? };
+        // No command deletes an ended job, so its memory and its files would be lost to all others.
+        let max_ttl = self.config.retention.max(ALWAYS_ALLOWED_TTL);
+        if submission.spec.ttl.is_some_and(|ttl| ttl > max_ttl) {
+            let message = format!("must be at most {} with the role submit", humantime::format_duration(max_ttl));
+            return Some(InvalidField::new("ttl", message).into());
+        }
         let exceeded = self.records.quotas().exceeded(holder, false, self.config.capacity.memory.bytes)?;
         let (node, person) = (&self.membership.me().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
         let (message, hint) = match (holder, exceeded) {
