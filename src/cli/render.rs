@@ -147,12 +147,11 @@ impl Printer {
 
     /// Prints one JSON value in the requested format.
     pub(crate) fn json(self, value: &Value) -> io::Result<()> {
-        match self.form {
-            OutputForm::Jsonl => self.line(&value.to_string()),
-            OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Id => {
-                self.line(&format!("{value:#}"))
-            }
-        }
+        let text = match self.form {
+            OutputForm::Jsonl => value.to_string(),
+            OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Id => format!("{value:#}"),
+        };
+        self.line(&printable_json(text))
     }
 
     /// Prints a table: a header, and rows of cells that may be painted. `texts` names the columns of free text.
@@ -322,10 +321,29 @@ pub(crate) fn write_stderr(lines: &str) {
     let _ = BARS.suspend(|| io::stderr().write_all(lines.as_bytes()));
 }
 
+/// Whether a character controls a terminal, or changes the direction of writing so that a text looks like another one.
+fn is_control(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Escapes the control characters that JSON allows in its strings. The value stays the same.
+fn printable_json(json: String) -> String {
+    if json.is_ascii() {
+        return json;
+    }
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if !c.is_ascii() && is_control(c) {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
 /// Returns `text` with control characters escaped.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
-    // The others change the direction of writing, so that a text looks like another one.
-    let is_control = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if !text.chars().any(is_control) {
         return Cow::Borrowed(text);
     }
@@ -434,5 +452,10 @@ mod tests {
         let printer = Printer { columns: Some(30), ..Printer::plain(OutputForm::Table) };
         let text = printer.format_field("reason", 8, "no live node can run it: a has no gpu");
         assert_eq!(text, "reason    no live node can run\n          it: a has no gpu");
+    }
+
+    #[test]
+    fn json_has_no_control_characters_beyond_ascii() {
+        assert_eq!(printable_json("[\n\"ä\u{9b}2J\u{202e}\"]".to_owned()), "[\n\"ä\\u009b2J\\u202e\"]");
     }
 }
