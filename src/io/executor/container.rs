@@ -43,14 +43,14 @@ use tokio_util::task::AbortOnDropHandle;
 use super::docker::{self, call, error_text, status_of};
 use super::gpu_access::{self, GpuVariables};
 use super::identity::{Account, Identity, must_stay_apart, process_limit};
+use super::launch::{
+    AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, could_not_start, job_variables, node_cannot_start,
+};
 use super::log::AttemptLog;
 use super::pod_access;
 use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
-use super::process::{
-    AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, UNKILLABLE_TIMEOUT, account_of, could_not_start, job_variables,
-    node_cannot_start, read_checkpoint,
-};
+use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
 use super::work_dirs::WorkDir;
 use super::{Core, Pod, files, with_permit};
 use crate::io::crash_points::{self, CrashPoint};

@@ -30,9 +30,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::identity::Identity;
+use super::launch::{could_not_start, node_cannot_start};
 use super::log::AttemptLog;
 use super::pod_deadlines::Cause;
-use super::process::{could_not_start, node_cannot_start};
 use super::work_dirs::WorkDir;
 use super::{Core, Pod};
 use crate::model::blob::MAX_RESULT_BYTES;

@@ -45,6 +45,7 @@ mod guard_report;
 mod handler;
 mod identity;
 mod job_tasks;
+mod launch;
 mod leftovers;
 mod log;
 mod log_tail_upload;
@@ -376,7 +377,7 @@ impl Executor {
         let pod_api = PodApi::start(events.clone(), tracker.clone(), closing.clone())?;
         let core = Arc::new(Core {
             dev_null: fs::File::open("/dev/null")?,
-            inherited_environment: process::inherited_environment(),
+            inherited_environment: launch::inherited_environment(),
             work_dirs: WorkDirPool::new(layout.dir.join("tmp")),
             public_work_dirs: work_dirs::public_dir(&layout.dir, origin.directory, origin.start).map(WorkDirPool::new),
             guard_reports,
@@ -613,7 +614,7 @@ impl Core {
         let taken = if spec.user.is_some() { pool.take_unique() } else { pool.take() };
         taken.map_err(|error| {
             let dir = pool.dir().display();
-            process::node_cannot_start(&format!("cannot create a work directory for the job in {dir}: {error}"))
+            launch::node_cannot_start(&format!("cannot create a work directory for the job in {dir}: {error}"))
         })
     }
 

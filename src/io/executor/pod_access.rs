@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::process::{could_not_start, node_cannot_start};
+use super::launch::{could_not_start, node_cannot_start};
 use super::{Core, Pod};
 use crate::io::credentials::Credentials;
 use crate::model::id::ObjectId;

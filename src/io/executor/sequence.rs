@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
+use super::launch;
 use super::pod_deadlines::Cause;
-use super::process::{self, Spawned};
+use super::process::Spawned;
 use super::{Core, Executor, Pod, now, run_pod};
 use crate::protocol::effect::{PodEnd, PodEvent, PodStart};
 
@@ -77,7 +78,7 @@ fn run_briefly(core: &Core, pod: &Pod, start: &PodStart) -> Result<Spawned, PodE
     if pod.stop.is_cancelled() {
         return Err(Cause::Stopped.before_start());
     }
-    let mut spawned = process::spawn(core, pod, start, None, None)?;
+    let mut spawned = launch::spawn(core, pod, start, None, None)?;
     pod.session.mark_started();
     spawned.wait_briefly(MAX_POD_TIME);
     if spawned.has_exited {
