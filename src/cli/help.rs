@@ -268,7 +268,7 @@ In a terminal, `set` asks for the value and does not show it. All nodes store th
 
 pub(crate) const LOGIN: &str = "\
 Examples:
-  flockwork login fwt_m2q9...@10.0.0.1:7070  # from `flockwork token create`
+  echo fwt_m2q9...@10.0.0.1:7070 | flockwork login  # as `token create` says
   flockwork run -- hostname
   flockwork logout                          # use the nodes of this machine
 

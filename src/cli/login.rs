@@ -175,7 +175,8 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
                         printable(name),
                         created.ends_at
                     ));
-                    printer.line(&format!("flockwork login {}", created.login))?;
+                    // Other users of a machine can see the arguments of a program, but not those of the shell's `echo`.
+                    printer.line(&format!("echo {} | flockwork login", created.login))?;
                     let addresses = created.login.split_once('@').map_or("", |(_, addresses)| addresses);
                     if addresses.split(',').all(is_loopback) {
                         note(
@@ -245,6 +246,7 @@ pub(crate) async fn curl_config(session: &Session) -> Outcome {
         "# Use: curl -K THIS_FILE https://{}/v1/jobs\n\
          # `insecure` only means that no certificate authority is asked. curl accepts the keys below, and no others.\n\
          insecure\n\
+         proto = \"=https\"\n\
          pinnedpubkey = \"{}\"\n\
          header = \"Authorization: Bearer {}\"",
         session.addresses.value.first().map_or("HOST:PORT", |address| address.trim_start_matches("https://")),

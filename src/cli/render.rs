@@ -139,7 +139,7 @@ impl Printer {
     pub(crate) fn line(self, text: &str) -> io::Result<()> {
         BARS.suspend(|| {
             let mut out = io::stdout().lock();
-            out.write_all(text.as_bytes())?;
+            out.write_all(printable_json(text).as_bytes())?;
             out.write_all(b"\n")?;
             out.flush()
         })
@@ -151,7 +151,7 @@ impl Printer {
             OutputForm::Jsonl => value.to_string(),
             OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Id => format!("{value:#}"),
         };
-        self.line(&printable_json(text))
+        self.line(&text)
     }
 
     /// Prints a table: a header, and rows of cells that may be painted. `texts` names the columns of free text.
@@ -326,10 +326,11 @@ fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes the control characters that JSON allows in its strings. The value stays the same.
-fn printable_json(json: String) -> String {
+/// Escapes the control characters that JSON allows in its strings. The value stays the same. Other texts contain none
+/// of them after [`printable`].
+fn printable_json(json: &str) -> Cow<'_, str> {
     if json.is_ascii() {
-        return json;
+        return Cow::Borrowed(json);
     }
     let mut escaped = String::with_capacity(json.len());
     for c in json.chars() {
@@ -339,7 +340,7 @@ fn printable_json(json: String) -> String {
             escaped.push(c);
         }
     }
-    escaped
+    Cow::Owned(escaped)
 }
 
 /// Returns `text` with control characters escaped.
@@ -456,6 +457,6 @@ mod tests {
 
     #[test]
     fn json_has_no_control_characters_beyond_ascii() {
-        assert_eq!(printable_json("[\n\"ä\u{9b}2J\u{202e}\"]".to_owned()), "[\n\"ä\\u009b2J\\u202e\"]");
+        assert_eq!(printable_json("[\n\"ä\u{9b}2J\u{202e}\"]"), "[\n\"ä\\u009b2J\\u202e\"]");
     }
 }

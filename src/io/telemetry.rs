@@ -7,13 +7,17 @@
 //! - A panic still unwinds only its task or thread.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
+use std::fmt;
 use std::io::IsTerminal;
 use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tracing::Subscriber;
+use tracing::field::Field;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// The environment variable that selects which events are logged.
@@ -81,9 +85,23 @@ where
     // has just failed, and the attempt would panic.
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).log_internal_errors(false);
     match format {
-        LogFormat::Text => Box::new(builder.compact().with_ansi(colour).finish()),
+        LogFormat::Text => {
+            Box::new(builder.compact().fmt_fields(debug_fn(write_field).delimited(" ")).with_ansi(colour).finish())
+        }
         LogFormat::Json => Box::new(builder.json().flatten_event(true).finish()),
     }
+}
+
+/// Writes a field of the text log. Its value can come from any program that connects to the node. So control characters are
+/// escaped, which could forge a line or control a terminal.
+fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+    match field.name() {
+        "message" => {}
+        "backtrace" => return write!(line, "{field}={value:?}"),
+        _ => write!(line, "{field}=")?,
+    }
+    let write = |c: char| if c.is_control() { write!(line, "{}", c.escape_default()) } else { line.write_char(c) };
+    format!("{value:?}").chars().try_for_each(write)
 }
 
 fn log_panic(panic: &PanicHookInfo<'_>) {
@@ -156,5 +174,11 @@ mod tests {
     fn error_names_the_invalid_filter() {
         let error = filter("flockwork=loud").unwrap_err().to_string();
         assert!(error.contains("FLOCKWORK_LOG=flockwork=loud"), "{error}");
+    }
+
+    #[test]
+    fn value_cannot_forge_a_line_of_the_text_log() {
+        let text = logged(LogFormat::Text, "", || tracing::warn!(error = %"a\n\u{1b}[2J", "refused {}", "b\r"));
+        assert!(text.ends_with("refused b\\r error=a\\n\\u{1b}[2J\n"), "{text}");
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of who may use a node, and which nodes belong to a cluster.
 
 use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -222,9 +223,7 @@ async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
     cluster.job_where(0, &other, |job| job["state"] == "running").await;
     // Each line must be an error, except the first and the last one.
     let script = "id -u
-        cat $DATA/node-key $DATA/roster 2>&1 | grep -v denied
         cat /proc/[0-9]*/environ 2>/dev/null | grep -a -o geheim
-        ls $DATA/pods 2>/dev/null
         kill -9 $NODE 2>/dev/null && echo killed
         grep 'NoNewPrivs:.0' /proc/self/status
         [ $(cut -d ' ' -f 6 /proc/$$/stat) = $$ ] || echo its session has other processes
@@ -232,7 +231,7 @@ async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
         (env -i setsid sleep 3131 > /dev/null 2>&1 &)
         ipcmk -M 4096 > /dev/null; mkdir -p /dev/shm/$FLOCKWORK_JOB_ID/dir
         touch $TMPDIR/file && echo 7 > $FLOCKWORK_RESULT_FILE && cat /proc/self/oom_score_adj";
-    let env = json!({"DATA": cluster.node(0).data_dir(), "NODE": cluster.pid(0).to_string(),
+    let env = json!({"NODE": cluster.pid(0).to_string(),
         "API": cluster.node(0).http_addr()});
     let (job, output) = run(json!({"command": ["sh", "-c", script], "env": env})).await;
     let lines: Vec<&str> = output.lines().collect();
@@ -243,9 +242,13 @@ async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
     assert!(!shared.contains(lines[0]), "the shared memory of the job is left: {shared}");
     assert!(!Path::new("/dev/shm").join(text(&job["id"])).exists());
 
-    // A file of the node is no output of the job.
-    let steal = json!({"command": ["true"], "cwd": cluster.node(0).data_dir(), "files_out": ["node-key"]});
-    let (job, _) = run(steal).await;
+    // The data directory is below /tmp, so only a job with a named user sees it. Its files are no output of the job.
+    let create = ["token", "create", "bea", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
+    let bea: Token = cluster.flockwork(&[0], &create).await.success().trim().parse().unwrap();
+    let read = ["sh", "-c", "(cat node-key roster; ls pods) 2>&1 | grep -c denied"];
+    let steal = json!({"command": read, "cwd": cluster.node(0).data_dir(), "files_out": ["node-key"]});
+    let job = cluster.ended(0, &text(&submit_with(&cluster, &bea, steal).await.1["id"])).await;
+    assert_eq!(cluster.output(0, &text(&job["id"])).await, "3\n", "{job}");
     let files = cluster.get(0, &format!("/v1/jobs/{}/files", text(&job["id"]))).await.1;
     assert!(!files.to_string().contains("node-key"), "{files}");
 
@@ -699,6 +702,13 @@ async fn array_with_large_tasks_waits_when_their_memory_is_used_up() {
     assert_eq!((status, &refused["error"]["field"]), (422, &json!("ttl")), "{refused}");
 }
 
+/// Creates a directory to which all jobs can write, also those with their own `/tmp`.
+fn public_dir() -> tempfile::TempDir {
+    let dir = tempfile::tempdir_in("/var/cache").unwrap();
+    std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o1777)).unwrap();
+    dir
+}
+
 #[tokio::test]
 async fn jobs_use_no_programs_that_the_job_of_another_person_has_planted() {
     if !rustix::process::geteuid().is_root() {
@@ -707,9 +717,10 @@ async fn jobs_use_no_programs_that_the_job_of_another_person_has_planted() {
     }
     let cluster = Cluster::of(1).await;
     let eve = create_token(&cluster, "eve", "submit").await;
-    let plant = "mkdir /tmp/$FLOCKWORK_JOB_ID && cp /bin/true /tmp/$FLOCKWORK_JOB_ID && sleep 600";
-    let (_, planter) = submit_with(&cluster, &eve, json!({"command": ["sh", "-c", plant]})).await;
-    let (planter, dir) = (text(&planter["id"]), format!("/tmp/{}", text(&planter["id"])));
+    let public = public_dir();
+    let dir = format!("{}/project", public.path().display());
+    let plant = format!("mkdir {dir} && cp /bin/true {dir} && sleep 600");
+    let planter = text(&submit_with(&cluster, &eve, json!({"command": ["sh", "-c", plant]})).await.1["id"]);
     let program = format!("{dir}/true");
     eventually("the program is planted", seconds(10), async || {
         std::fs::metadata(&program).map(drop).map_err(|error| error.to_string())
@@ -773,21 +784,19 @@ async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
 }
 
 #[tokio::test]
-async fn files_that_one_isolated_job_hides_in_the_directory_of_another_are_deleted() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can run jobs as other OS users");
+async fn isolated_job_shares_neither_temporary_files_nor_the_list_of_processes() {
+    if !Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|ran| ran.status.success()) {
+        eprintln!("skipped: this user may not create namespaces");
         return;
     }
     let cluster = Cluster::of(1).await;
-    let dir = format!("/dev/shm/flockwork-test-{}", cluster.pid(0));
-    let scripts = [
-        format!("mkdir -m 777 {dir} && until [ -e {dir}/done ]; do sleep 0.05; done"),
-        format!("until mkdir -m 700 {dir}/private; do sleep 0.05; done; touch {dir}/private/file {dir}/done"),
-    ];
-    let specs = scripts.map(|script| json!({"command": ["sh", "-c", script], "user": "isolated"}));
-    cluster.all_ended(0, &cluster.submit_all(0, &specs, false).await).await;
-    eventually("the directory is deleted", seconds(10), async || {
-        if Path::new(&dir).exists() { Err(dir.clone()) } else { Ok(()) }
-    })
-    .await;
+    let shared = tempfile::tempdir_in("/tmp").unwrap();
+    let script =
+        format!("touch /tmp/a /var/tmp/b /dev/shm/c; ls /tmp /var/tmp /dev/shm; test ! -e /proc/{}", cluster.pid(0));
+    let id = cluster.submit(0, json!({"command": ["sh", "-c", script], "user": "isolated"})).await;
+    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+    assert_eq!(cluster.output(0, &id).await, "/dev/shm:\nc\n\n/tmp:\na\n\n/var/tmp:\nb\n");
+    let id = cluster.submit(0, json!({"command": ["true"], "user": "isolated", "cwd": shared.path()})).await;
+    let job = cluster.ended(0, &id).await;
+    assert!(text(&job["reason"]).contains("isolated jobs do not share"), "{job}");
 }

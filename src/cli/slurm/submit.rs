@@ -145,9 +145,12 @@ async fn spec_of(
         ("SLURM_CPUS_PER_TASK", flags.cpus_per_task.unwrap_or(1).to_string()),
         ("SLURM_CPUS_ON_NODE", cpus.to_string()),
     ];
-    // The node checks search paths, but sees only those in `env`. It needs its own `PATH` to start the job.
+    // The node checks search paths, but sees only those in the spec.
     let (mut env, environment): (BTreeMap<_, _>, _) =
-        environment.into_iter().partition(|(name, _)| name != "PATH" && SEARCH_PATH_VARIABLES.contains(&name.as_str()));
+        environment.into_iter().partition(|(name, _)| SEARCH_PATH_VARIABLES.contains(&name.as_str()));
+    let mut submitter_env = if has_path { context.submitter_env } else { BTreeMap::new() };
+    // The node adds its own directories to this `PATH`, because the job needs them to start.
+    submitter_env.extend(env.remove_entry("PATH"));
     env.insert("SLURM_JOB_USER".to_owned(), user());
     job.environment = environment;
     job.environment.extend(variables.map(|(name, value)| (name.to_owned(), value)));
@@ -191,7 +194,7 @@ async fn spec_of(
         env,
         stdin: Some(Stdin(serde_json::to_vec(&job)?)),
         cwd: context.cwd,
-        submitter_env: if has_path { context.submitter_env } else { BTreeMap::new() },
+        submitter_env,
         cpus: if has_cpus { Cpus::whole(cpus) } else { Cpus::default() },
         memory: Memory { bytes: memory },
         gpus: Gpus { millis: gpus.saturating_mul(1_000) },

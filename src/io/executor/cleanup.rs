@@ -29,9 +29,9 @@ const ESCAPE_SEARCH_DELAY: Duration = Duration::from_secs(1);
 /// fiftieth of one CPU, even with many processes.
 const ESCAPE_SEARCH_IDLE_FACTOR: u32 = 50;
 
-/// How often leftover processes of an earlier start are searched until none is found, and the interval between two
-/// searches.
-const MAX_LEFTOVER_SEARCHES: u32 = 100;
+/// How long leftover processes of an earlier start are searched until none is found, and the interval between two
+/// searches. The job of another node can start processes with their marker without end.
+const LEFTOVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 const SEARCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long the start of a node waits for the removal of earlier work directories.
@@ -43,8 +43,8 @@ impl Executor {
     pub async fn reap_leftovers(&self) -> Vec<AttemptKey> {
         let (core, origin) = (Arc::clone(&self.core), self.core.origin.clone());
         let reaping = tokio::task::spawn_blocking(move || {
-            let mut keys = Vec::new();
-            for _ in 0..MAX_LEFTOVER_SEARCHES {
+            let (mut keys, begun) = (Vec::new(), std::time::Instant::now());
+            while begun.elapsed() < LEFTOVER_SEARCH_TIMEOUT {
                 // A killed process can be found again until it has ended. A process that was forking when it was killed
                 // leaves a child.
                 let found = pod_marker::kill_marked(|mark| {

@@ -546,7 +546,7 @@ impl GuardState {
         let marks: Vec<&PodMarker> =
             leased.iter().map(|(_, mark)| mark).chain(containers.iter().map(|(_, m)| m)).collect();
         for base in &self.control_groups {
-            marks.iter().for_each(|mark| pod_cgroups::kill_all_in(&base.join(pod_cgroups::name_of(&mark.key))));
+            marks.iter().for_each(|mark| pod_cgroups::kill_pod_in(base, &mark.key));
         }
         // A process that was forking when its group was killed leaves a child.
         for _ in 0..MAX_SEARCHES {

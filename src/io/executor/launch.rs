@@ -25,8 +25,9 @@ use super::planted_paths::OtherUsers;
 use super::pod_access;
 use super::pod_cgroups::{self, CgroupLimits, PodCgroup, PodCgroups};
 use super::pod_marker::PodMarker;
+use super::private_mounts::PrivateMounts;
 use super::process::{Spawned, kill};
-use super::start_dir::{self, MAX_PATH_DIRS, StartDir};
+use super::start_dir::{self, HIDDEN, MAX_PATH_DIRS, StartDir};
 use super::work_dirs::{WorkDir, paths_below};
 use super::{Core, GuardProgram, Pod, job_tasks, streams};
 use crate::io::crash_points::{self, CrashPoint};
@@ -96,6 +97,7 @@ pub(super) fn spawn(
     }
     let account = account?;
     let access = pod_access::variables(core, pod, start.key.job, spec, account.is_some())?;
+    let mut mounts = None;
     if let Some(account) = &account {
         // `user` is set only here.
         let _ = pod.user.set(account.identity);
@@ -106,6 +108,11 @@ pub(super) fn spawn(
         if let Err(error) = account.identity.owns(&owned).and_then(|()| reachable()) {
             return Err(could_not_start(126, format!("this node cannot run the job as another user: {error}")));
         }
+        if identity::must_stay_apart(spec) {
+            let [_, work_dir] = &above;
+            mounts = PrivateMounts::prepare(account.identity, work_dir)
+                .map_err(|error| node_cannot_start(&format!("cannot create the job's own /tmp: {error}")))?;
+        }
     }
     let node = &core.config.node_name;
     let uid = account.as_ref().map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.identity.uid);
@@ -113,7 +120,7 @@ pub(super) fn spawn(
         core.config.credentials.as_ref().and_then(|credentials| OtherUsers::new(uid, credentials.tokens_ever_made()));
     let choose = || {
         let others = others.as_ref();
-        let start_dir = StartDir::choose(spec, &own, node, others);
+        let start_dir = StartDir::choose(spec, &own, node, others, mounts.as_ref());
         (start_dir, others.map(|others| others.safe_search_paths(spec)).unwrap_or_default())
     };
     let (chosen, safe_paths) = match &account {
@@ -125,7 +132,7 @@ pub(super) fn spawn(
     };
     let mut start_dir = chosen.map_err(|why| could_not_start(126, why))?;
     let path = search_path(core, spec, &safe_paths);
-    let launch = Launch { core, pod, start, account, variables, access, path, safe_paths, others, own: &own };
+    let launch = Launch { core, pod, start, account, variables, access, path, safe_paths, others, mounts, own: &own };
     let mut launched = launch.start_in(&start_dir.path);
     if let (Err(NotStarted::NoEntry(user)), Some(cwd)) = (&launched, &spec.cwd)
         && spec.cwd_optional
@@ -188,6 +195,7 @@ struct Launch<'a> {
     /// The values that replace search paths of the job, because the jobs of `others` may control some entries.
     safe_paths: BTreeMap<&'static str, String>,
     others: Option<OtherUsers>,
+    mounts: Option<PrivateMounts>,
     /// The job's directory within the attempt's work directory.
     own: &'a Path,
 }
@@ -241,6 +249,9 @@ impl Launch<'_> {
             let _ = pod.memory_kills.set(count);
         }
         let control = control_group(core, start, identity, &mut command)?;
+        if let Some(mounts) = self.mounts.clone() {
+            mounts.apply(&mut command);
+        }
         identity::apply(&mut command, spec, identity, cwd, core.share_of_processes);
         let leased = spec.on_partition == OnPartition::Pause;
         crash_points::pass(CrashPoint::Launch);
@@ -259,6 +270,9 @@ impl Launch<'_> {
                     Some(user) if identity::is_refused_entry(&error) => return Err(NotStarted::NoEntry(user.clone())),
                     Some(user) if error.kind() == ErrorKind::PermissionDenied => {
                         could_not_start(126, format!("`{user}` may not execute {}: {error}", program.display()))
+                    }
+                    _ if self.mounts.as_ref().is_some_and(|mounts| mounts.hide(&program)) => {
+                        could_not_start(127, format!("{} {HIDDEN}: send it with --in", program.display()))
                     }
                     _ => spawn_failure(&error, name, &program),
                 };

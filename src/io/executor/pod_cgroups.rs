@@ -132,6 +132,11 @@ pub(super) fn name_of(key: &AttemptKey) -> String {
     format!("{}.{}", key.job, pod_marker::claim_name(key.claim))
 }
 
+/// Kills all processes in the group of a pod, if it has one below `base`. Blocks.
+pub(super) fn kill_pod_in(base: &Path, key: &AttemptKey) {
+    [base, &base.join(OTHERS)].iter().for_each(|parent| kill_all_in(&parent.join(name_of(key))));
+}
+
 impl PodCgroups {
     /// Finds out whether this node can make control groups.
     ///

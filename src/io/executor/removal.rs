@@ -187,4 +187,12 @@ mod tests {
         assert!(other.path().join("file").exists());
         assert_eq!(remove(&dir.join("none")).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
+
+    #[test]
+    fn directory_of_another_owner_keeps_its_files() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
+        assert_eq!(remove_if_owned(dir.path(), |_| false).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(remove_if_owned(dir.path(), |_| true).unwrap(), 1);
+    }
 }

@@ -14,10 +14,14 @@ use std::path::{Path, PathBuf};
 
 use super::identity::may_execute;
 use super::planted_paths::OtherUsers;
+use super::private_mounts::PrivateMounts;
 use crate::model::spec::Spec;
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
 pub(super) const MAX_PATH_DIRS: usize = 256;
+
+/// Says that a path is below a directory that [`PrivateMounts`] replaces.
+pub(super) const HIDDEN: &str = "is in a temporary directory, which isolated jobs do not share";
 
 /// The directory in which a process starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,9 +37,16 @@ impl StartDir {
     ///
     /// # Errors
     /// A text for people, if the node does not have the directory that the job needs.
-    pub(super) fn choose(spec: &Spec, own: &Path, node: &str, others: Option<&OtherUsers>) -> Result<Self, String> {
+    pub(super) fn choose(
+        spec: &Spec,
+        own: &Path,
+        node: &str,
+        others: Option<&OtherUsers>,
+        mounts: Option<&PrivateMounts>,
+    ) -> Result<Self, String> {
         let Some(cwd) = &spec.cwd else { return Ok(Self { path: own.to_owned(), instead_because: None }) };
         let checked = match check(Path::new(cwd)) {
+            _ if mounts.is_some_and(|mounts| mounts.hide(Path::new(cwd))) => Err(DirError::Hidden),
             Ok(()) | Err(DirError::Forbidden) if others.is_some_and(|others| others.may_control(Path::new(cwd))) => {
                 Err(DirError::Planted)
             }
@@ -63,6 +74,7 @@ enum DirError {
     NoDirectory,
     Forbidden,
     Planted,
+    Hidden,
 }
 
 impl DirError {
@@ -72,6 +84,7 @@ impl DirError {
             Self::NoDirectory => "is not a directory",
             Self::Forbidden => "cannot be entered",
             Self::Planted => "belongs to the jobs of another person",
+            Self::Hidden => HIDDEN,
         }
     }
 }
@@ -110,7 +123,7 @@ mod tests {
         let own = Path::new("/own");
         let (there, missing) = (dir.path().to_str().unwrap().to_owned(), "/no/such/dir".to_owned());
         let choose = |cwd: &str, cwd_optional| {
-            StartDir::choose(&Spec { cwd: Some(cwd.to_owned()), cwd_optional, ..Spec::default() }, own, "b", None)
+            StartDir::choose(&Spec { cwd: Some(cwd.to_owned()), cwd_optional, ..Spec::default() }, own, "b", None, None)
         };
         assert_eq!(choose(&there, true), Ok(StartDir { path: there.clone().into(), instead_because: None }));
         let because = "/no/such/dir does not exist on node b".to_owned();
@@ -119,7 +132,7 @@ mod tests {
         for wrong in [&missing, "/dev/null"] {
             assert!(choose(wrong, false).unwrap_err().contains(wrong));
         }
-        assert_eq!(StartDir::choose(&Spec::default(), own, "b", None).unwrap().path, own);
+        assert_eq!(StartDir::choose(&Spec::default(), own, "b", None, None).unwrap().path, own);
     }
 
     #[test]

@@ -1,0 +1,108 @@
+//! Gives the job of another person its own view of `/proc` and of the directories that all users share.
+//!
+//! | what | for which jobs | why |
+//! |---|---|---|
+//! | `/proc` shows only processes of the job's user | all that must stay apart | arguments can contain tokens and passwords |
+//! | own `/tmp` and `/var/tmp` | isolated ones | they could plant programs there for other jobs |
+//! | own `/dev/shm` and System V objects | isolated ones | their memory would outlive the job |
+//!
+//! systemd does the same with `ProtectProc=`, `PrivateTmp=` and `PrivateIPC=`. A node in a container usually may not create
+//! namespaces. Then only `planted_paths` and `leftovers` protect other jobs.
+
+use std::ffi::{CStr, CString};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::sync::LazyLock;
+
+use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind, mount_change};
+use rustix::thread::UnshareFlags;
+
+use super::identity::Identity;
+
+/// The directories that are replaced, with the names of their replacements in the work directory.
+const TEMPORARY_DIRS: [(&CStr, &str); 2] = [(c"/tmp", "tmp"), (c"/var/tmp", "var-tmp")];
+
+const SHARED_MEMORY_DIR: &CStr = c"/dev/shm";
+
+/// Whether this node may create namespaces. Only the thread that tries it enters one.
+static ARE_POSSIBLE: LazyLock<bool> = LazyLock::new(|| {
+    let trying = std::thread::Builder::new().name("namespace".to_owned()).spawn(enter_mount_namespace);
+    // Without a thread, the starts show it.
+    trying.map_or(true, |thread| thread.join().is_ok_and(|entered| entered.is_ok()))
+});
+
+/// The mounts of one job.
+#[derive(Debug, Clone)]
+pub(super) struct PrivateMounts {
+    /// The replacements for [`TEMPORARY_DIRS`]. Empty if the user is not isolated.
+    temporary: Vec<CString>,
+}
+
+impl PrivateMounts {
+    /// Creates the directories of a job in its work directory. Returns `None` if this node may not mount. Blocks.
+    ///
+    /// # Errors
+    /// A directory cannot be created.
+    pub(super) fn prepare(user: Identity, work_dir: &Path) -> io::Result<Option<Self>> {
+        if !*ARE_POSSIBLE {
+            return Ok(None);
+        }
+        let mut temporary = Vec::new();
+        for (_, name) in TEMPORARY_DIRS.into_iter().filter(|_| user.is_isolated()) {
+            let dir = work_dir.join(name);
+            DirBuilder::new().mode(0o700).create(&dir)?;
+            user.owns(std::slice::from_ref(&dir))?;
+            temporary.push(CString::new(dir.into_os_string().into_vec())?);
+        }
+        Ok(Some(Self { temporary }))
+    }
+
+    /// Whether the job does not see this path of the node. Links are not followed.
+    pub(super) fn hide(&self, path: &Path) -> bool {
+        let mut replaced = TEMPORARY_DIRS.into_iter().map(|(dir, _)| dir).chain([SHARED_MEMORY_DIR]);
+        !self.temporary.is_empty() && replaced.any(|dir| path.starts_with(&*dir.to_string_lossy()))
+    }
+
+    /// Makes `command` start with these mounts. Call this before the steps that change its user.
+    pub(super) fn apply(self, command: &mut Command) {
+        let in_child = move || {
+            enter_mount_namespace()?;
+            // A machine may lack one of the directories, and Linux before 5.8 does not know the option for `/proc`.
+            let flags = MountFlags::NOSUID | MountFlags::NODEV;
+            let _ = mount(c"proc", c"/proc", c"proc", flags | MountFlags::NOEXEC, c"hidepid=invisible");
+            for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
+                let _ = mount_bind(own.as_c_str(), shared);
+            }
+            if !self.temporary.is_empty() {
+                let _ = mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None);
+                let _ = unshare(UnshareFlags::NEWIPC);
+            }
+            Ok(())
+        };
+        #[expect(
+            unsafe_code,
+            reason = "between fork and exec only system calls are made; nothing is allocated or locked"
+        )]
+        // SAFETY: `unshare` and `mount` are async-signal-safe, and the closure uses only values from before the fork.
+        unsafe {
+            command.pre_exec(in_child);
+        }
+    }
+}
+
+/// Moves this thread into a namespace that gets later mounts of the machine, and passes on none of its own.
+fn enter_mount_namespace() -> io::Result<()> {
+    unshare(UnshareFlags::NEWNS)?;
+    Ok(mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
+}
+
+#[expect(unsafe_code, reason = "rustix marks this call as unsafe for one flag")]
+fn unshare(namespace: UnshareFlags) -> io::Result<()> {
+    // SAFETY: only `UnshareFlags::FILES` can make descriptors invalid, and no caller passes it.
+    Ok(unsafe { rustix::thread::unshare_unsafe(namespace) }?)
+}
