@@ -799,4 +799,12 @@ async fn isolated_job_shares_neither_temporary_files_nor_the_list_of_processes()
     let id = cluster.submit(0, json!({"command": ["true"], "user": "isolated", "cwd": shared.path()})).await;
     let job = cluster.ended(0, &id).await;
     assert!(text(&job["reason"]).contains("isolated jobs do not share"), "{job}");
+
+    let scratch = tempfile::Builder::new().prefix("scratch").tempfile_in("/dev/shm").unwrap();
+    std::fs::set_permissions(&scratch, std::fs::Permissions::from_mode(0o644)).unwrap();
+    let spec = json!({"command": ["true"], "user": "isolated", "cwd": "/dev", "files_out": ["shm/scratch*"]});
+    let id = cluster.submit(0, spec).await;
+    cluster.ended(0, &id).await;
+    let files = cluster.get(0, &format!("/v1/jobs/{id}/files")).await.1;
+    assert!(!files.to_string().contains("scratch"), "{files}");
 }

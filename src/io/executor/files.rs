@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -209,15 +209,19 @@ pub(super) async fn save(
         storing.push(async move {
             let failed = |error: &dyn std::fmt::Display| format!("`{path}` cannot be stored: {error}");
             // A job can leave more files than the node may open at once.
-            let OpenContent { content, bytes, executable } = match content {
-                Content::Log(content) => Ok(OpenContent { content, bytes: 0, executable: false }),
-                Content::Result(file) => OpenContent::of(file).map(|open| OpenContent { executable: false, ..open }),
+            let opened = match content {
+                Content::Log(content) => Ok(Some(OpenContent { content, bytes: 0, executable: false })),
+                Content::Result(file) => {
+                    OpenContent::of(file).map(|open| Some(OpenContent { executable: false, ..open }))
+                }
                 Content::OutputFile => {
                     let path = path.clone();
-                    with_rights_of(user, move || OpenContent::of(open_below(&dir, Path::new(&path))?)).await
+                    with_rights_of(user, move || open_output(&dir, Path::new(&path), user)).await
                 }
-            }
-            .map_err(|error| failed(&error))?;
+            };
+            let Some(OpenContent { content, bytes, executable }) = opened.map_err(|error| failed(&error))? else {
+                return Ok(None);
+            };
             let _turn = if bytes > PIECE_BYTES as u64 { Some(large_file_turn.lock().await) } else { None };
             match store.store(content).await {
                 Ok(stored) => Ok(Some((path, FileRef { executable, ..stored }))),
@@ -314,6 +318,15 @@ impl OpenContent {
         let executable = found.permissions().mode() & 0o100 != 0;
         Ok(Self { content: Box::new(tokio::fs::File::from_std(file)), bytes: found.len(), executable })
     }
+}
+
+/// Opens an output file. Returns `None` if the job is isolated and has not created it: the node sees directories that are hidden
+/// from the job, such as the `/tmp` of the machine.
+fn open_output(dir: &Path, path: &Path, user: Option<Identity>) -> io::Result<Option<OpenContent>> {
+    let file = open_below(dir, path)?;
+    let owner = file.metadata()?.uid();
+    let is_of_others = user.is_some_and(|user| user.is_isolated() && user.uid != owner);
+    (!is_of_others).then(|| OpenContent::of(file)).transpose()
 }
 
 /// Returns the files below `dir` that match one of the patterns, or are in a directory that does. Blocks.

@@ -25,7 +25,7 @@ use rustix::net::sockopt::socket_type;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
 use super::socket_pairs::SocketPairs;
-use super::{keyrings, proc_files};
+use super::{proc_files, system_calls};
 use crate::io::{machine, private};
 use crate::model::resources::Memory;
 use crate::model::spec::{ISOLATED_USER, Limit, Spec};
@@ -332,7 +332,7 @@ pub(super) fn apply(
         }
         close_files_of_node(command);
         become_user(command, identity);
-        keyrings::leave(command);
+        leave_keyring(command);
         enter_as_user(command, cwd);
     } else {
         command.current_dir(cwd);
@@ -341,7 +341,7 @@ pub(super) fn apply(
         forbid_new_rights(command);
     }
     if identity.is_some_and(Identity::is_isolated) {
-        keyrings::forbid(command);
+        system_calls::restrict(command);
     }
     if *HAS_TERMINAL && identity.is_none() {
         leave_terminal(command);
@@ -540,6 +540,20 @@ fn become_user(command: &mut Command, Identity { uid, gid }: Identity) {
     // SAFETY: these system calls are async-signal-safe. The new process has only one thread.
     unsafe {
         command.pre_exec(in_child);
+    }
+}
+
+/// Gives the process a new session keyring, which belongs to its user. It would otherwise share that of the node with all
+/// jobs, and could read the keys in it.
+fn leave_keyring(command: &mut Command) {
+    #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
+    // SAFETY: `keyctl` is async-signal-safe, and this command uses no memory of the process.
+    unsafe {
+        command.pre_exec(|| {
+            // Containers often forbid this call, to their jobs too. Then no job can read a keyring.
+            libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<libc::c_char>());
+            Ok(())
+        });
     }
 }
 

@@ -45,7 +45,6 @@ mod guard_report;
 mod handler;
 mod identity;
 mod job_tasks;
-mod keyrings;
 mod launch;
 mod leftovers;
 mod log;
@@ -68,6 +67,7 @@ mod socket_pairs;
 mod start_dir;
 mod starting;
 mod streams;
+mod system_calls;
 mod work_dirs;
 
 use std::collections::{BTreeMap, HashSet};

@@ -3,8 +3,8 @@
 //! | what | for which jobs | why |
 //! |---|---|---|
 //! | `/proc` shows only processes of the job's user | all that must stay apart | arguments can contain tokens and passwords |
-//! | own `/tmp` and `/var/tmp` | isolated ones | they could plant programs there for other jobs |
-//! | own `/dev/shm` and System V objects | isolated ones | their memory would outlive the job |
+//! | own `/tmp`, `/var/tmp` and `/run/lock` | isolated ones | they could plant programs there for other jobs |
+//! | own `/dev/shm`, message queues and System V objects | isolated ones | their memory would outlive the job |
 //!
 //! systemd does the same with `ProtectProc=`, `PrivateTmp=` and `PrivateIPC=`. A node in a container usually may not create
 //! namespaces. Then only `planted_paths` and `leftovers` protect other jobs.
@@ -25,13 +25,21 @@ use rustix::thread::UnshareFlags;
 use super::identity::Identity;
 
 /// The directories that are replaced, with the names of their replacements in the work directory.
-const TEMPORARY_DIRS: [(&CStr, &str); 2] = [(c"/tmp", "tmp"), (c"/var/tmp", "var-tmp")];
+const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", "tmp"), (c"/var/tmp", "var-tmp"), (c"/run/lock", "lock")];
 
 const SHARED_MEMORY_DIR: &CStr = c"/dev/shm";
 
 /// Whether this node may create namespaces. Only the thread that tries it enters one.
 static ARE_POSSIBLE: LazyLock<bool> = LazyLock::new(|| {
-    let trying = std::thread::Builder::new().name("namespace".to_owned()).spawn(enter_mount_namespace);
+    let try_both = || {
+        let warn = |error: &io::Error| tracing::warn!(%error, "isolated jobs share /tmp and /proc with all others");
+        enter_mount_namespace().inspect_err(warn)?;
+        if let Err(error) = hide_other_processes() {
+            tracing::warn!(%error, "jobs of other people can see the arguments of all processes");
+        }
+        io::Result::Ok(())
+    };
+    let trying = std::thread::Builder::new().name("namespace".to_owned()).spawn(try_both);
     // Without a thread, the starts show it.
     trying.map_or(true, |thread| thread.join().is_ok_and(|entered| entered.is_ok()))
 });
@@ -72,15 +80,16 @@ impl PrivateMounts {
     pub(super) fn apply(self, command: &mut Command) {
         let in_child = move || {
             enter_mount_namespace()?;
-            // A machine may lack one of the directories, and Linux before 5.8 does not know the option for `/proc`.
-            let flags = MountFlags::NOSUID | MountFlags::NODEV;
-            let _ = mount(c"proc", c"/proc", c"proc", flags | MountFlags::NOEXEC, c"hidepid=invisible");
+            // A machine may lack one of the directories. `ARE_POSSIBLE` reports a failure for `/proc`.
+            let _ = hide_other_processes();
             for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
                 let _ = mount_bind(own.as_c_str(), shared);
             }
             if !self.temporary.is_empty() {
+                let flags = MountFlags::NOSUID | MountFlags::NODEV;
                 let _ = mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None);
                 let _ = unshare(UnshareFlags::NEWIPC);
+                let _ = mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None);
             }
             Ok(())
         };
@@ -99,6 +108,12 @@ impl PrivateMounts {
 fn enter_mount_namespace() -> io::Result<()> {
     unshare(UnshareFlags::NEWNS)?;
     Ok(mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
+}
+
+/// Fails on Linux before 5.8, and in containers that cover parts of `/proc`.
+fn hide_other_processes() -> io::Result<()> {
+    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    Ok(mount(c"proc", c"/proc", c"proc", flags, c"hidepid=invisible")?)
 }
 
 #[expect(unsafe_code, reason = "rustix marks this call as unsafe for one flag")]

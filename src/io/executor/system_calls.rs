@@ -1,0 +1,125 @@
+//! Forbids the system calls with which an isolated job could slow its machine for all others.
+//!
+//! | call | why |
+//! |---|---|
+//! | those for keys, see keyrings(7) | Keys stay until the machine restarts, and each new user has a new quota. |
+//! | creating a user namespace | In it, a job can copy thousands of mounts, while the starts of others wait for the lock. |
+//!
+//! Docker forbids the same calls by default.
+
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use libc::{
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, sock_filter,
+};
+
+/// The numbers of the calls in one instruction set.
+struct Calls {
+    /// The `AUDIT_ARCH_*` of the instruction set.
+    arch: u32,
+    /// `request_key` and `keyctl` have the next two numbers.
+    add_key: u32,
+    clone: u32,
+    unshare: u32,
+}
+
+/// x86_64, i386, aarch64 and arm. A 64-bit program can also make the calls of its 32-bit set.
+const INSTRUCTION_SETS: [Calls; 4] = [
+    Calls { arch: 0xc000_003e, add_key: 248, clone: 56, unshare: 272 },
+    Calls { arch: 0x4000_0003, add_key: 286, clone: 120, unshare: 310 },
+    Calls { arch: 0xc000_00b7, add_key: 217, clone: 220, unshare: 97 },
+    Calls { arch: 0x4000_0028, add_key: 309, clone: 120, unshare: 337 },
+];
+
+/// A filter cannot read the flags of this call. If it seems to be missing, programs use `clone`.
+const CLONE3: u32 = 435;
+
+/// The bit that marks the calls of the x32 interface.
+const X32_BIT: u32 = 0x4000_0000;
+
+/// Places in `struct seccomp_data`.
+const NUMBER_OFFSET: u32 = 0;
+const ARCH_OFFSET: u32 = 4;
+const FIRST_ARGUMENT_OFFSET: u32 = 16;
+
+/// Makes `command` start with the filter. Call this after the step that forbids new rights.
+pub(super) fn restrict(command: &mut Command) {
+    let filter = filter();
+    let in_child = move || {
+        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut() };
+        #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+        // SAFETY: the kernel only reads the program, which outlives the call.
+        unsafe {
+            // A kernel without seccomp refuses this. The job then runs without the filter.
+            libc::prctl(libc::PR_SET_SECCOMP, libc::c_ulong::from(libc::SECCOMP_MODE_FILTER), &raw const program);
+        }
+        io::Result::Ok(())
+    };
+    #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
+    // SAFETY: `prctl` is async-signal-safe, and the closure uses only values from before the fork.
+    unsafe {
+        command.pre_exec(in_child);
+    }
+}
+
+/// Returns the program for [`restrict`], see seccomp(2). A jump names how many instructions it skips if its test holds, and if not.
+fn filter() -> Vec<sock_filter> {
+    let step = |code: u32, k| sock_filter { code: code as u16, jt: 0, jf: 0, k };
+    let load = |offset| step(BPF_LD | BPF_W | BPF_ABS, offset);
+    let jump = |test: u32, k, jt, jf| sock_filter { jt, jf, ..step(BPF_JMP | test, k) };
+    let fail = |error: i32| step(BPF_RET, libc::SECCOMP_RET_ERRNO | error.cast_unsigned());
+    let check = |Calls { arch, add_key, clone, unshare }| {
+        [
+            load(ARCH_OFFSET),
+            jump(BPF_JEQ, arch, 0, 11),
+            load(NUMBER_OFFSET),
+            step(BPF_ALU | BPF_AND, !X32_BIT),
+            jump(BPF_JEQ, CLONE3, 7, 0),
+            jump(BPF_JGE, add_key, 0, 1),
+            jump(BPF_JGT, add_key + 2, 0, 5),
+            jump(BPF_JEQ, unshare, 1, 0),
+            jump(BPF_JEQ, clone, 0, 4),
+            load(FIRST_ARGUMENT_OFFSET),
+            jump(BPF_JSET, libc::CLONE_NEWUSER.cast_unsigned(), 0, 2),
+            fail(libc::EPERM),
+            fail(libc::ENOSYS),
+        ]
+    };
+    INSTRUCTION_SETS.into_iter().flat_map(check).chain([step(BPF_RET, libc::SECCOMP_RET_ALLOW)]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether the filter answers a call whose other arguments are invalid.
+    fn is_refused(call: libc::c_long, first_argument: i32) -> bool {
+        let mut command = Command::new("true");
+        #[expect(unsafe_code, reason = "the test makes its calls between fork and exec")]
+        // SAFETY: the calls are async-signal-safe, and fail at their invalid arguments without changing anything.
+        unsafe {
+            command.pre_exec(|| Ok(rustix::thread::set_no_new_privs(true)?));
+            restrict(&mut command);
+            command.pre_exec(move || {
+                libc::syscall(call, first_argument, -1_isize, -1_isize, -1_isize, -1_isize);
+                Err(io::Error::last_os_error())
+            });
+        }
+        matches!(command.status().unwrap_err().raw_os_error(), Some(libc::ENOSYS | libc::EPERM))
+    }
+
+    #[test]
+    fn only_keys_and_user_namespaces_are_refused() {
+        for call in [libc::SYS_add_key, libc::SYS_request_key, libc::SYS_keyctl, libc::SYS_clone3] {
+            assert!(is_refused(call, -1), "{call}");
+        }
+        assert!(!is_refused(libc::SYS_waitid, -1) && !is_refused(libc::SYS_ioprio_set, -1));
+        // The kernel rejects a thread without its signal handlers, and `CLONE_PTRACE` for `unshare`.
+        let invalid = libc::CLONE_THREAD | libc::CLONE_PTRACE;
+        for call in [libc::SYS_clone, libc::SYS_unshare] {
+            assert!(is_refused(call, invalid | libc::CLONE_NEWUSER) && !is_refused(call, invalid), "{call}");
+        }
+    }
+}
