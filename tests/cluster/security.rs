@@ -242,12 +242,10 @@ async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
     assert!(!shared.contains(lines[0]), "the shared memory of the job is left: {shared}");
     assert!(!Path::new("/dev/shm").join(text(&job["id"])).exists());
 
-    // The data directory is below /tmp, so only a job with a named user sees it. Its files are no output of the job.
-    let create = ["token", "create", "bea", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
-    let bea: Token = cluster.flockwork(&[0], &create).await.success().trim().parse().unwrap();
+    // The data directory is below /tmp, which jobs with a token do not see. Its files are no output of other users either.
     let read = ["sh", "-c", "(cat node-key roster; ls pods) 2>&1 | grep -c denied"];
-    let steal = json!({"command": read, "cwd": cluster.node(0).data_dir(), "files_out": ["node-key"]});
-    let job = cluster.ended(0, &text(&submit_with(&cluster, &bea, steal).await.1["id"])).await;
+    let steal = json!({"command": read, "cwd": cluster.node(0).data_dir(), "files_out": ["node-key"], "user": OTHER_USER.to_string()});
+    let job = cluster.ended(0, &cluster.submit(0, steal).await).await;
     assert_eq!(cluster.output(0, &text(&job["id"])).await, "3\n", "{job}");
     let files = cluster.get(0, &format!("/v1/jobs/{}/files", text(&job["id"]))).await.1;
     assert!(!files.to_string().contains("node-key"), "{files}");
@@ -784,7 +782,7 @@ async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
 }
 
 #[tokio::test]
-async fn isolated_job_shares_neither_temporary_files_nor_the_list_of_processes() {
+async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_processes() {
     if !Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|ran| ran.status.success()) {
         eprintln!("skipped: this user may not create namespaces");
         return;
@@ -793,12 +791,17 @@ async fn isolated_job_shares_neither_temporary_files_nor_the_list_of_processes()
     let shared = tempfile::tempdir_in("/tmp").unwrap();
     let script =
         format!("touch /tmp/a /var/tmp/b /dev/shm/c; ls /tmp /var/tmp /dev/shm; test ! -e /proc/{}", cluster.pid(0));
-    let id = cluster.submit(0, json!({"command": ["sh", "-c", script], "user": "isolated"})).await;
-    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
-    assert_eq!(cluster.output(0, &id).await, "/dev/shm:\nc\n\n/tmp:\na\n\n/var/tmp:\nb\n");
+    let create = ["token", "create", "bea", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
+    let bea: Token = cluster.flockwork(&[0], &create).await.success().trim().parse().unwrap();
+    for user in [None, Some("isolated")] {
+        let id =
+            text(&submit_with(&cluster, &bea, json!({"command": ["sh", "-c", script], "user": user})).await.1["id"]);
+        assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+        assert_eq!(cluster.output(0, &id).await, "/dev/shm:\nc\n\n/tmp:\na\n\n/var/tmp:\nb\n");
+    }
     let id = cluster.submit(0, json!({"command": ["true"], "user": "isolated", "cwd": shared.path()})).await;
     let job = cluster.ended(0, &id).await;
-    assert!(text(&job["reason"]).contains("isolated jobs do not share"), "{job}");
+    assert!(text(&job["reason"]).contains("does not share with others"), "{job}");
 
     let scratch = tempfile::Builder::new().prefix("scratch").tempfile_in("/dev/shm").unwrap();
     std::fs::set_permissions(&scratch, std::fs::Permissions::from_mode(0o644)).unwrap();

@@ -340,7 +340,7 @@ pub(super) fn apply(
     if must_stay_apart(spec) {
         forbid_new_rights(command);
     }
-    if identity.is_some_and(Identity::is_isolated) {
+    if identity.is_some() && is_confined(spec) {
         system_calls::restrict(command);
     }
     if *HAS_TERMINAL && identity.is_none() {
@@ -437,6 +437,11 @@ fn leave_terminal(command: &mut Command) {
 /// Whether the job must not get the rights of its node or of other jobs.
 pub(super) fn must_stay_apart(spec: &Spec) -> bool {
     spec.user.is_some() && (spec.submitted_by.is_some() || spec.user.as_deref() == Some(ISOLATED_USER))
+}
+
+/// Whether the job also gets private mounts and fewer system calls. This leaves out the named users of administrators.
+pub(super) fn is_confined(spec: &Spec) -> bool {
+    must_stay_apart(spec) && (spec.token_id.is_some() || spec.user.as_deref() == Some(ISOLATED_USER))
 }
 
 /// Prevents that the process gets the rights of another user from a program with the set-user-ID bit. Jobs could

@@ -108,7 +108,7 @@ pub(super) fn spawn(
         if let Err(error) = account.identity.owns(&owned).and_then(|()| reachable()) {
             return Err(could_not_start(126, format!("this node cannot run the job as another user: {error}")));
         }
-        if identity::must_stay_apart(spec) {
+        if identity::is_confined(spec) {
             let [_, work_dir] = &above;
             mounts = PrivateMounts::prepare(account.identity, work_dir)
                 .map_err(|error| node_cannot_start(&format!("cannot create the job's own /tmp: {error}")))?;
@@ -120,7 +120,7 @@ pub(super) fn spawn(
         core.config.credentials.as_ref().and_then(|credentials| OtherUsers::new(uid, credentials.tokens_ever_made()));
     let choose = || {
         let others = others.as_ref();
-        let start_dir = StartDir::choose(spec, &own, node, others, mounts.as_ref());
+        let start_dir = StartDir::choose(spec, &own, node, others, mounts.is_some());
         (start_dir, others.map(|others| others.safe_search_paths(spec)).unwrap_or_default())
     };
     let (chosen, safe_paths) = match &account {
@@ -271,7 +271,7 @@ impl Launch<'_> {
                     Some(user) if error.kind() == ErrorKind::PermissionDenied => {
                         could_not_start(126, format!("`{user}` may not execute {}: {error}", program.display()))
                     }
-                    _ if self.mounts.as_ref().is_some_and(|mounts| mounts.hide(&program)) => {
+                    _ if self.mounts.is_some() && PrivateMounts::hide(&program) => {
                         could_not_start(127, format!("{} {HIDDEN}: send it with --in", program.display()))
                     }
                     _ => spawn_failure(&error, name, &program),

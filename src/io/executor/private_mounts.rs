@@ -1,10 +1,10 @@
 //! Gives the job of another person its own view of `/proc` and of the directories that all users share.
 //!
-//! | what | for which jobs | why |
-//! |---|---|---|
-//! | `/proc` shows only processes of the job's user | all that must stay apart | arguments can contain tokens and passwords |
-//! | own `/tmp`, `/var/tmp` and `/run/lock` | isolated ones | they could plant programs there for other jobs |
-//! | own `/dev/shm`, message queues and System V objects | isolated ones | their memory would outlive the job |
+//! | what | why |
+//! |---|---|
+//! | `/proc` shows only processes of the job's user | arguments can contain tokens and passwords |
+//! | own `/tmp`, `/var/tmp` and `/run/lock` | the job could plant programs there for other jobs |
+//! | own `/dev/shm`, message queues and System V objects | their memory would outlive the job |
 //!
 //! systemd does the same with `ProtectProc=`, `PrivateTmp=` and `PrivateIPC=`. A node in a container usually may not create
 //! namespaces. Then only `planted_paths` and `leftovers` protect other jobs.
@@ -32,7 +32,8 @@ const SHARED_MEMORY_DIR: &CStr = c"/dev/shm";
 /// Whether this node may create namespaces. Only the thread that tries it enters one.
 static ARE_POSSIBLE: LazyLock<bool> = LazyLock::new(|| {
     let try_both = || {
-        let warn = |error: &io::Error| tracing::warn!(%error, "isolated jobs share /tmp and /proc with all others");
+        let warn =
+            |error: &io::Error| tracing::warn!(%error, "jobs of other people share /tmp and /proc with the machine");
         enter_mount_namespace().inspect_err(warn)?;
         if let Err(error) = hide_other_processes() {
             tracing::warn!(%error, "jobs of other people can see the arguments of all processes");
@@ -47,7 +48,7 @@ static ARE_POSSIBLE: LazyLock<bool> = LazyLock::new(|| {
 /// The mounts of one job.
 #[derive(Debug, Clone)]
 pub(super) struct PrivateMounts {
-    /// The replacements for [`TEMPORARY_DIRS`]. Empty if the user is not isolated.
+    /// The replacements for [`TEMPORARY_DIRS`].
     temporary: Vec<CString>,
 }
 
@@ -61,7 +62,7 @@ impl PrivateMounts {
             return Ok(None);
         }
         let mut temporary = Vec::new();
-        for (_, name) in TEMPORARY_DIRS.into_iter().filter(|_| user.is_isolated()) {
+        for (_, name) in TEMPORARY_DIRS {
             let dir = work_dir.join(name);
             DirBuilder::new().mode(0o700).create(&dir)?;
             user.owns(std::slice::from_ref(&dir))?;
@@ -70,10 +71,10 @@ impl PrivateMounts {
         Ok(Some(Self { temporary }))
     }
 
-    /// Whether the job does not see this path of the node. Links are not followed.
-    pub(super) fn hide(&self, path: &Path) -> bool {
+    /// Whether a job with these mounts does not see this path of the node. Links are not followed.
+    pub(super) fn hide(path: &Path) -> bool {
         let mut replaced = TEMPORARY_DIRS.into_iter().map(|(dir, _)| dir).chain([SHARED_MEMORY_DIR]);
-        !self.temporary.is_empty() && replaced.any(|dir| path.starts_with(&*dir.to_string_lossy()))
+        replaced.any(|dir| path.starts_with(&*dir.to_string_lossy()))
     }
 
     /// Makes `command` start with these mounts. Call this before the steps that change its user.
@@ -85,12 +86,10 @@ impl PrivateMounts {
             for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
                 let _ = mount_bind(own.as_c_str(), shared);
             }
-            if !self.temporary.is_empty() {
-                let flags = MountFlags::NOSUID | MountFlags::NODEV;
-                let _ = mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None);
-                let _ = unshare(UnshareFlags::NEWIPC);
-                let _ = mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None);
-            }
+            let flags = MountFlags::NOSUID | MountFlags::NODEV;
+            let _ = mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None);
+            let _ = unshare(UnshareFlags::NEWIPC);
+            let _ = mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None);
             Ok(())
         };
         #[expect(

@@ -21,7 +21,7 @@ use crate::model::spec::Spec;
 pub(super) const MAX_PATH_DIRS: usize = 256;
 
 /// Says that a path is below a directory that [`PrivateMounts`] replaces.
-pub(super) const HIDDEN: &str = "is in a temporary directory, which isolated jobs do not share";
+pub(super) const HIDDEN: &str = "is in a temporary directory, which this job does not share with others";
 
 /// The directory in which a process starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,11 +42,11 @@ impl StartDir {
         own: &Path,
         node: &str,
         others: Option<&OtherUsers>,
-        mounts: Option<&PrivateMounts>,
+        has_private_mounts: bool,
     ) -> Result<Self, String> {
         let Some(cwd) = &spec.cwd else { return Ok(Self { path: own.to_owned(), instead_because: None }) };
         let checked = match check(Path::new(cwd)) {
-            _ if mounts.is_some_and(|mounts| mounts.hide(Path::new(cwd))) => Err(DirError::Hidden),
+            _ if has_private_mounts && PrivateMounts::hide(Path::new(cwd)) => Err(DirError::Hidden),
             Ok(()) | Err(DirError::Forbidden) if others.is_some_and(|others| others.may_control(Path::new(cwd))) => {
                 Err(DirError::Planted)
             }
@@ -123,7 +123,13 @@ mod tests {
         let own = Path::new("/own");
         let (there, missing) = (dir.path().to_str().unwrap().to_owned(), "/no/such/dir".to_owned());
         let choose = |cwd: &str, cwd_optional| {
-            StartDir::choose(&Spec { cwd: Some(cwd.to_owned()), cwd_optional, ..Spec::default() }, own, "b", None, None)
+            StartDir::choose(
+                &Spec { cwd: Some(cwd.to_owned()), cwd_optional, ..Spec::default() },
+                own,
+                "b",
+                None,
+                false,
+            )
         };
         assert_eq!(choose(&there, true), Ok(StartDir { path: there.clone().into(), instead_because: None }));
         let because = "/no/such/dir does not exist on node b".to_owned();
@@ -132,7 +138,7 @@ mod tests {
         for wrong in [&missing, "/dev/null"] {
             assert!(choose(wrong, false).unwrap_err().contains(wrong));
         }
-        assert_eq!(StartDir::choose(&Spec::default(), own, "b", None, None).unwrap().path, own);
+        assert_eq!(StartDir::choose(&Spec::default(), own, "b", None, false).unwrap().path, own);
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Forbids the system calls with which an isolated job could slow its machine for all others.
+//! Forbids the system calls with which the job of another person could slow its machine for all others.
 //!
 //! | call | why |
 //! |---|---|
-//! | those for keys, see keyrings(7) | Keys stay until the machine restarts, and each new user has a new quota. |
-//! | creating a user namespace | In it, a job can copy thousands of mounts, while the starts of others wait for the lock. |
+//! | those for keys, see keyrings(7) | Keys stay until the machine restarts, and each isolated user has a new quota. |
+//! | creating a user namespace | In it, a job can copy thousands of mounts, while the starts of others wait. It can also take memory that no control group counts. |
 //!
 //! Docker forbids the same calls by default.
 
