@@ -343,7 +343,7 @@ fn default_docker() -> String {
 }
 
 /// Returns the path of the Docker socket, or `None` if the node does not run containers.
-fn docker_socket(setting: &Setting<String>) -> Result<Option<PathBuf>, Failure> {
+pub(super) fn docker_socket(setting: &Setting<String>) -> Result<Option<PathBuf>, Failure> {
     let text = setting.value.as_str();
     match text.strip_prefix("unix://") {
         _ if text == "off" => Ok(None),

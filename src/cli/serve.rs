@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Session;
 use super::failure::{Failure, Kind, Outcome, exit};
-use super::node::{NodeArgs, NodePlan};
+use super::node::{NodeArgs, NodePlan, docker_socket};
 use super::process::Announcement;
 use super::render::{OutputForm, note};
 use super::service_manager;
@@ -46,9 +46,14 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     }
     private::create_dir(&plan.data_dir.value, Access::Passage)
         .map_err(|error| failed(format!("cannot create the directory {}: {error}", plan.data_dir.value.display())))?;
-    let listener = TcpListener::bind(plan.http.value)
-        .await
-        .map_err(|error| failed(format!("cannot listen for clients on {}: {error}", plan.http.value)))?;
+    let listener = match TcpListener::bind(plan.http.value).await {
+        Err(_) if Node::remove_leftover_containers(&plan.data_dir.value, docker_socket(&plan.docker)?).await => {
+            TcpListener::bind(plan.http.value).await
+        }
+        bound => bound,
+    };
+    let listener =
+        listener.map_err(|error| failed(format!("cannot listen for clients on {}: {error}", plan.http.value)))?;
     let bound = listener.local_addr().map_err(|error| failed(format!("the listener has no address: {error}")))?;
     let mut listeners = vec![listener];
     let owns_localhost = listen_on_loopback(bound, &mut listeners).await;

@@ -19,6 +19,7 @@ mod seeds;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,10 +33,10 @@ use crate::io::blob_exchange::BlobExchange;
 use crate::io::clock::Clock;
 use crate::io::credentials::{Credentials, CredentialsError};
 use crate::io::datagram::Datagrams;
-use crate::io::executor::{Executor, ExecutorConfig, GuardProgram, Handlers};
+use crate::io::executor::{Executor, ExecutorConfig, GuardProgram, Handlers, remove_containers_of};
 use crate::io::gossip::{Gossip, GossipConfig, GossipError};
 use crate::io::machine::Machine;
-use crate::io::store::{CommitDone, Loaded, Store, StoreError};
+use crate::io::store::{CommitDone, Loaded, Store, StoreError, lock_dir};
 use crate::io::transport::{Listener, Transport, TransportConfig, ask_who_listens};
 use crate::model::config::Config;
 use crate::model::features::FEATURE_LEVEL;
@@ -55,6 +56,9 @@ use handle::Handle;
 use node_loop::{Inputs, IoServices, NodeLoop};
 use options::NodeOptions;
 use seeds::Seeds;
+
+/// The directory of the executor, in the data directory.
+const PODS_DIR: &str = "pods";
 
 /// The maximum number of client requests that wait for the loop.
 const MAX_WAITING_COMMANDS: usize = 1_024;
@@ -165,6 +169,16 @@ pub struct Node {
 }
 
 impl Node {
+    /// Removes the containers that the node of this data directory has left, unless this node still runs. Returns whether there
+    /// were any. `docker` is the socket of the daemon.
+    ///
+    /// Call this if a port of the node is in use. Containers outlive a node that is killed with its guard, and can take its ports.
+    pub async fn remove_leftover_containers(data_dir: &Path, docker: Option<PathBuf>) -> bool {
+        let pods = data_dir.join(PODS_DIR);
+        let Some(Ok(_lock)) = pods.exists().then(|| lock_dir(data_dir)) else { return false };
+        remove_containers_of(&pods, docker).await
+    }
+
     /// Starts a node.
     ///
     /// - `handlers` are the functions for jobs with the driver `handler`.
@@ -177,7 +191,12 @@ impl Node {
     pub async fn start(options: NodeOptions, handlers: Handlers, guard: GuardProgram) -> Result<Self, StartError> {
         options.validate()?;
         let clock = Clock::with_faults(options.faults.clone());
-        let (tcp, udp) = bind(options.listen).await?;
+        let (tcp, udp) = match bind(options.listen).await {
+            Err(_) if Self::remove_leftover_containers(&options.data_dir, options.docker.clone()).await => {
+                bind(options.listen).await?
+            }
+            bound => bound?,
+        };
         let bound = tcp.local_addr().map_err(|error| StartError::Listen { addr: options.listen, error })?;
         let cluster_addr = advertised_addr(bound, options.advertise.as_deref()).await?;
 
@@ -233,7 +252,7 @@ impl Node {
             client_addr: loopback_addr(options.http_addr),
             address: cluster_addr.ip(),
             credentials: credentials.clone(),
-            ..ExecutorConfig::new(options.data_dir.join("pods"), name.clone())
+            ..ExecutorConfig::new(options.data_dir.join(PODS_DIR), name.clone())
         };
         let mut config = options.config.clone();
         offer_gpus(&mut config);

@@ -232,3 +232,21 @@ async fn health_check_of_an_image_is_turned_off() {
     let check = docker.ask(&["inspect", "--format", "{{.Config.Healthcheck.Test}}", id.trim()]).unwrap();
     assert_eq!(check.trim(), "[NONE]");
 }
+
+#[tokio::test]
+async fn leftover_container_cannot_keep_the_port_of_its_node() {
+    let Some(docker) = Docker::start() else { return };
+    let mut cluster = cluster_with(&docker, 1).await;
+    for address in [cluster.node(0).http_addr().to_owned(), cluster.node(0).cluster_addr().to_owned()] {
+        let take_port = format!("until busybox httpd -f -p {address}; do sleep 0.05; done");
+        let id = cluster.submit(0, with(container_spec(&take_port), json!({"lost_limit": 0}))).await;
+        cluster.runs_on(0, &id).await;
+        cluster.kill_with_its_guard(0).await;
+        eventually("the container has the port", seconds(10), async || {
+            std::net::TcpStream::connect(&address).map(drop).map_err(|error| error.to_string())
+        })
+        .await;
+        cluster.restart(&[0]).await;
+        wait_until_no_containers(&docker).await;
+    }
+}

@@ -11,7 +11,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,8 +21,8 @@ use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
 use tokio::sync::Notify;
 
-use super::Core;
-use super::pod_marker::{NodeRunMarker, PodMarker};
+use super::pod_marker::PodMarker;
+use super::{Core, Layout, directory_id};
 
 /// Labels of a container. The last three are for people who list the daemon's containers.
 pub(super) const LABEL_OF_DIRECTORY: &str = "flockwork.directory";
@@ -103,12 +103,12 @@ impl Docker {
     }
 
     /// Removes the containers of this node's directory whose marker fulfils `doomed`. Returns their markers.
-    async fn remove_marked(&self, origin: &NodeRunMarker, doomed: impl Fn(&PodMarker) -> bool) -> Vec<PodMarker> {
+    async fn remove_marked(&self, directory: u64, doomed: impl Fn(&PodMarker) -> bool) -> Vec<PodMarker> {
         let Some(client) = self.client() else { return Vec::new() };
         if !self.may_have_leftovers.swap(false, Ordering::Relaxed) {
             return Vec::new();
         }
-        let label = format!("{LABEL_OF_DIRECTORY}={:016x}", origin.directory);
+        let label = format!("{LABEL_OF_DIRECTORY}={directory:016x}");
         let filters = HashMap::from([("label".to_owned(), vec![label])]);
         let options = ListContainersOptions { all: true, filters: Some(filters), ..ListContainersOptions::default() };
         let listed = call(client.list_containers(Some(options))).await;
@@ -144,7 +144,7 @@ impl Docker {
 /// Returns the markers of the removed containers.
 pub(super) async fn check_and_clean_up(core: &Core) -> Vec<PodMarker> {
     core.docker.check().await;
-    let removed = core.docker.remove_marked(&core.origin, |mark| {
+    let removed = core.docker.remove_marked(core.origin.directory, |mark| {
         mark.origin.start != core.origin.start || !core.registry().pods.contains_key(&mark.key)
     });
     let removed = removed.await;
@@ -152,6 +152,14 @@ pub(super) async fn check_and_clean_up(core: &Core) -> Vec<PodMarker> {
         core.guard_removes_container(&container_name(mark));
     }
     removed
+}
+
+/// Removes all containers of the executor that has used `dir`. No executor may run there. Returns whether there were any.
+pub(crate) async fn remove_containers_of(dir: &Path, socket: Option<PathBuf>) -> bool {
+    let Ok(directory) = directory_id(&Layout { dir: dir.to_owned() }) else { return false };
+    let docker = Docker::at(socket);
+    docker.check().await;
+    !docker.remove_marked(directory, |_| true).await.is_empty()
 }
 
 /// Checks the daemon regularly until the node shuts down.

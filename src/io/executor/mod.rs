@@ -92,6 +92,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use super::pod_api::ReportError;
+pub(crate) use docker::remove_containers_of;
 pub use files::{FileReader, FileStore, JobInputs};
 pub use guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};

@@ -149,7 +149,8 @@ pub(super) struct Database {
 
 /// Locks the directory for this process. The file is unlocked explicitly: a process that is being started at that
 /// moment has a copy of the open file, and would otherwise keep the lock.
-struct Lock(File);
+#[derive(Debug)]
+pub(crate) struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
@@ -601,7 +602,7 @@ impl Database {
 }
 
 /// Creates the directory if it is missing, and locks it for this process.
-fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
+pub(crate) fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
     let refused = |doing, path: &Path| {
         let path = path.to_owned();
         move |error: std::io::Error| {

@@ -43,6 +43,7 @@ use crate::model::wire::BLOB_PART_BYTES;
 use crate::protocol::effect::Commit;
 
 use database::Database;
+pub(crate) use database::lock_dir;
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
