@@ -4,16 +4,15 @@
 //! |---|---|
 //! | those for keys, see keyrings(7) | Keys stay until the machine restarts, and each isolated user has a new quota. |
 //! | creating a user namespace | In it, a job can copy thousands of mounts, while the starts of others wait. It can also take memory that no control group counts. |
+//! | tracing the exit of a process | Two processes that do so for each other can never be killed. |
 //!
-//! Docker forbids the same calls by default.
+//! Docker forbids the first two by default.
 
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use libc::{
-    BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, sock_filter,
-};
+use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, sock_filter};
 
 /// The numbers of the calls in one instruction set.
 struct Calls {
@@ -22,19 +21,26 @@ struct Calls {
     /// `request_key` and `keyctl` have the next two numbers.
     add_key: u32,
     clone: u32,
+    ptrace: u32,
     unshare: u32,
 }
 
 /// x86_64, i386, aarch64 and arm. A 64-bit program can also make the calls of its 32-bit set.
 const INSTRUCTION_SETS: [Calls; 4] = [
-    Calls { arch: 0xc000_003e, add_key: 248, clone: 56, unshare: 272 },
-    Calls { arch: 0x4000_0003, add_key: 286, clone: 120, unshare: 310 },
-    Calls { arch: 0xc000_00b7, add_key: 217, clone: 220, unshare: 97 },
-    Calls { arch: 0x4000_0028, add_key: 309, clone: 120, unshare: 337 },
+    Calls { arch: 0xc000_003e, add_key: 248, clone: 56, ptrace: 101, unshare: 272 },
+    Calls { arch: 0x4000_0003, add_key: 286, clone: 120, ptrace: 26, unshare: 310 },
+    Calls { arch: 0xc000_00b7, add_key: 217, clone: 220, ptrace: 117, unshare: 97 },
+    Calls { arch: 0x4000_0028, add_key: 309, clone: 120, ptrace: 26, unshare: 337 },
 ];
 
 /// A filter cannot read the flags of this call. If it seems to be missing, programs use `clone`.
 const CLONE3: u32 = 435;
+
+/// The x32 interface has a number of its own for `ptrace`.
+const X32_PTRACE: u32 = 521;
+
+/// The requests of `ptrace` that take options: `PTRACE_OLDSETOPTIONS`, `PTRACE_SETOPTIONS` and `PTRACE_SEIZE`.
+const REQUESTS_WITH_OPTIONS: [u32; 3] = [21, 0x4200, 0x4206];
 
 /// The bit that marks the calls of the x32 interface.
 const X32_BIT: u32 = 0x4000_0000;
@@ -43,6 +49,7 @@ const X32_BIT: u32 = 0x4000_0000;
 const NUMBER_OFFSET: u32 = 0;
 const ARCH_OFFSET: u32 = 4;
 const FIRST_ARGUMENT_OFFSET: u32 = 16;
+const FOURTH_ARGUMENT_OFFSET: u32 = 40;
 
 /// Makes `command` start with the filter. Call this after the step that forbids new rights.
 pub(super) fn restrict(command: &mut Command) {
@@ -70,22 +77,27 @@ fn filter() -> Vec<sock_filter> {
     let load = |offset| step(BPF_LD | BPF_W | BPF_ABS, offset);
     let jump = |test: u32, k, jt, jf| sock_filter { jt, jf, ..step(BPF_JMP | test, k) };
     let fail = |error: i32| step(BPF_RET, libc::SECCOMP_RET_ERRNO | error.cast_unsigned());
-    let check = |Calls { arch, add_key, clone, unshare }| {
-        [
-            load(ARCH_OFFSET),
-            jump(BPF_JEQ, arch, 0, 11),
-            load(NUMBER_OFFSET),
-            step(BPF_ALU | BPF_AND, !X32_BIT),
-            jump(BPF_JEQ, CLONE3, 7, 0),
-            jump(BPF_JGE, add_key, 0, 1),
-            jump(BPF_JGT, add_key + 2, 0, 5),
-            jump(BPF_JEQ, unshare, 1, 0),
-            jump(BPF_JEQ, clone, 0, 4),
-            load(FIRST_ARGUMENT_OFFSET),
-            jump(BPF_JSET, libc::CLONE_NEWUSER.cast_unsigned(), 0, 2),
-            fail(libc::EPERM),
-            fail(libc::ENOSYS),
-        ]
+    let number = [load(NUMBER_OFFSET), step(BPF_ALU | BPF_AND, !X32_BIT)];
+    // A test for one of several values. If none fits, it skips `rule`.
+    let if_any = |values: &[u32], rule: &[sock_filter]| -> Vec<sock_filter> {
+        let test = |(at, value): (usize, &u32)| {
+            let later = values.len() - 1 - at;
+            jump(BPF_JEQ, *value, later as u8, if later == 0 { rule.len() as u8 } else { 0 })
+        };
+        values.iter().enumerate().map(test).chain(rule.iter().copied()).collect()
+    };
+    let refuse_flag =
+        |argument, flag: i32| [load(argument), jump(BPF_JSET, flag.cast_unsigned(), 0, 1), fail(libc::EPERM)];
+    let traces_exit = if_any(&REQUESTS_WITH_OPTIONS, &refuse_flag(FOURTH_ARGUMENT_OFFSET, libc::PTRACE_O_TRACEEXIT));
+    let traces_exit = [&[load(FIRST_ARGUMENT_OFFSET)], &traces_exit[..]].concat();
+    let check = |Calls { arch, add_key, clone, ptrace, unshare }| {
+        let rules = [
+            if_any(&[add_key, add_key + 1, add_key + 2, CLONE3], &[fail(libc::ENOSYS)]),
+            if_any(&[clone, unshare], &refuse_flag(FIRST_ARGUMENT_OFFSET, libc::CLONE_NEWUSER)),
+            if_any(&[ptrace, X32_PTRACE], &traces_exit),
+        ];
+        let rules: Vec<_> = rules.into_iter().flat_map(|rule| number.into_iter().chain(rule)).collect();
+        [load(ARCH_OFFSET)].into_iter().chain(if_any(&[arch], &rules))
     };
     INSTRUCTION_SETS.into_iter().flat_map(check).chain([step(BPF_RET, libc::SECCOMP_RET_ALLOW)]).collect()
 }
@@ -111,11 +123,13 @@ mod tests {
     }
 
     #[test]
-    fn only_keys_and_user_namespaces_are_refused() {
+    fn only_the_harmful_calls_are_refused() {
         for call in [libc::SYS_add_key, libc::SYS_request_key, libc::SYS_keyctl, libc::SYS_clone3] {
             assert!(is_refused(call, -1), "{call}");
         }
         assert!(!is_refused(libc::SYS_waitid, -1) && !is_refused(libc::SYS_ioprio_set, -1));
+        // The fourth argument has all options. The requests are `PTRACE_SEIZE` and `PTRACE_CONT`.
+        assert!(is_refused(libc::SYS_ptrace, 0x4206) && !is_refused(libc::SYS_ptrace, 7));
         // The kernel rejects a thread without its signal handlers, and `CLONE_PTRACE` for `unshare`.
         let invalid = libc::CLONE_THREAD | libc::CLONE_PTRACE;
         for call in [libc::SYS_clone, libc::SYS_unshare] {
