@@ -331,17 +331,22 @@ pub(super) fn apply(
             run_after_others(command);
         }
         close_files_of_node(command);
-        become_user(command, identity);
-        leave_keyring(command);
+        if is_confined(spec) {
+            // Root gets its filter even if jobs have used up the kernel's memory for filters.
+            leave_keyring(command);
+            forbid_new_rights(command);
+            system_calls::restrict(command);
+            become_user(command, identity);
+        } else {
+            become_user(command, identity);
+            leave_keyring(command);
+        }
         enter_as_user(command, cwd);
     } else {
         command.current_dir(cwd);
     }
     if must_stay_apart(spec) {
         forbid_new_rights(command);
-    }
-    if identity.is_some() && is_confined(spec) {
-        system_calls::restrict(command);
     }
     if *HAS_TERMINAL && identity.is_none() {
         leave_terminal(command);
@@ -548,7 +553,7 @@ fn become_user(command: &mut Command, Identity { uid, gid }: Identity) {
     }
 }
 
-/// Gives the process a new session keyring, which belongs to its user. It would otherwise share that of the node with all
+/// Gives the process a new session keyring. It would otherwise share that of the node with all
 /// jobs, and could read the keys in it.
 fn leave_keyring(command: &mut Command) {
     #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]

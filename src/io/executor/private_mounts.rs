@@ -19,6 +19,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
+use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind, mount_change};
 use rustix::thread::UnshareFlags;
 
@@ -81,16 +82,14 @@ impl PrivateMounts {
     pub(super) fn apply(self, command: &mut Command) {
         let in_child = move || {
             enter_mount_namespace()?;
-            // A machine may lack one of the directories. `ARE_POSSIBLE` reports a failure for `/proc`.
-            let _ = hide_other_processes();
+            if_possible(hide_other_processes())?;
             for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
-                let _ = mount_bind(own.as_c_str(), shared);
+                if_possible(mount_bind(own.as_c_str(), shared))?;
             }
             let flags = MountFlags::NOSUID | MountFlags::NODEV;
-            let _ = mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None);
-            let _ = unshare(UnshareFlags::NEWIPC);
-            let _ = mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None);
-            Ok(())
+            if_possible(mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None))?;
+            if_possible(unshare(UnshareFlags::NEWIPC))?;
+            if_possible(mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None))
         };
         #[expect(
             unsafe_code,
@@ -103,6 +102,11 @@ impl PrivateMounts {
     }
 }
 
+/// Ignores that a machine lacks a directory or forbids a mount. A job can cause a lack of resources, so that ends the start.
+fn if_possible(result: Result<(), Errno>) -> io::Result<()> {
+    if matches!(result, Err(Errno::NOMEM | Errno::NOSPC)) { Err(Errno::NOMEM.into()) } else { Ok(()) }
+}
+
 /// Moves this thread into a namespace that gets later mounts of the machine, and passes on none of its own.
 fn enter_mount_namespace() -> io::Result<()> {
     unshare(UnshareFlags::NEWNS)?;
@@ -110,13 +114,13 @@ fn enter_mount_namespace() -> io::Result<()> {
 }
 
 /// Fails on Linux before 5.8, and in containers that cover parts of `/proc`.
-fn hide_other_processes() -> io::Result<()> {
+fn hide_other_processes() -> Result<(), Errno> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    Ok(mount(c"proc", c"/proc", c"proc", flags, c"hidepid=invisible")?)
+    mount(c"proc", c"/proc", c"proc", flags, c"hidepid=invisible")
 }
 
 #[expect(unsafe_code, reason = "rustix marks this call as unsafe for one flag")]
-fn unshare(namespace: UnshareFlags) -> io::Result<()> {
+fn unshare(namespace: UnshareFlags) -> Result<(), Errno> {
     // SAFETY: only `UnshareFlags::FILES` can make descriptors invalid, and no caller passes it.
-    Ok(unsafe { rustix::thread::unshare_unsafe(namespace) }?)
+    unsafe { rustix::thread::unshare_unsafe(namespace) }
 }

@@ -58,11 +58,12 @@ pub(super) fn restrict(command: &mut Command) {
         let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut() };
         #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
         // SAFETY: the kernel only reads the program, which outlives the call.
-        unsafe {
-            // A kernel without seccomp refuses this. The job then runs without the filter.
-            libc::prctl(libc::PR_SET_SECCOMP, libc::c_ulong::from(libc::SECCOMP_MODE_FILTER), &raw const program);
-        }
-        io::Result::Ok(())
+        let result = unsafe {
+            libc::prctl(libc::PR_SET_SECCOMP, libc::c_ulong::from(libc::SECCOMP_MODE_FILTER), &raw const program)
+        };
+        // Only a kernel without seccomp runs the job without the filter. A job could cause other errors, by taking memory.
+        let is_done = result == 0 || io::Error::last_os_error().raw_os_error() == Some(libc::EINVAL);
+        if is_done { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOMEM)) }
     };
     #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
     // SAFETY: `prctl` is async-signal-safe, and the closure uses only values from before the fork.
