@@ -147,11 +147,12 @@ impl Printer {
 
     /// Prints one JSON value in the requested format.
     pub(crate) fn json(self, value: &Value) -> io::Result<()> {
-        let text = match self.form {
-            OutputForm::Jsonl => value.to_string(),
-            OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Id => format!("{value:#}"),
-        };
-        self.line(&text)
+        match self.form {
+            OutputForm::Jsonl => self.line(&value.to_string()),
+            OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Id => {
+                self.line(&format!("{value:#}"))
+            }
+        }
     }
 
     /// Prints a table: a header, and rows of cells that may be painted. `texts` names the columns of free text.

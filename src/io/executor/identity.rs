@@ -332,7 +332,8 @@ pub(super) fn apply(
         }
         close_files_of_node(command);
         if is_confined(spec) {
-            // Root gets its filter even if jobs have used up the kernel's memory for filters.
+            // The filter comes before the change of the user: root gets one even if jobs have used up the kernel's memory for
+            // filters. It forbids the call that leaves the keyring.
             leave_keyring(command);
             forbid_new_rights(command);
             system_calls::restrict(command);
@@ -553,8 +554,8 @@ fn become_user(command: &mut Command, Identity { uid, gid }: Identity) {
     }
 }
 
-/// Gives the process a new session keyring. It would otherwise share that of the node with all
-/// jobs, and could read the keys in it.
+/// Gives the process a new session keyring. It would otherwise share that of the node with all jobs, and could read the
+/// keys in it.
 fn leave_keyring(command: &mut Command) {
     #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
     // SAFETY: `keyctl` is async-signal-safe, and this command uses no memory of the process.
