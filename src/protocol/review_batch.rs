@@ -4,7 +4,7 @@
 //! them. Without waiting, it would fill the queues of all nodes, and other people's requests would wait behind these records.
 //!
 //! - After a full batch, the next one begins when the changes of its jobs are stored on all replicas.
-//! - The wait ends after [`MAX_WAIT`] in any case, so a replica that does not answer only slows the reviews.
+//! - The wait ends after `MAX_WAIT` in any case, so a replica that does not answer only slows the reviews.
 //! - A batch that is not full causes no wait.
 
 use std::time::Duration;
