@@ -49,7 +49,7 @@ def main(version: str, path: str) -> int:
 
 
 def is_safe(directory: str) -> bool:
-    """Whether the node has left a directory in FLOCKRUN_PATH. Its name may contain colons, too."""
+    """Whether the node has left a directory in FLOCKRUN_PATH. The name of a directory may contain colons."""
     return f":{directory}:" in f":{os.environ.get('FLOCKRUN_PATH', '')}:"
 
 

@@ -182,7 +182,7 @@ fn needed_role(request: &Request) -> Option<Role> {
     operation_of(request).map_or(Some(Role::Read), |operation| operation.role)
 }
 
-/// What the OpenAPI document says about a method of a route.
+/// One method of a route, as the OpenAPI document describes it.
 struct Operation {
     method: Method,
     /// `None` if everyone may use it. An operation that names no role needs the highest one.

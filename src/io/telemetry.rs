@@ -92,8 +92,8 @@ where
     }
 }
 
-/// Writes a field of the text log. Its value can come from any program that connects to the node. So control characters are
-/// escaped, which could forge a line or control a terminal.
+/// Writes a field of the text log. Its value can come from any program that connects to the node. Control characters could
+/// forge a line or control a terminal, so this function escapes them.
 fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
     match field.name() {
         "message" => {}

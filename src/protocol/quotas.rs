@@ -31,7 +31,7 @@ pub enum QuotaHolder {
 pub struct QuotaUsage {
     /// The memory of the records.
     pub bytes: u64,
-    /// Their [size without compression](super::records::Records::large_bytes), if they are large.
+    /// The [size of the large records](super::records::Records::large_bytes), without compression.
     pub large_bytes: u64,
     /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs), and counts at
     /// least as its [weight](crate::model::packed::weight_of).

@@ -332,8 +332,8 @@ pub(super) fn apply(
         }
         close_files_of_node(command);
         if is_confined(spec) {
-            // The filter comes before the change of the user: root gets one even if jobs have used up the kernel's memory for
-            // filters. It forbids the call that leaves the keyring.
+            // The process installs its filter as root, because jobs can use up the memory for the filters of other users.
+            // The process leaves the keyring first, because the filter forbids that call.
             leave_keyring(command);
             forbid_new_rights(command);
             system_calls::restrict(command);

@@ -27,7 +27,7 @@ use super::pod_cgroups::{self, CgroupLimits, PodCgroup, PodCgroups};
 use super::pod_marker::PodMarker;
 use super::private_mounts::PrivateMounts;
 use super::process::{Spawned, kill};
-use super::start_dir::{self, HIDDEN, MAX_PATH_DIRS, StartDir};
+use super::start_dir::{self, HIDDEN_PATH_REASON, MAX_PATH_DIRS, StartDir};
 use super::work_dirs::{WorkDir, paths_below};
 use super::{Core, GuardProgram, Pod, job_tasks, streams};
 use crate::io::crash_points::{self, CrashPoint};
@@ -271,8 +271,8 @@ impl Launch<'_> {
                     Some(user) if error.kind() == ErrorKind::PermissionDenied => {
                         could_not_start(126, format!("`{user}` may not execute {}: {error}", program.display()))
                     }
-                    _ if self.mounts.is_some() && PrivateMounts::hide(&program) => {
-                        could_not_start(127, format!("{} {HIDDEN}: send it with --in", program.display()))
+                    _ if self.mounts.is_some() && PrivateMounts::hides_path(&program) => {
+                        could_not_start(127, format!("{} {HIDDEN_PATH_REASON}: send it with --in", program.display()))
                     }
                     _ => spawn_failure(&error, name, &program),
                 };

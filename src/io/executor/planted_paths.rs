@@ -22,7 +22,7 @@ use crate::model::spec::{SEARCH_PATH_VARIABLES, Spec};
 /// Paths with more parts are not used, because their check would take too long.
 const MAX_PARTS: usize = 128;
 
-/// The same for all paths of a job together.
+/// The node checks this many parts for one job. It does not use further paths.
 const MAX_PARTS_OF_JOB: usize = 16_384;
 
 /// The OS users whose directories a job must not use.

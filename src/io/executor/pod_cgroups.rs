@@ -5,7 +5,7 @@
 //!
 //! - Making a control group takes time, so a pod gets one only if its job needs it: the job requests CPU or memory, or
 //!   it runs as root and limits its number of processes. For root, `setrlimit` has no effect on that number.
-//! - Jobs of other people always get one, below the common group [`OTHERS`]. It limits their memory together, and gets only the
+//! - Jobs of other people always get one, below the common group [`OTHER_PEOPLE_GROUP`]. It limits their memory together, and gets only the
 //!   processor time that the jobs of administrators leave.
 //! - Not every machine allows a node to make control groups. Then CPU and memory are reserved but not enforced, and the
 //!   node logs this when it starts.
@@ -46,7 +46,7 @@ const MAX_TRIES: u32 = 200;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The name of the group with the groups of other people's pods.
-const OTHERS: &str = "others";
+const OTHER_PEOPLE_GROUP: &str = "others";
 
 /// Makes the control groups of a node's pods.
 #[derive(Debug)]
@@ -134,7 +134,7 @@ pub(super) fn name_of(key: &AttemptKey) -> String {
 
 /// Kills all processes in the group of a pod, if it has one below `base`. Blocks.
 pub(super) fn kill_pod_in(base: &Path, key: &AttemptKey) {
-    [base, &base.join(OTHERS)].iter().for_each(|parent| kill_all_in(&parent.join(name_of(key))));
+    [base, &base.join(OTHER_PEOPLE_GROUP)].iter().for_each(|parent| kill_all_in(&parent.join(name_of(key))));
 }
 
 impl PodCgroups {
@@ -178,13 +178,13 @@ impl PodCgroups {
         unique_dirs(&self.memory, &self.cpu, self.pids.as_ref(), self.unified.as_deref())
     }
 
-    /// Creates the group [`OTHERS`] with this limit, if it does not exist. Returns the maker of the groups below it.
+    /// Creates the group [`OTHER_PEOPLE_GROUP`] with this limit, if it does not exist. Returns the maker of the groups below it.
     fn open_others(&self, memory: Memory) -> io::Result<Self> {
         let others = Self {
-            memory: self.memory.of(OTHERS),
-            cpu: self.cpu.of(OTHERS),
-            pids: self.pids.as_ref().map(|hierarchy| hierarchy.of(OTHERS)),
-            unified: self.unified.as_ref().map(|base| base.join(OTHERS)),
+            memory: self.memory.of(OTHER_PEOPLE_GROUP),
+            cpu: self.cpu.of(OTHER_PEOPLE_GROUP),
+            pids: self.pids.as_ref().map(|hierarchy| hierarchy.of(OTHER_PEOPLE_GROUP)),
+            unified: self.unified.as_ref().map(|base| base.join(OTHER_PEOPLE_GROUP)),
         };
         self.open()?;
         others.open()?;
@@ -507,7 +507,7 @@ mod tests {
         let written = |name| fs::read_to_string(base.join("pod").join(name)).unwrap();
         assert_eq!((written("cpu.max"), written("memory.max")), ("150000 100000".into(), "1048576".into()));
 
-        fs::create_dir(base.join(OTHERS)).unwrap();
+        fs::create_dir(base.join(OTHER_PEOPLE_GROUP)).unwrap();
         fs::write(base.join("others/cgroup.subtree_control"), "cpu memory\n").unwrap();
         groups.make("pod", CgroupLimits { among_others: Some(Memory { bytes: 1 << 30 }), ..bounds }).unwrap();
         let limits =

@@ -31,7 +31,7 @@ const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", "tmp"), (c"/var/tmp", "var
 const SHARED_MEMORY_DIR: &CStr = c"/dev/shm";
 
 /// Whether this node may create namespaces. Only the thread that tries it enters one.
-static ARE_POSSIBLE: LazyLock<bool> = LazyLock::new(|| {
+static CAN_CREATE_NAMESPACES: LazyLock<bool> = LazyLock::new(|| {
     let try_both = || {
         let warn =
             |error: &io::Error| tracing::warn!(%error, "jobs of other people share /tmp and /proc with the machine");
@@ -42,7 +42,7 @@ static ARE_POSSIBLE: LazyLock<bool> = LazyLock::new(|| {
         io::Result::Ok(())
     };
     let trying = std::thread::Builder::new().name("namespace".to_owned()).spawn(try_both);
-    // Without a thread, the starts show it.
+    // If no thread can start, the node tries the mounts with each job. A failure then ends the start of that job.
     trying.map_or(true, |thread| thread.join().is_ok_and(|entered| entered.is_ok()))
 });
 
@@ -59,7 +59,7 @@ impl PrivateMounts {
     /// # Errors
     /// A directory cannot be created.
     pub(super) fn prepare(user: Identity, work_dir: &Path) -> io::Result<Option<Self>> {
-        if !*ARE_POSSIBLE {
+        if !*CAN_CREATE_NAMESPACES {
             return Ok(None);
         }
         let mut temporary = Vec::new();
@@ -73,7 +73,7 @@ impl PrivateMounts {
     }
 
     /// Whether a job with these mounts does not see this path of the node. Links are not followed.
-    pub(super) fn hide(path: &Path) -> bool {
+    pub(super) fn hides_path(path: &Path) -> bool {
         let mut replaced = TEMPORARY_DIRS.into_iter().map(|(dir, _)| dir).chain([SHARED_MEMORY_DIR]);
         replaced.any(|dir| path.starts_with(&*dir.to_string_lossy()))
     }
@@ -82,14 +82,14 @@ impl PrivateMounts {
     pub(super) fn apply(self, command: &mut Command) {
         let in_child = move || {
             enter_mount_namespace()?;
-            if_possible(hide_other_processes())?;
+            ignore_unsupported(hide_other_processes())?;
             for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
-                if_possible(mount_bind(own.as_c_str(), shared))?;
+                ignore_unsupported(mount_bind(own.as_c_str(), shared))?;
             }
             let flags = MountFlags::NOSUID | MountFlags::NODEV;
-            if_possible(mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None))?;
-            if_possible(unshare(UnshareFlags::NEWIPC))?;
-            if_possible(mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None))
+            ignore_unsupported(mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None))?;
+            ignore_unsupported(unshare(UnshareFlags::NEWIPC))?;
+            ignore_unsupported(mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None))
         };
         #[expect(
             unsafe_code,
@@ -103,7 +103,7 @@ impl PrivateMounts {
 }
 
 /// Ignores that a machine lacks a directory or forbids a mount. A job can cause a lack of resources, so that ends the start.
-fn if_possible(result: Result<(), Errno>) -> io::Result<()> {
+fn ignore_unsupported(result: Result<(), Errno>) -> io::Result<()> {
     if matches!(result, Err(Errno::NOMEM | Errno::NOSPC)) { Err(Errno::NOMEM.into()) } else { Ok(()) }
 }
 
@@ -113,7 +113,8 @@ fn enter_mount_namespace() -> io::Result<()> {
     Ok(mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
 }
 
-/// Fails on Linux before 5.8, and in containers that cover parts of `/proc`.
+/// Mounts a `/proc` that shows only the processes of the reading user. This fails on Linux before 5.8, and in
+/// containers that cover parts of `/proc`.
 fn hide_other_processes() -> Result<(), Errno> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount(c"proc", c"/proc", c"proc", flags, c"hidepid=invisible")

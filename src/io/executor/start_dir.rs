@@ -21,7 +21,7 @@ use crate::model::spec::Spec;
 pub(super) const MAX_PATH_DIRS: usize = 256;
 
 /// Says that a path is below a directory that [`PrivateMounts`] replaces.
-pub(super) const HIDDEN: &str = "is in a temporary directory, which this job does not share with others";
+pub(super) const HIDDEN_PATH_REASON: &str = "is in a temporary directory, which this job does not share with others";
 
 /// The directory in which a process starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl StartDir {
     ) -> Result<Self, String> {
         let Some(cwd) = &spec.cwd else { return Ok(Self { path: own.to_owned(), instead_because: None }) };
         let checked = match check(Path::new(cwd)) {
-            _ if has_private_mounts && PrivateMounts::hide(Path::new(cwd)) => Err(DirError::Hidden),
+            _ if has_private_mounts && PrivateMounts::hides_path(Path::new(cwd)) => Err(DirError::Hidden),
             Ok(()) | Err(DirError::Forbidden) if others.is_some_and(|others| others.may_control(Path::new(cwd))) => {
                 Err(DirError::Planted)
             }
@@ -84,7 +84,7 @@ impl DirError {
             Self::NoDirectory => "is not a directory",
             Self::Forbidden => "cannot be entered",
             Self::Planted => "belongs to the jobs of another person",
-            Self::Hidden => HIDDEN,
+            Self::Hidden => HIDDEN_PATH_REASON,
         }
     }
 }

@@ -79,7 +79,7 @@ fn filter() -> Vec<sock_filter> {
     let jump = |test: u32, k, jt, jf| sock_filter { jt, jf, ..step(BPF_JMP | test, k) };
     let fail = |error: i32| step(BPF_RET, libc::SECCOMP_RET_ERRNO | error.cast_unsigned());
     let number = [load(NUMBER_OFFSET), step(BPF_ALU | BPF_AND, !X32_BIT)];
-    // A test for one of several values. If none fits, it skips `rule`.
+    // These instructions run `rule` if the loaded word is one of `values`.
     let if_any = |values: &[u32], rule: &[sock_filter]| -> Vec<sock_filter> {
         let test = |(at, value): (usize, &u32)| {
             let later = values.len() - 1 - at;
