@@ -250,3 +250,17 @@ async fn leftover_container_cannot_keep_the_port_of_its_node() {
         wait_until_no_containers(&docker).await;
     }
 }
+
+#[tokio::test]
+async fn isolated_container_gets_the_rules_for_system_calls() {
+    let Some(docker) = Docker::start() else { return };
+    let cluster = cluster_with(&docker, 1).await;
+    let sleep = long_sleep();
+    let script = format!("busybox unshare --user true || exec sleep {sleep}");
+    cluster.submit(0, with(container_spec(&script), json!({"user": "isolated"}))).await;
+    wait_for_one(&sleep, seconds(30)).await;
+    // If the test tried two processes that trace each other, a failure would leave them until the machine restarts.
+    let id = docker.ask(&["ps", "--quiet"]).unwrap();
+    let options = docker.ask(&["inspect", "--format", "{{.HostConfig.SecurityOpt}}", id.trim()]).unwrap();
+    assert!(options.contains("ptrace"), "{options}");
+}

@@ -52,7 +52,7 @@ use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
 use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
 use super::work_dirs::WorkDir;
-use super::{Core, Pod, files, with_permit};
+use super::{Core, Pod, files, system_calls, with_permit};
 use crate::io::crash_points::{self, CrashPoint};
 use crate::model::attempt::Exit;
 use crate::model::blob::Blob;
@@ -489,8 +489,7 @@ fn container_request<'a>(
             mounts: Some(mounts),
             device_requests: gpu_access::device_request(start).map(|request| vec![request]),
             init: Some(true),
-            // Otherwise a program of the image could make itself root.
-            security_opt: must_stay_apart(spec).then(|| vec!["no-new-privileges".to_owned()]),
+            security_opt: must_stay_apart(spec).then(|| security_options(is_root)),
             // Files of an image can carry capabilities, which `no-new-privileges` does not always stop.
             cap_drop: (must_stay_apart(spec) && !is_root).then(|| vec!["ALL".to_owned()]),
             // See `identity::end_first_without_memory`.
@@ -503,6 +502,14 @@ fn container_request<'a>(
         }),
         ..ContainerCreateBody::default()
     }
+}
+
+/// The security options for the container of a job that must stay apart.
+fn security_options(is_root: bool) -> Vec<String> {
+    // The profile is for processes without capabilities.
+    let profile = (!is_root).then(|| format!("seccomp={}", system_calls::container_profile()));
+    // Otherwise a program of the image could make itself root.
+    ["no-new-privileges".to_owned()].into_iter().chain(profile).collect()
 }
 
 /// Limits of the container's control group. CPU and memory that the job does not request are not limited, except for the

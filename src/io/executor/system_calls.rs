@@ -6,13 +6,14 @@
 //! | creating a user namespace | In it, a job can copy thousands of mounts, while the starts of others wait. It can also take memory that no control group counts. |
 //! | tracing the exit of a process | Two processes that do so for each other can never be killed. |
 //!
-//! Docker forbids the first two by default.
+//! Docker forbids only the first two by default, and its profile cannot be extended. So containers get a profile of their own.
 
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, sock_filter};
+use serde_json::{Value, json};
 
 /// The numbers of the calls in one instruction set.
 struct Calls {
@@ -50,6 +51,38 @@ const NUMBER_OFFSET: u32 = 0;
 const ARCH_OFFSET: u32 = 4;
 const FIRST_ARGUMENT_OFFSET: u32 = 16;
 const FOURTH_ARGUMENT_OFFSET: u32 = 40;
+
+/// Further calls that containers may not make. Docker forbids them by default, and some work without capabilities.
+const MISSING_IN_CONTAINERS: &str = "add_key request_key keyctl clone3 acct bpf fanotify_init fsconfig fsmount fsopen \
+    fspick get_mempolicy io_uring_enter io_uring_register io_uring_setup ioperm iopl kcmp listmount lookup_dcookie mbind \
+    migrate_pages mount mount_setattr move_mount move_pages open_by_handle_at open_tree perf_event_open pidfd_getfd \
+    pivot_root process_madvise quotactl quotactl_fd set_mempolicy set_mempolicy_home_node setns statmount sysfs syslog \
+    umount umount2 uselib userfaultfd ustat vm86 vm86old vmsplice";
+
+/// Returns the same rules as a seccomp profile for Docker, with those of [`MISSING_IN_CONTAINERS`].
+pub(super) fn container_profile() -> Value {
+    let refuse = |names: &str, error: i32, arguments: &[Value]| {
+        let names: Vec<&str> = names.split_whitespace().collect();
+        json!({"names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": error, "args": arguments})
+    };
+    let bits = |index: u8, mask: u32, value: u32| json!({"index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value});
+    let has_flag = |index, flag: i32| bits(index, flag.cast_unsigned(), flag.cast_unsigned());
+    let first_is = |value| bits(0, u32::MAX, value);
+    let mut rules = vec![
+        refuse(MISSING_IN_CONTAINERS, libc::ENOSYS, &[]),
+        refuse("clone unshare", libc::EPERM, &[has_flag(0, libc::CLONE_NEWUSER)]),
+        refuse("socket", libc::EPERM, &[first_is(libc::AF_VSOCK.cast_unsigned())]),
+        refuse("socket", libc::EPERM, &[first_is(libc::AF_ALG.cast_unsigned())]),
+    ];
+    let traces_exit =
+        |request| refuse("ptrace", libc::EPERM, &[first_is(request), has_flag(3, libc::PTRACE_O_TRACEEXIT)]);
+    rules.extend(REQUESTS_WITH_OPTIONS.map(traces_exit));
+    let instruction_sets = json!([
+        {"architecture": "SCMP_ARCH_X86_64", "subArchitectures": ["SCMP_ARCH_X86"]},
+        {"architecture": "SCMP_ARCH_AARCH64", "subArchitectures": ["SCMP_ARCH_ARM"]},
+    ]);
+    json!({"defaultAction": "SCMP_ACT_ALLOW", "archMap": instruction_sets, "syscalls": rules})
+}
 
 /// Makes `command` start with the filter. Call this after the step that forbids new rights.
 pub(super) fn restrict(command: &mut Command) {
