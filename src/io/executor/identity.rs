@@ -22,11 +22,11 @@ use rustix::fs::{Access, AtFlags, Gid, Mode, OFlags, RawDir, Uid};
 use rustix::io::Errno;
 use rustix::net::SocketType;
 use rustix::net::sockopt::socket_type;
-use rustix::process::{Pid, Resource, Rlimit, Signal};
+use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit, Signal};
 
 use super::socket_pairs::SocketPairs;
 use super::{proc_files, system_calls};
-use crate::io::{machine, private};
+use crate::io::machine;
 use crate::model::resources::Memory;
 use crate::model::spec::{ISOLATED_USER, Limit, Spec};
 
@@ -50,22 +50,9 @@ pub fn is_isolated_user(uid: u32) -> bool {
     Identity { uid, gid: uid }.is_isolated()
 }
 
-/// The directory with a lock file for each of the [`FEW_ISOLATED_USERS`]. All nodes of a machine share it.
-const USER_LOCKS_DIR: &str = "/run/flockwork-users";
-
-/// Reserves an isolated user against the other nodes of this machine, until the returned file is closed. Blocks.
-///
-/// Returns no file if the machine has so many users that nodes do not choose the same one, or if no lock can be made.
-///
-/// # Errors
-/// Another attempt has the user.
-pub(super) fn lock_user(uid: u32) -> Result<Option<fs::File>, fs::TryLockError> {
-    let dir = Path::new(USER_LOCKS_DIR);
-    if uid >= ISOLATED_USERS.0 || private::create_dir(dir, private::Access::Owner).is_err() {
-        return Ok(None);
-    }
-    let Ok(file) = fs::File::create(dir.join(uid.to_string())) else { return Ok(None) };
-    file.try_lock().map(|()| Some(file))
+/// Whether the user is one of so few isolated users that two nodes of a machine can choose the same one.
+pub(super) fn is_one_of_few_users(uid: u32) -> bool {
+    Identity { uid, gid: uid }.isolated_range() == Some(FEW_ISOLATED_USERS)
 }
 
 /// How often [`Identity::kill_all_processes`] tries to start the process that kills the others.
@@ -545,6 +532,8 @@ fn become_user(command: &mut Command, Identity { uid, gid }: Identity) {
         }
         rustix::thread::set_thread_res_gid(gid, gid, gid)?;
         rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+        // Until `exec`, the process has a copy of the node's memory. `fs.suid_dumpable` could give it to the user.
+        rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         Ok(())
     };
     #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
@@ -673,16 +662,6 @@ mod tests {
         for wrong in ["5:", "5:x", "4294967295", "5x", "no-such-user"] {
             assert!(Account::of(wrong).is_err(), "{wrong}");
         }
-    }
-
-    #[test]
-    fn one_of_few_users_is_locked_for_the_whole_machine() {
-        let Some(lock) = lock_user(FEW_ISOLATED_USERS.0).unwrap() else {
-            return eprintln!("skipped: only root can lock users");
-        };
-        assert!(lock_user(FEW_ISOLATED_USERS.0).is_err());
-        lock.unlock().unwrap();
-        assert!(lock_user(FEW_ISOLATED_USERS.0).is_ok());
     }
 
     #[test]

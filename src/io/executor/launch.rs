@@ -5,9 +5,10 @@
 //! - The node looks up programs itself, not through the C library. So it can say exactly what is missing, and the
 //!   standard library can use `posix_spawn`, whose cost does not depend on the memory of the node.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs;
+use std::fs::{self, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
@@ -29,7 +30,7 @@ use super::private_mounts::PrivateMounts;
 use super::process::{Spawned, kill};
 use super::start_dir::{self, HIDDEN_PATH_REASON, MAX_PATH_DIRS, StartDir};
 use super::work_dirs::{WorkDir, paths_below};
-use super::{Core, GuardProgram, Pod, job_tasks, streams};
+use super::{Core, GuardProgram, Pod, job_tasks, private_processes, streams, user_locks};
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::private;
 use crate::model::blob::Blob;
@@ -172,10 +173,18 @@ pub(super) fn account_of(core: &Core, pod: &Pod, spec: &Spec, work_dir: &WorkDir
         Some(ISOLATED_USER) if spec.driver == Driver::Process && !rustix::process::geteuid().is_root() => Ok(None),
         Some(ISOLATED_USER) => {
             let is_taken = |uid| core.registry().pods.values().any(|pod| pod.os_user().is_some_and(|u| u.uid == uid));
-            let take =
-                |uid| !is_taken(uid) && identity::lock_user(uid).is_ok_and(|lock| pod.user_lock.set(lock).is_ok());
-            let account = Account::isolated(core.origin.start, work_dir.number(), &work_dir.own(), take);
-            account.map(Some).ok_or_else(|| node_cannot_start("other attempts have all OS users of this machine"))
+            let (home, cannot_lock) = (work_dir.own(), OnceCell::new());
+            let take = |uid| match (!is_taken(uid)).then(|| user_locks::lock(uid, &home)) {
+                Some(Ok(lock)) => pod.user_lock.set(lock).is_ok(),
+                Some(Err(TryLockError::Error(error))) => {
+                    cannot_lock.get_or_init(|| format!("cannot reserve an OS user in {}: {error}", user_locks::DIR));
+                    false
+                }
+                Some(Err(TryLockError::WouldBlock)) | None => false,
+            };
+            let account = Account::isolated(core.origin.start, work_dir.number(), &home, take);
+            let reason = cannot_lock.get().map_or("other attempts have all OS users of this machine", String::as_str);
+            account.map(Some).ok_or_else(|| node_cannot_start(reason))
         }
         Some(user) => Account::of(user).map(Some).map_err(|why| could_not_start(126, why)),
     }
@@ -251,6 +260,9 @@ impl Launch<'_> {
         let control = control_group(core, start, identity, &mut command)?;
         if let Some(mounts) = self.mounts.clone() {
             mounts.apply(&mut command);
+        }
+        if identity.is_some() && identity::is_confined(spec) {
+            private_processes::apply(&mut command).map_err(cannot)?;
         }
         identity::apply(&mut command, spec, identity, cwd, core.share_of_processes);
         let leased = spec.on_partition == OnPartition::Pause;

@@ -57,6 +57,7 @@ mod pod_cgroups;
 mod pod_deadlines;
 mod pod_marker;
 mod private_mounts;
+mod private_processes;
 mod proc_files;
 mod process;
 mod process_group_table;
@@ -68,6 +69,7 @@ mod start_dir;
 mod starting;
 mod streams;
 mod system_calls;
+mod user_locks;
 mod work_dirs;
 
 use std::collections::{BTreeMap, HashSet};
@@ -297,7 +299,7 @@ struct Pod {
     /// The user whose rights the node uses towards the pod's container. This is not `user`: with user namespaces, the files
     /// of the container belong to another one.
     container_user: OnceLock<Identity>,
-    /// Keeps other nodes of this machine from using the pod's isolated user. See [`identity::lock_user`].
+    /// Keeps other nodes of this machine from using the pod's isolated user. See [`user_locks`].
     user_lock: OnceLock<Option<fs::File>>,
     /// The pod's process, if it runs as another user.
     starting: StartingProcess,
