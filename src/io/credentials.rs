@@ -401,6 +401,11 @@ impl Credentials {
         self.roster().tokens_ever_made().map(|(_, permission)| permission.clone()).collect()
     }
 
+    /// See [`Roster::has_had_submitters`].
+    pub fn has_had_submitters(&self) -> bool {
+        self.roster().has_had_submitters()
+    }
+
     /// Returns all tokens that are not revoked, sorted by name. Some may have ended.
     pub fn tokens(&self) -> Vec<Permission> {
         let mut tokens: Vec<Permission> = self.roster().tokens().map(|(_, permission)| permission.clone()).collect();

@@ -272,6 +272,7 @@ pub struct Roster {
     secrets: BTreeMap<String, (Timestamp, StatementId)>,
     revoked: BTreeSet<KeyId>,
     revoked_with_jobs: BTreeSet<KeyId>,
+    has_had_submitters: bool,
 }
 
 impl Roster {
@@ -286,6 +287,7 @@ impl Roster {
             secrets: BTreeMap::new(),
             revoked: BTreeSet::new(),
             revoked_with_jobs: BTreeSet::new(),
+            has_had_submitters: false,
         }
     }
 
@@ -392,6 +394,8 @@ impl Roster {
         let revoked = revocations.into_keys().collect();
         (self.accepted, self.members, self.tokens, self.revoked) = (accepted, members, tokens, revoked);
         (self.secrets, self.revoked_with_jobs) = (secrets, revoked_with_jobs);
+        let has_had_submitters = self.tokens_ever_made().any(|(_, permission)| permission.role == Role::Submit);
+        self.has_had_submitters = has_had_submitters;
     }
 
     /// Finds all keys that the founder has introduced, directly or through others, by statements that `is_valid`
@@ -453,6 +457,11 @@ impl Roster {
             let Content::Token { key, permission } = entry.content.as_ref()? else { return None };
             Some((*key, permission))
         })
+    }
+
+    /// Whether a token with the role `submit` was ever made. If not, all jobs have been those of administrators.
+    pub fn has_had_submitters(&self) -> bool {
+        self.has_had_submitters
     }
 
     /// The names of all secrets, with the time of their last change.

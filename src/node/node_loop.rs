@@ -249,6 +249,9 @@ impl NodeLoop {
                     let load = self.services.machine.sample();
                     self.peer.handle_machine_load(load.cpu_permille, load.memory_available_bytes);
                     self.peer.handle_driver(PodDriver::Container, self.services.executor.has_containers());
+                    if self.services.transport.has_had_submitters() {
+                        self.services.store.keep_reserve();
+                    }
                 }
                 _ = snapshot.tick() => self.publish_snapshot(),
                 _ = sweep.tick() => self.services.executor.sweep_older(self.retention + LOG_CLEANUP_INTERVAL),

@@ -38,6 +38,7 @@ use crate::model::time::Timestamp;
 use crate::model::wire::BLOB_PART_BYTES;
 use crate::protocol::effect::Commit;
 
+use super::disk_reserve::DiskReserve;
 use super::envelope;
 use super::unpacking::{self, StoredRow, UnpackedRow};
 use super::{BlobRead, CommitError, DamagedRecord, Identity, Loaded, StoreError};
@@ -143,6 +144,8 @@ pub(super) struct Database {
     disk_was_full: bool,
     /// How many bytes were written since the log's length was last checked.
     bytes_since_log_check: usize,
+    /// Dropped after `connection`.
+    reserve: DiskReserve,
     /// Dropped after all other fields.
     _lock: Lock,
 }
@@ -211,6 +214,7 @@ impl Database {
             is_clean: true,
             disk_was_full: false,
             bytes_since_log_check: 0,
+            reserve: DiskReserve::of(&path),
             _lock: lock,
         };
         database.write_self().map_err(startup_error)?;
@@ -402,6 +406,12 @@ impl Database {
         if let Err(error) = checkpoint(&self.connection, Log::Kept) {
             self.handle_write_error(&error);
         }
+        self.reserve.renew();
+    }
+
+    /// Keeps disk space for later writes from now on. See [`DiskReserve`].
+    pub(super) fn keep_reserve(&mut self) {
+        self.reserve.begin();
     }
 
     /// Records that the node stopped properly, and unlocks the directory.

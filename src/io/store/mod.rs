@@ -18,6 +18,7 @@
 //! what a record means, or which other nodes have it.
 
 mod database;
+mod disk_reserve;
 mod envelope;
 #[cfg(test)]
 mod tests;
@@ -182,6 +183,7 @@ const MAX_READS: usize = 16;
 enum StoreTask {
     Commit(Commit),
     SetClusterAddr(SocketAddr),
+    KeepReserve,
     ReadBlob {
         id: BlobId,
         part: u32,
@@ -232,6 +234,7 @@ pub struct Store {
     work: SyncSender<StoreTask>,
     reading: Arc<Semaphore>,
     thread: Option<JoinHandle<()>>,
+    keeps_reserve: bool,
 }
 
 impl Store {
@@ -247,7 +250,7 @@ impl Store {
         done: impl Fn(CommitDone) + Send + 'static,
     ) -> Result<(Self, Loaded), StoreError> {
         let (database, loaded) = Database::open(dir, name, now)?;
-        let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS);
+        let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS + 1);
         let thread = std::thread::Builder::new()
             .name("store".to_owned())
             .spawn(move || run_tasks(database, &tasks, done))
@@ -256,7 +259,10 @@ impl Store {
                 path: dir.to_owned(),
                 reason: error.to_string(),
             })?;
-        Ok((Self { work, reading: Arc::new(Semaphore::new(MAX_READS)), thread: Some(thread) }, loaded))
+        Ok((
+            Self { work, reading: Arc::new(Semaphore::new(MAX_READS)), thread: Some(thread), keeps_reserve: false },
+            loaded,
+        ))
     }
 
     /// Queues a commit and returns at once. The result is passed to the function `done` that [`open`](Self::open) was
@@ -278,6 +284,12 @@ impl Store {
     pub fn set_cluster_addr(&self, addr: SocketAddr) {
         // Called at the start, when the queue is empty. If the store is closed, the address is not needed.
         let _ = self.work.try_send(StoreTask::SetClusterAddr(addr));
+    }
+
+    /// Keeps some disk space for the database from now on, so that commits succeed while a job fills the disk.
+    pub fn keep_reserve(&mut self) {
+        // The queue has one place for this task.
+        self.keeps_reserve = self.keeps_reserve || self.work.try_send(StoreTask::KeepReserve).is_ok();
     }
 
     /// Creates a reader for blobs. It sends the ids of damaged blobs to `damaged`.
@@ -357,6 +369,7 @@ fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(
                 drop(permit);
             }
             Ok(StoreTask::SetClusterAddr(addr)) => database.set_cluster_addr(addr),
+            Ok(StoreTask::KeepReserve) => database.keep_reserve(),
             Ok(StoreTask::Close) => break,
             Ok(StoreTask::Commit(commit)) => {
                 let begun = Instant::now();

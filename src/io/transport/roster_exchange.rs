@@ -189,6 +189,11 @@ impl Transport {
         self.shared.config.credentials.as_ref().is_some_and(|credentials| !credentials.is_admitted())
     }
 
+    /// See [`Credentials::has_had_submitters`].
+    pub fn has_had_submitters(&self) -> bool {
+        self.shared.config.credentials.as_ref().is_some_and(|credentials| credentials.has_had_submitters())
+    }
+
     /// Whether connections are neither encrypted nor checked.
     pub fn is_insecure(&self) -> bool {
         self.shared.config.credentials.is_none()

@@ -1,0 +1,53 @@
+//! `DiskReserve` keeps disk space for the database, so that a node still works while a job fills its disk.
+//!
+//! - The space lies behind the ends of the database and of its log (`FALLOC_FL_KEEP_SIZE`, see fallocate(2)). SQLite does
+//!   not notice it, and no job can take it. A job could take the space of a spare file as soon as the node deletes that.
+//! - The node needs little space then, because it refuses new files and the jobs of other people on a nearly full disk.
+//! - Some file systems cannot reserve space, such as ZFS. There, a full disk makes the node read-only.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+
+/// The reserved space of each file is the size of the disk divided by `RESERVED_SHARE`, but at most `MAX_RESERVED_BYTES`.
+const RESERVED_SHARE: u64 = 20;
+const MAX_RESERVED_BYTES: u64 = 32 << 20;
+
+/// The reserved space of one database.
+///
+/// Drop it only after the database is closed. Closing any descriptor of a file ends the locks of SQLite on that file.
+pub(super) struct DiskReserve {
+    database: PathBuf,
+    /// The database and its log. Empty before [`begin`](Self::begin).
+    files: Vec<File>,
+}
+
+impl DiskReserve {
+    /// Reserves nothing yet.
+    pub(super) fn of(database: &Path) -> Self {
+        Self { database: database.to_owned(), files: Vec::new() }
+    }
+
+    /// Reserves space for the first time.
+    pub(super) fn begin(&mut self) {
+        for path in [self.database.clone(), self.database.with_extension("db-wal")] {
+            match File::options().write(true).open(&path) {
+                Ok(file) => self.files.push(file),
+                Err(error) => tracing::warn!(path = %path.display(), %error, "cannot reserve disk space"),
+            }
+        }
+        self.renew();
+    }
+
+    /// Replaces the space that the files have used or returned.
+    pub(super) fn renew(&self) {
+        for file in &self.files {
+            let (Ok(disk), Ok(found)) = (fstatvfs(file), file.metadata()) else { continue };
+            let bytes = (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVED_SHARE).min(MAX_RESERVED_BYTES);
+            if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, found.len(), bytes) {
+                tracing::debug!(%error, "cannot reserve disk space for the database");
+            }
+        }
+    }
+}
