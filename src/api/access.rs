@@ -1,23 +1,14 @@
 //! Checks who sends a request, and whether they may.
 //!
-//! **Users.** A client is known in one of two ways:
+//! A client is known in one of two ways:
 //!
 //! - By a token, which works from everywhere. It has a role, and each route names the role that it needs.
 //! - By the OS user who runs it. Every user of a machine can reach its loopback addresses, so the node asks the kernel
 //!   once for each connection who has opened it (`io::socket_user`). The node's own user and root may do everything.
 //!
-//! **Web pages.** A submit runs a command on a machine, and the users of that machine also have web browsers. Without
-//! these checks, any web page that they open could submit jobs. A page can set neither `Host` nor `Origin`, and a form
-//! cannot send JSON. Therefore:
-//!
-//! - `Host` must be an IP address, `localhost` or a configured name. Otherwise the page may have made its own domain
-//!   name point to this node ("DNS rebinding"). Requests with a token can use any name, because browsers send a token
-//!   only to the name for which the user has typed it. Strangers get no data under any name.
-//! - `Origin`, if there is one, must be the host of the request. `Sec-Fetch-Site` must not be `cross-site`.
-//! - `Content-Type` must say that a body is JSON.
+//! [`web_pages`] has the further checks for requests of browsers.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -33,13 +24,12 @@ use tokio::time::sleep;
 
 use super::console;
 use super::errors::ApiError;
-use super::files;
 use super::input;
 use super::processor_turns::ProcessorTurns;
 use super::requester::Requester;
 use super::tokens::time_of_cluster;
 use super::turns::Turn;
-use super::{ApiConfig, App};
+use super::{App, web_pages};
 use crate::io::clock;
 use crate::io::socket_user::user_of_peer;
 use crate::model::invite::Token;
@@ -93,14 +83,13 @@ const ROOT: u32 = 0;
 /// Passes a request on if it is allowed. This check comes before all other work for the request.
 pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) -> Response {
     let needed = needed_role(&request);
-    let checked = check_caller(&app, needed, &request).and_then(|caller| {
-        check_web_page(app.config(), &caller, &request)?;
-        Ok(caller)
-    });
-    let caller = match checked {
+    let caller = match check_caller(&app, needed, &request) {
         Ok(caller) => caller,
-        Err(error) => return error.into_response(),
+        Err(error) => return web_pages::refusal(&request, error),
     };
+    if let Some(answer) = web_pages::check(&app, &caller, &request).transpose() {
+        return answer.into_response();
+    }
     let change = (needed == Some(Role::Admin) && request.method() != Method::GET)
         .then(|| (request.method().clone(), request.uri().path().to_owned()));
     let token = matches!(caller, Requester::Token(_)).then(|| (connection_of(&request), token_in(request.headers())));
@@ -260,7 +249,7 @@ pub(super) async fn take_slot(State(app): State<App>, request: Request, next: Ne
     answered.unwrap_or_else(|error| ApiError::internal(error.to_string()).into_response())
 }
 
-fn connection_of(request: &Request) -> Connection {
+pub(super) fn connection_of(request: &Request) -> Connection {
     let unknown = Connection { client: Client::Unknown, is_encrypted: false };
     request.extensions().get().copied().unwrap_or(unknown)
 }
@@ -359,48 +348,8 @@ fn check_token(app: &App, connection: Connection, token: &str) -> Result<Permiss
     Ok(permission)
 }
 
-fn check_web_page(config: &ApiConfig, caller: &Requester, request: &Request) -> Result<(), ApiError> {
-    let headers = request.headers();
-    let host = single_header(headers, header::HOST.as_str())?;
-    let requested_host = match (request.uri().authority(), host) {
-        (Some(authority), _) => authority.as_str().to_owned(),
-        (None, Some(host)) => host,
-        (None, None) => return Err(ApiError::malformed("the Host header is missing").with_field("Host")),
-    };
-    let name = host_of(&requested_host).filter(|name| !name.is_empty()).unwrap_or("NAME");
-    if matches!(caller, Requester::Trusted) && !config.allows_localhost && name.eq_ignore_ascii_case("localhost") {
-        return Err(ApiError::forbidden("the name `localhost` can also lead to another program with this port")
-            .with_hint("use the IP address of the node")
-            .with_field("Host"));
-    }
-    if matches!(caller, Requester::Trusted) && !is_allowed(&requested_host, &config.allowed_hosts) {
-        return Err(ApiError::forbidden(format!("this node does not allow requests to the name `{requested_host}`"))
-            .with_hint(format!("use the IP address of the node, or start the node with --allow-host {name}"))
-            .with_field("Host"));
-    }
-    // Links of other sites may lead to the console, and to nothing else.
-    if headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site") && request.uri().path() != "/" {
-        return Err(ApiError::forbidden("web pages of other sites may not send requests to this node"));
-    }
-    if let Some(origin) = single_header(headers, header::ORIGIN.as_str())? {
-        let from = origin.split_once("://").map(|(_, authority)| authority);
-        if !from.is_some_and(|from| from.eq_ignore_ascii_case(&requested_host)) {
-            return Err(ApiError::forbidden(format!("web pages of `{origin}` may not send requests to this node"))
-                .with_hint("use the web page of the node itself, or a client outside the browser")
-                .with_field("Origin"));
-        }
-    }
-    // Web pages of other sites can send only types that are not accepted here.
-    if request.method() == Method::POST && request.uri().path() == files::UPLOAD_PATH {
-        files::check_type(headers)?;
-    } else if request.method() == Method::POST {
-        input::format_of(headers)?;
-    }
-    Ok(())
-}
-
 /// Returns the value of a header. It is an error if the header occurs twice.
-fn single_header(headers: &HeaderMap, name: &str) -> Result<Option<String>, ApiError> {
+pub(super) fn single_header(headers: &HeaderMap, name: &str) -> Result<Option<String>, ApiError> {
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (None, _) => Ok(None),
@@ -412,36 +361,9 @@ fn single_header(headers: &HeaderMap, name: &str) -> Result<Option<String>, ApiE
     }
 }
 
-/// Returns whether `authority` (a host, perhaps with a port) is an IP address, `localhost` or one of `names`.
-fn is_allowed(authority: &str, names: &[String]) -> bool {
-    host_of(authority).is_some_and(|host| {
-        host.eq_ignore_ascii_case("localhost")
-            || host.parse::<IpAddr>().is_ok()
-            || names.iter().any(|name| name.strip_suffix('.').unwrap_or(name).eq_ignore_ascii_case(host))
-    })
-}
-
-/// Returns the host in `authority`, without its port and without a dot at the end. Returns `None` if `authority` is
-/// invalid.
-fn host_of(authority: &str) -> Option<&str> {
-    let (host, port) = match authority.strip_prefix('[') {
-        Some(rest) => match rest.split_once(']') {
-            Some((address, "")) => (address, None),
-            Some((address, port)) => (address, Some(port.strip_prefix(':').unwrap_or("?"))),
-            None => return None,
-        },
-        None => match authority.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (authority, None),
-        },
-    };
-    let port_is_valid = port.is_none_or(|port| port.is_empty() || port.parse::<u16>().is_ok());
-    port_is_valid.then(|| host.strip_suffix('.').unwrap_or(host))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Role, is_allowed, role_in};
+    use super::{Role, role_in};
 
     #[test]
     fn every_route_names_the_role_that_it_needs() {
@@ -459,16 +381,5 @@ mod tests {
         assert_eq!(open, ["/livez", "/openapi.json", "/readyz"], "all other routes need a role");
         assert_eq!(role_in(&serde_json::json!([{"token": ["submit"]}])), Some(Some(Role::Submit)));
         assert_eq!(role_in(&serde_json::json!([{"token": []}])), None);
-    }
-
-    #[test]
-    fn only_addresses_localhost_and_configured_names_are_allowed() {
-        let names = ["flock.example".to_owned()];
-        for good in ["127.0.0.1:7000", "[::1]:7000", "[::1]", "localhost", "LOCALHOST.:80", "Flock.Example:443"] {
-            assert!(is_allowed(good, &names), "{good}");
-        }
-        for bad in ["evil.example", "localhost.evil.example", "127.0.0.1.evil.example:80", "[::1", "", "a@localhost"] {
-            assert!(!is_allowed(bad, &names), "{bad}");
-        }
     }
 }

@@ -53,6 +53,11 @@ impl ApiError {
         RequestError::new(ErrorCode::Malformed, message).into()
     }
 
+    /// 421: the node does not answer this client under the requested name.
+    pub(super) fn misdirected(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::MISDIRECTED_REQUEST, "forbidden", message).with_field("Host")
+    }
+
     /// 422: a field, header or parameter has an invalid value.
     pub(super) fn invalid(field: impl Into<String>, message: impl Into<String>) -> Self {
         InvalidField::new(field, message).into()

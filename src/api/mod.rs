@@ -58,6 +58,7 @@ mod tokens;
 mod turns;
 mod views;
 mod watches;
+mod web_pages;
 
 use std::io;
 use std::sync::Arc;
@@ -87,6 +88,7 @@ use self::remotes::{Remotes, Share};
 use self::requester::Requester;
 use self::turns::{Turn, Work};
 use self::watches::Watches;
+use self::web_pages::ConsoleName;
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
 use crate::model::id::{JobIdPrefix, ObjectId};
@@ -234,6 +236,7 @@ struct Shared {
     remotes: Remotes,
     index: JobIndex,
     watches: Watches,
+    console_name: ConsoleName,
 }
 
 impl App {
@@ -253,6 +256,7 @@ impl App {
             counts: Counts::default(),
             index: JobIndex::default(),
             watches: Watches::default(),
+            console_name: ConsoleName::random(),
         }))
     }
 
@@ -262,6 +266,10 @@ impl App {
 
     fn config(&self) -> &ApiConfig {
         &self.0.config
+    }
+
+    fn console_name(&self) -> &ConsoleName {
+        &self.0.console_name
     }
 
     fn counts(&self) -> &Counts {

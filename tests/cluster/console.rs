@@ -5,10 +5,11 @@
 //! - This command makes the picture of the README, from the cluster of the first test:
 //!   `FLOCKWORK_CONSOLE_PICTURE=docs/charts/console.webp cargo test --test cluster console_says`
 
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, send_request, text};
 use crate::processes::long_sleep;
 use crate::{eventually, seconds};
 
@@ -181,4 +182,26 @@ async fn console_shows_the_next_runs_of_a_schedule_and_what_a_job_waits_for() {
     browser.check_messages();
     cluster.cancel(0, &first, "the test is over").await;
     cluster.ended(0, &second).await;
+}
+
+#[tokio::test]
+async fn page_from_the_time_before_a_restart_has_no_rights_if_other_people_run_jobs() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let mut cluster = Cluster::of(1).await;
+    cluster.flockwork(&[0], &["token", "create", "eve"]).await.success();
+    browser.open(&cluster.node(0).url("/#/nodes")).await;
+    browser.wait_for_text("this page").await;
+    let first_host = browser.evaluate("location.host").await;
+    let status_at = async |cluster: &Cluster, host: &str| {
+        let request = cluster.request(0, Method::GET, "/v1/jobs").header("sec-fetch-site", "same-origin");
+        send_request(request.header("host", host)).await.0
+    };
+    assert_eq!(status_at(&cluster, &text(&first_host)).await, 200);
+    assert_eq!(status_at(&cluster, cluster.node(0).http_addr()).await, 421);
+
+    cluster.kill(0).await;
+    cluster.restart(&[0]).await;
+    assert_eq!(status_at(&cluster, &text(&first_host)).await, 421);
+    browser.wait_for(&format!("location.host != {first_host}")).await;
+    browser.wait_for_text("this page").await;
 }

@@ -1,7 +1,7 @@
 //! Tests of who may use a node, and which nodes belong to a cluster.
 
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,6 +11,7 @@ use flockwork::model::id::KeyId;
 use flockwork::model::invite::Token;
 use flockwork::model::roster::Role;
 use flockwork::model::wire::Hello;
+use landlock::{CompatLevel, Compatible, RulesetAttr};
 use reqwest::Method;
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -810,4 +811,61 @@ async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_pr
     cluster.ended(0, &id).await;
     let files = cluster.get(0, &format!("/v1/jobs/{id}/files")).await.1;
     assert!(!files.to_string().contains("scratch"), "{files}");
+}
+
+#[tokio::test]
+async fn node_works_for_administrators_while_a_job_fills_its_disk() {
+    let mut cluster = Cluster::of(1).await;
+    let eve = create_token(&cluster, "eve", "submit").await;
+    let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "128m").await else { return };
+    let free_blocks = || rustix::fs::statvfs(disk.dir()).unwrap().f_bavail;
+    eventually("the node has a reserve", seconds(10), async || {
+        let database = std::fs::metadata(cluster.node(0).data_dir().join("node.db")).unwrap();
+        (database.blocks() * 512 > database.len() + (1 << 20)).then_some(()).ok_or_else(String::new)
+    })
+    .await;
+    let fill = format!("while :; do cat /dev/zero >> {}/ballast; done 2> /dev/null", disk.dir().display());
+    let filler = cluster.submit(0, json!({"command": ["sh", "-c", fill]})).await;
+    eventually("the disk is full", seconds(20), async || (free_blocks() == 0).then_some(()).ok_or_else(String::new))
+        .await;
+    let later = json!({"command": ["true"], "delay": "1h"});
+    for _ in 0..50 {
+        assert!(cluster.post(0, &later).await.0 < 300);
+    }
+    assert_eq!(submit_with(&cluster, &eve, later).await.0, 507);
+    cluster.cancel(0, &filler, "").await;
+    assert_eq!(cluster.ended(0, &filler).await["state"], "cancelled");
+}
+
+#[tokio::test]
+async fn job_cannot_read_other_processes_of_its_os_user() {
+    if !rustix::process::geteuid().is_root() || !has_landlock() {
+        eprintln!("skipped: this needs root, and Linux 5.19 with Landlock");
+        return;
+    }
+    let cluster = Cluster::of(1).await;
+    let create = ["token", "create", "bea", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
+    let bea: Token = cluster.flockwork(&[0], &create).await.success().trim().parse().unwrap();
+    let mut other = Command::new("sleep").arg("600").uid(OTHER_USER).gid(OTHER_USER).spawn().unwrap();
+    let move_file = "mkdir a b; touch a/file; ln a/file b/";
+    let script = format!("{move_file} && cat /proc/$$/environ && ! cat /proc/{}/environ", other.id());
+    let id = text(&submit_with(&cluster, &bea, json!({"command": ["sh", "-c", script]})).await.1["id"]);
+    let job = cluster.ended(0, &id).await;
+    other.kill().unwrap();
+    other.wait().unwrap();
+    assert_eq!(job["state"], "succeeded");
+}
+
+fn has_landlock() -> bool {
+    let rules = landlock::Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
+    rules.handle_access(landlock::AccessFs::Refer).is_ok()
+}
+
+#[tokio::test]
+async fn browser_is_asked_for_a_token_only_over_https() {
+    let cluster = Cluster::of(1).await;
+    let Some(answer) = request_of_other_user(&cluster, &get("/")) else { return };
+    assert!(answer.contains("www-authenticate: Bearer\r"), "{answer}");
+    let behind_proxy = get("/").replace("localhost", "flock.example");
+    assert!(request_of_other_user(&cluster, &behind_proxy).unwrap().contains("www-authenticate: Basic"));
 }

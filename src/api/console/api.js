@@ -38,6 +38,8 @@ async function askForText(path, { method = "GET", body = undefined } = {}) {
   }
   connection.restore();
   if (answer.ok) return text;
+  // The node has restarted with a new name for its console. It redirects the reloaded page there.
+  if (answer.status === 421) location.reload();
   let error = { message: `${answer.status} ${answer.statusText}`, hint: null };
   try {
     error = JSON.parse(text).error ?? error;
