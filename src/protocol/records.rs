@@ -7,7 +7,7 @@
 //!   thus agree to ignore the same expired records.
 //!
 //! A node may store millions of jobs but works on few of them at a time. Therefore most records are packed
-//! ([`Packed`]), each with a small [`Summary`] beside it. Records in use are kept unpacked in a cache:
+//! (`Packed`), each with a small [`Summary`] beside it. Records in use are kept unpacked in a cache:
 //!
 //! - [`Held::record`] reads a record. If the record is packed, the caller gets an unpacked copy, and the cache does not
 //!   change.
@@ -16,360 +16,35 @@
 //!   last call.
 //! - *Heavy* records are always packed. [`HeavyRecords`] keeps copies of a few.
 
+mod entry;
+mod lists;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::entry::{Body, ChangeNumber, MAX_UNPACKED_RECORD_BYTES, is_heavy};
+pub use self::entry::{Entry, Held, MAX_LIGHT_WEIGHT};
+use self::lists::{IdHalves, ListPosition, Lists, join_id, split_id};
 use crate::model::array::TaskCounts;
-use crate::model::id::{Actor, JobIdPrefix, ObjectId, Partition};
+use crate::model::id::{JobIdPrefix, ObjectId, Partition};
 use crate::model::job::{Job, JobState, Submission, Version};
 use crate::model::member::PartitionSet;
-use crate::model::packed::{Packed, PackedRecord, Packer, Submitter, Summary, weight_of};
-use crate::model::request::{EncodedJob, JobFilter, JobPage, ListCursor, NamePattern};
+use crate::model::packed::{PackedRecord, Packer, Summary, weight_of};
+use crate::model::request::ListCursor;
 use crate::model::time::{CoarseMoment, Moment, Timestamp};
-use crate::model::wire::TYPICAL_RECORD_BYTES;
 use crate::protocol::chunked_sorted_set::ChunkedSortedSet;
 use crate::protocol::heavy_records::HeavyRecords;
 use crate::protocol::queues::Queues;
-use crate::protocol::quotas::{QuotaHolder, QuotaUsage, Quotas};
+use crate::protocol::quotas::Quotas;
 
 /// The maximum number of unpacked records in the cache. Each takes about 2 KiB of memory.
 const MAX_UNPACKED_RECORDS: usize = 8_192;
 /// The number of records that stay unpacked even if they are idle. They take about half a megabyte. A node that stores
 /// few jobs thus never packs or unpacks.
 const MIN_UNPACKED_RECORDS: usize = 256;
-/// Records with a longer encoding count as [`Records::large_bytes`], and are heavy. In bytes.
-const MAX_UNPACKED_RECORD_BYTES: usize = 4 << 10;
-/// Records with a higher [weight](weight_of) are heavy.
-pub const MAX_LIGHT_WEIGHT: usize = 3;
-
-fn is_heavy(bytes: usize, weight: usize) -> bool {
-    bytes > MAX_UNPACKED_RECORD_BYTES || weight > MAX_LIGHT_WEIGHT
-}
-
-/// The memory for a record in all indexes of a node, besides its packed bytes.
-const INDEX_BYTES: usize = 150;
-
 /// The review time of jobs that need no review until an event happens.
 const NEVER: CoarseMoment = CoarseMoment::LAST;
-
-/// How long one call of [`Records::list`] may search, in examined records. The node handles no other message meanwhile,
-/// so this bounds a search to about 20 milliseconds.
-const MAX_LIST_EFFORT: usize = 40_000;
-/// How many records can be examined by their summaries in the time that unpacking one takes.
-const UNPACKING_EFFORT: usize = 20;
-/// The size of the records after which a list ends early, in bytes.
-const MAX_LIST_BYTES: usize = 8 << 20;
-
-/// A record that this node holds, with what the node knows about it.
-#[derive(Debug, Clone, Copy)]
-pub struct Held<'a> {
-    job: ObjectId,
-    /// The number of the latest change of this copy. A copy that was sent or stored at one revision includes all
-    /// earlier changes.
-    pub revision: u64,
-    /// When this node first knew of the job. The job's delay and time limits count from here.
-    pub known_since: Moment,
-    /// When this node saw the job's last attempt end.
-    pub idle_since: Moment,
-    entry: &'a Entry,
-    heavy: &'a HeavyRecords,
-}
-
-/// The stored form of a record. Read it through [`Held`].
-#[derive(Debug)]
-pub struct Entry {
-    body: Body,
-    /// The version of the record.
-    pub version: Version,
-    revision: ChangeNumber,
-    known_since: CoarseMoment,
-    idle_since: CoarseMoment,
-    /// When the job is due for a review, or [`NEVER`].
-    review_at: CoarseMoment,
-    /// The values that are needed without unpacking the record.
-    pub summary: Summary,
-    /// True if blobs to which the record refers are missing on this node.
-    pub lacks_blobs: bool,
-    /// True if the record was used for a change since the cache last checked it.
-    was_used: bool,
-}
-
-/// There is one entry for each stored job, so each further byte costs megabytes on a large node.
-const _: () = assert!(size_of::<Entry>() == 64);
-
-/// The number of a change in six bytes. This is enough for a million changes a second over nine years.
-#[derive(Debug, Clone, Copy)]
-struct ChangeNumber([u8; 6]);
-
-impl ChangeNumber {
-    fn of(number: u64) -> Self {
-        let [_, _, a, b, c, d, e, f] = number.to_be_bytes();
-        Self([a, b, c, d, e, f])
-    }
-
-    fn number(self) -> u64 {
-        let [a, b, c, d, e, f] = self.0;
-        u64::from_be_bytes([0, 0, a, b, c, d, e, f])
-    }
-}
-
-#[derive(Debug)]
-enum Body {
-    /// In the cache.
-    Unpacked(Arc<Job>),
-    Packed(Packed),
-}
-
-impl Body {
-    fn record(&self, job: ObjectId) -> Arc<Job> {
-        match self {
-            Self::Unpacked(record) => Arc::clone(record),
-            Self::Packed(packed) => Arc::new(packed.unpack(job)),
-        }
-    }
-}
-
-impl std::ops::Deref for Held<'_> {
-    type Target = Entry;
-
-    fn deref(&self) -> &Entry {
-        self.entry
-    }
-}
-
-impl<'a> Held<'a> {
-    fn new(job: ObjectId, entry: &'a Entry, heavy: &'a HeavyRecords) -> Self {
-        let (revision, known_since) = (entry.revision.number(), entry.known_since.moment());
-        Self { job, revision, known_since, idle_since: entry.idle_since.moment(), entry, heavy }
-    }
-}
-
-impl Held<'_> {
-    /// Returns the ID of the job.
-    pub fn job(&self) -> ObjectId {
-        self.job
-    }
-
-    /// Returns the record. A cached record is shared; a packed one is unpacked into a copy, which takes microseconds.
-    pub fn record(&self) -> Arc<Job> {
-        let unpack = || self.entry.body.record(self.job);
-        if self.is_heavy() { self.heavy.get_or_insert(self.version, self.weight(), unpack) } else { unpack() }
-    }
-
-    /// Returns the [weight](weight_of) of the record. It is 1 for cached records.
-    pub fn weight(&self) -> usize {
-        match &self.entry.body {
-            Body::Unpacked(_) => 1,
-            Body::Packed(packed) => packed.weight(),
-        }
-    }
-
-    /// Whether the record is too long or has too many values to stay unpacked.
-    pub fn is_heavy(&self) -> bool {
-        is_heavy(self.encoded_bytes(), self.weight())
-    }
-
-    /// Returns how many bytes of a message the record counts as: its length, or more if its weight is high.
-    pub fn load_bytes(&self) -> usize {
-        self.encoded_bytes().max(self.weight() * TYPICAL_RECORD_BYTES)
-    }
-
-    /// Returns the length of the encoded record in bytes: exact for packed records, a typical value for cached ones.
-    pub fn encoded_bytes(&self) -> usize {
-        match &self.entry.body {
-            Body::Unpacked(_) => TYPICAL_RECORD_BYTES,
-            Body::Packed(packed) => packed.unpacked_len(),
-        }
-    }
-
-    /// Returns the executors of the live attempts. Unpacks the record only if it may have live attempts.
-    pub fn live_executors(&self) -> Vec<Actor> {
-        if !self.summary.has_unreported_attempts() {
-            return Vec::new();
-        }
-        let record = self.record();
-        record.attempts.values().filter(|attempt| attempt.is_live()).map(|attempt| attempt.claim.executor).collect()
-    }
-
-    /// Whether the filter may accept the record, as far as this is known without unpacking it.
-    fn may_match(&self, filter: &JobFilter) -> bool {
-        filter.state.is_none_or(|state| self.state() == state)
-            && (!filter.overlapped || self.summary.has_overlaps())
-            && (filter.queue.is_none() || self.summary.is_in_queue())
-            && (!filter.dependent || self.summary.is_dependent())
-            && match &self.entry.body {
-                Body::Unpacked(_) => true,
-                Body::Packed(packed) => packed.may_match(filter),
-            }
-    }
-}
-
-impl Entry {
-    /// Returns the state of the job.
-    pub fn state(&self) -> JobState {
-        self.summary.state
-    }
-
-    /// Returns the version that other nodes compare with theirs.
-    ///
-    /// A copy with missing blobs must not look equal to a complete one, so its version is changed. The change is a
-    /// rotation, because the digest is an XOR: with a constant, two such copies would cancel each other out.
-    pub fn compared(&self) -> Version {
-        if self.lacks_blobs { self.compared_without_blobs() } else { self.version }
-    }
-
-    /// Returns the version that is compared if blobs of this record are missing.
-    pub fn compared_without_blobs(&self) -> Version {
-        Version(self.version.0.rotate_left(1))
-    }
-
-    /// Whether the record is part of a comparison that ignores sealed records which expire before the hour `horizon`.
-    pub fn counts_at(&self, horizon: u32) -> bool {
-        self.summary.expires_hour().is_none_or(|hour| hour >= horizon)
-    }
-
-    /// Whether the record is sealed, so that nothing can change it any more.
-    pub fn is_final(&self) -> bool {
-        self.summary.expires_hour().is_some() && !self.summary.is_file()
-    }
-
-    /// The size of this record without compression, in bytes, if it is above 4 KiB. Otherwise 0.
-    fn large_bytes(&self) -> u64 {
-        match &self.body {
-            Body::Packed(packed) if packed.unpacked_len() > MAX_UNPACKED_RECORD_BYTES => packed.unpacked_len() as u64,
-            Body::Packed(_) | Body::Unpacked(_) => 0,
-        }
-    }
-
-    /// Returns for which quota the record counts. `None` for the jobs of administrators.
-    pub fn quota_holder(&self) -> Option<QuotaHolder> {
-        self.usage().map(|(holder, _)| holder)
-    }
-
-    fn usage(&self) -> Option<(QuotaHolder, QuotaUsage)> {
-        let (submitter, bytes, weight) = match &self.body {
-            Body::Unpacked(record) => (Submitter::of(record), TYPICAL_RECORD_BYTES, 1),
-            Body::Packed(packed) => (packed.submitter(), packed.len() + INDEX_BYTES, packed.weight()),
-        };
-        let usage = QuotaUsage { bytes: bytes as u64, large_bytes: self.large_bytes(), unfinished: 0 };
-        if self.summary.is_file() {
-            return Some((QuotaHolder::Files, usage));
-        }
-        let submitter = submitter?;
-        let unfinished = if self.state().is_terminal() { 0 } else { u64::from(submitter.jobs).max(weight as u64) };
-        Some((QuotaHolder::Person(submitter.name_hash), QuotaUsage { unfinished, ..usage }))
-    }
-
-    fn add_to(&self, quotas: &mut Quotas) {
-        if let Some((holder, usage)) = self.usage() {
-            quotas.add(holder, usage);
-        }
-    }
-
-    fn subtract_from(&self, quotas: &mut Quotas) {
-        if let Some((holder, usage)) = self.usage() {
-            quotas.subtract(holder, usage);
-        }
-    }
-
-    /// Replaces the body by another form of the same record.
-    fn set_body(&mut self, body: Body, quotas: &mut Quotas) {
-        self.subtract_from(quotas);
-        self.body = body;
-        self.add_to(quotas);
-    }
-
-    fn needs_seal(&self) -> bool {
-        self.state().is_terminal() && !self.is_final() && !self.summary.is_file()
-    }
-}
-
-/// A job's position in the list of all jobs. It takes less memory than a [`ListCursor`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct ListPosition {
-    submitted_at: u64,
-    job: IdHalves,
-}
-
-/// A job ID as two numbers. This avoids the padding that a 128-bit number needs beside smaller ones.
-type IdHalves = [u64; 2];
-
-fn split_id(job: ObjectId) -> IdHalves {
-    [(job.0 >> 64) as u64, job.0 as u64]
-}
-
-fn join_id(job: IdHalves) -> ObjectId {
-    ObjectId(u128::from(job[0]) << 64 | u128::from(job[1]))
-}
-
-impl From<ListCursor> for ListPosition {
-    fn from(cursor: ListCursor) -> Self {
-        Self { submitted_at: cursor.submitted_at.0, job: split_id(cursor.job) }
-    }
-}
-
-impl From<ListPosition> for ListCursor {
-    fn from(position: ListPosition) -> Self {
-        Self { submitted_at: Timestamp(position.submitted_at), job: position.job() }
-    }
-}
-
-impl ListPosition {
-    fn of(job: ObjectId, submitted_at: Timestamp) -> Self {
-        Self::from(ListCursor { submitted_at, job })
-    }
-
-    fn job(&self) -> ObjectId {
-        join_id(self.job)
-    }
-}
-
-/// Holds the positions of the jobs, sorted as the answers to list requests need them.
-#[derive(Debug, Default, PartialEq)]
-struct Lists {
-    /// All jobs except for the tasks of arrays. Stored files are no jobs.
-    all: ChunkedSortedSet<ListPosition>,
-    /// The jobs in `all` that have not ended.
-    open: ChunkedSortedSet<ListPosition>,
-    /// The jobs and tasks that run.
-    running: ChunkedSortedSet<ListPosition>,
-    /// The jobs and tasks with attempts that ran, or may have run, at the same time.
-    overlapped: ChunkedSortedSet<ListPosition>,
-}
-
-impl Lists {
-    /// Returns the lists that contain a job with this summary.
-    fn of(&mut self, summary: Summary) -> impl Iterator<Item = &mut ChunkedSortedSet<ListPosition>> {
-        let is_listed = !summary.is_task() && !summary.is_file();
-        let lists = [
-            (&mut self.all, is_listed),
-            (&mut self.open, is_listed && !summary.state.is_terminal()),
-            (&mut self.running, summary.state == JobState::Running),
-            (&mut self.overlapped, summary.has_overlaps()),
-        ];
-        lists.into_iter().filter(|(_, contains)| *contains).map(|(list, _)| list)
-    }
-
-    /// Removes a job with this summary. `guess` is where it probably is. If it is somewhere else, `find` is called.
-    fn remove(&mut self, summary: Summary, guess: Option<ListPosition>, find: impl FnOnce() -> ListPosition) {
-        let mut lists = self.of(summary).peekable();
-        if let Some(first) = lists.peek() {
-            let position = guess.filter(|guess| first.contains(*guess)).unwrap_or_else(find);
-            lists.for_each(|list| list.remove(position));
-        }
-    }
-
-    /// Returns the list with all jobs that the filter may accept.
-    fn for_filter(&self, filter: &JobFilter) -> &ChunkedSortedSet<ListPosition> {
-        match filter.state {
-            _ if filter.overlapped => &self.overlapped,
-            Some(JobState::Running) if filter.node.is_some() => &self.running,
-            Some(state) if !state.is_terminal() => &self.open,
-            Some(_) | None => &self.all,
-        }
-    }
-}
 
 /// All records that this node holds, with their indexes.
 #[derive(Debug)]
@@ -881,96 +556,15 @@ impl Records {
     pub fn iter(&self) -> impl Iterator<Item = (ObjectId, Held<'_>)> + '_ {
         self.held.iter().map(|(id, entry)| (*id, Held::new(*id, entry, &self.heavy)))
     }
-
-    /// Returns up to `limit` records of `partitions` that `filter` accepts, the newest first, beginning behind `after`.
-    /// The tasks of an array are in the order of their numbers instead, and the runs of a schedule begin with the last.
-    ///
-    /// A search that takes too long ends early. The page then tells where the next search begins.
-    pub fn list(
-        &self,
-        filter: &JobFilter,
-        after: Option<ListCursor>,
-        limit: usize,
-        partitions: &PartitionSet,
-    ) -> JobPage<EncodedJob> {
-        if let Some(array) = filter.array {
-            let (mut first, mut last) = (array.of_task(0), array.of_task(u32::MAX));
-            let begins_with_last = self.get(array).is_some_and(|held| held.record().spec().schedule.is_some());
-            // The client chooses the cursor, so it may lie outside of the array.
-            match after.map(|after| after.job.0) {
-                Some(after) if begins_with_last => last = last.min(ObjectId(after.saturating_sub(1))),
-                Some(after) => first = first.max(ObjectId(after.saturating_add(1))),
-                None => {}
-            }
-            let tasks = (first <= last).then(|| self.held.range(first..=last)).into_iter().flatten();
-            let tasks = tasks.map(|(job, entry)| {
-                // Only the ID counts for the order of tasks.
-                (ListCursor { submitted_at: Timestamp(0), job: *job }, Some(Held::new(*job, entry, &self.heavy)))
-            });
-            return if begins_with_last { page_of(filter, limit, tasks.rev()) } else { page_of(filter, limit, tasks) };
-        }
-        let newest = ListPosition { submitted_at: u64::MAX, job: [u64::MAX; 2] };
-        let before = after.map_or(newest, ListPosition::from);
-        let jobs = self.lists.for_filter(filter).down_from(before).map(|position| {
-            let job = position.job();
-            let is_wanted = partitions.contains(self.partition_of(job));
-            (ListCursor::from(position), is_wanted.then(|| self.get(job)).flatten())
-        });
-        page_of(filter, limit, jobs)
-    }
-}
-
-/// Returns the first `limit` of these records that the filter accepts. `None` stands for a record that is not searched.
-/// Ends early if the search takes too long.
-fn page_of<'a>(
-    filter: &JobFilter,
-    limit: usize,
-    records: impl Iterator<Item = (ListCursor, Option<Held<'a>>)>,
-) -> JobPage<EncodedJob> {
-    let pattern = filter.name_pattern();
-    let is_decided_by_summary = pattern.is_none() && filter.queue.is_none() && filter.node.is_none();
-    let (mut page, mut effort, mut bytes) = (JobPage::default(), 0, 0);
-    for (position, held) in records {
-        page.is_large = bytes >= MAX_LIST_BYTES;
-        if effort >= MAX_LIST_EFFORT || page.is_large {
-            page.more = true;
-            break;
-        }
-        effort += 1;
-        if let Some(held) = held.filter(|held| held.may_match(filter)) {
-            effort += UNPACKING_EFFORT * held.weight();
-            if is_decided_by_summary || matches(&held.record(), filter, pattern.as_ref()) {
-                if page.records.len() == limit {
-                    page.more = true;
-                    break;
-                }
-                bytes += held.load_bytes();
-                page.records.push(match &held.entry.body {
-                    Body::Unpacked(record) => EncodedJob::of(record),
-                    Body::Packed(packed) => EncodedJob::new(position, packed.decompress()),
-                });
-            }
-        }
-        page.complete_until = Some(position);
-    }
-    page
-}
-
-/// Whether the record fulfils the conditions of the filter that [`Held::may_match`] does not decide. `pattern` is that of
-/// the filter.
-fn matches(record: &Job, filter: &JobFilter, pattern: Option<&NamePattern>) -> bool {
-    let (name, queue) = (record.spec().name.as_deref(), record.spec().queue.as_ref());
-    let node = || record.representative_attempt().map(|attempt| attempt.claim.executor.node);
-    pattern.is_none_or(|pattern| name.is_some_and(|name| pattern.matches(name)))
-        && filter.queue.as_ref().is_none_or(|wanted| queue.is_some_and(|queue| queue.name == *wanted))
-        && filter.node.is_none_or(|wanted| node() == Some(wanted))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::lists::{MAX_LIST_EFFORT, UNPACKING_EFFORT};
     use super::*;
-    use crate::model::id::{Dot, Generation, KeyId, NodeId};
+    use crate::model::id::{Actor, Dot, Generation, KeyId, NodeId};
     use crate::model::job::{Seal, StopKind, StopRequest, Submission};
+    use crate::model::request::JobFilter;
     use crate::model::spec::Spec;
 
     const NOW: Moment = Moment::START;
