@@ -66,7 +66,7 @@ impl ElasticCluster<'_> {
         }
         let addresses: Vec<String> = self.nodes.iter().map(|node| node.announcement.http_addr.clone()).collect();
         // The nodes answer their own user without a token. A token of `flockwork login` may belong to another cluster.
-        let client = Client::new(&addresses, None)?;
+        let client = Client::new(&addresses, None)?.with_guessed_addresses();
         let plan = ScalingPlan::read(&client, self.idle, self.has_gpus_for_all).await?;
         let step = rule.next_step(Instant::now(), &plan);
         if let ScalingStep::GrowTo(target) = step {
@@ -77,7 +77,8 @@ impl ElasticCluster<'_> {
         let nodes = members(&client).await?;
         let removal = plan.next_removal(&nodes, step == ScalingStep::Shrink, |node| position(node).is_some());
         let Some((node, at)) = removal.and_then(|node| Some((node, position(node)?))) else { return Ok(()) };
-        if drain(&Client::new(std::slice::from_ref(&node.addresses.http), None)?, node).await? {
+        if drain(&Client::new(std::slice::from_ref(&node.addresses.http), None)?.with_guessed_addresses(), node).await?
+        {
             let mut process = self.nodes.remove(at);
             let stopped = process.stop(LEAVE_TIMEOUT).await;
             stopped.map_err(|error| Failure::internal(format!("cannot stop {}: {error}", process.name())))?;

@@ -303,14 +303,14 @@ struct Session {
 impl Session {
     /// Returns a client of the nodes in `addresses`.
     fn client(&self) -> Result<Client, Failure> {
-        let client = self.client_of(&self.addresses.value)?;
-        let is_guessed = matches!(self.addresses.source, Source::Default | Source::LocalCluster);
-        Ok(if is_guessed { client.with_guessed_addresses() } else { client })
+        self.client_of(&self.addresses.value)
     }
 
-    /// Returns a client of the nodes at these addresses.
+    /// Returns a client of the nodes at these addresses. It checks who listens there, unless the user has named an address.
     fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
-        Client::new(addresses, self.login.as_ref())
+        let client = Client::new(addresses, self.login.as_ref())?;
+        let is_guessed = matches!(self.addresses.source, Source::Default | Source::LocalCluster);
+        Ok(if is_guessed { client.with_guessed_addresses() } else { client })
     }
 
     /// Returns the job that `text` names as a part of a request path: an id or the beginning of one, and for a task of
