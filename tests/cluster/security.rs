@@ -802,7 +802,7 @@ async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_pr
     }
     let id = cluster.submit(0, json!({"command": ["true"], "user": "isolated", "cwd": shared.path()})).await;
     let job = cluster.ended(0, &id).await;
-    assert!(text(&job["reason"]).contains("does not share with others"), "{job}");
+    assert!(text(&job["reason"]).contains("that this job cannot see"), "{job}");
 
     let scratch = tempfile::Builder::new().prefix("scratch").tempfile_in("/dev/shm").unwrap();
     std::fs::set_permissions(&scratch, std::fs::Permissions::from_mode(0o644)).unwrap();

@@ -42,7 +42,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::docker::{self, call, error_text, status_of};
 use super::gpu_access::{self, GpuVariables};
-use super::identity::{Account, Identity, must_stay_apart, process_limit};
+use super::identity::{Account, Identity, is_confined, must_stay_apart, process_limit};
 use super::launch::{
     AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, could_not_start, job_variables, node_cannot_start,
 };
@@ -489,7 +489,7 @@ fn container_request<'a>(
             mounts: Some(mounts),
             device_requests: gpu_access::device_request(start).map(|request| vec![request]),
             init: Some(true),
-            security_opt: must_stay_apart(spec).then(|| security_options(is_root)),
+            security_opt: must_stay_apart(spec).then(|| security_options(spec, is_root)),
             // Files of an image can carry capabilities, which `no-new-privileges` does not always stop.
             cap_drop: (must_stay_apart(spec) && !is_root).then(|| vec!["ALL".to_owned()]),
             // See `identity::end_first_without_memory`.
@@ -505,9 +505,9 @@ fn container_request<'a>(
 }
 
 /// The security options for the container of a job that must stay apart.
-fn security_options(is_root: bool) -> Vec<String> {
+fn security_options(spec: &Spec, is_root: bool) -> Vec<String> {
     // The profile is for processes without capabilities.
-    let profile = (!is_root).then(|| format!("seccomp={}", system_calls::container_profile()));
+    let profile = (is_confined(spec) && !is_root).then(|| format!("seccomp={}", system_calls::container_profile()));
     // Otherwise a program of the image could make itself root.
     ["no-new-privileges".to_owned()].into_iter().chain(profile).collect()
 }

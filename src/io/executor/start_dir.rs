@@ -21,7 +21,7 @@ use crate::model::spec::Spec;
 pub(super) const MAX_PATH_DIRS: usize = 256;
 
 /// Says that a path is below a directory that [`PrivateMounts`] replaces.
-pub(super) const HIDDEN_PATH_REASON: &str = "is in a temporary directory, which this job does not share with others";
+pub(super) const HIDDEN_PATH_REASON: &str = "is in a temporary directory that this job cannot see";
 
 /// The directory in which a process starts.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -189,7 +189,7 @@ impl Transport {
         self.shared.config.credentials.as_ref().is_some_and(|credentials| !credentials.is_admitted())
     }
 
-    /// See [`Credentials::has_had_submitters`].
+    /// Whether the cluster ever had a token with the role `submit`.
     pub fn has_had_submitters(&self) -> bool {
         self.shared.config.credentials.as_ref().is_some_and(|credentials| credentials.has_had_submitters())
     }
