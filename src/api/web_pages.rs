@@ -146,11 +146,12 @@ fn lead_to_console_name(app: &App, request: &Request, host: &str) -> Result<Resp
 }
 
 /// Whether a browser has sent the request. Scripts cannot remove `Sec-Fetch-Site`, but browsers send it only over HTTPS and
-/// to loopback addresses. Elsewhere, they send `Origin` with each request that can change something.
+/// to loopback addresses. Elsewhere, scripts can change the values of the other headers, but cannot remove `Accept-Language`.
 fn is_from_browser(headers: &HeaderMap) -> bool {
     headers.contains_key("sec-fetch-site")
         || headers.contains_key(header::ORIGIN)
-        || headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
+        // Node.js sends this header too, and `Sec-Fetch-Mode` without `Sec-Fetch-Site`, which no browser does.
+        || headers.contains_key(header::ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode")
 }
 
 /// Whether the name is `localhost` or below it. No name server decides about these names.
