@@ -1,7 +1,9 @@
 //! Deletes directories that jobs may have changed in any way.
 //!
 //! - A job can nest directories so deep that a recursive function, such as that of the standard library, overflows the
-//!   stack of the node. Therefore each subdirectory is first moved to the top.
+//!   stack of the node. Therefore the removal is a loop, and has only one subdirectory open.
+//! - The removal needs no free space on the disk.
+//! - Another job can change a directory during its removal. [`Retries`] deletes what is left when that job has ended.
 //! - Links are not followed, even if a process replaces a directory by a link in the meantime.
 //! - A job can take away the permission to change a directory. It is given back.
 
@@ -9,13 +11,55 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 
 /// How often a directory is emptied again if a process still creates files in it.
 const MAX_PASSES: u32 = 100;
+
+/// The pause between two rounds of [`Retries`].
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Deletes directories on a thread of its own, and tries again until they are gone.
+#[derive(Debug, Default)]
+pub(super) struct Retries(OnceLock<Sender<PathBuf>>);
+
+impl Retries {
+    /// Adds a directory whose removal has failed.
+    pub(super) fn add(&self, dir: PathBuf) {
+        let added = self.0.get_or_init(|| {
+            let (added, all) = channel();
+            let retry = move || {
+                let mut dirs: Vec<PathBuf> = Vec::new();
+                loop {
+                    if dirs.is_empty() {
+                        let Ok(dir) = all.recv() else { return };
+                        dirs.push(dir);
+                    }
+                    std::thread::sleep(RETRY_DELAY);
+                    dirs.extend(all.try_iter());
+                    dirs.retain(|dir| remove(dir).is_err_and(|error| may_pass(&error)));
+                }
+            };
+            if let Err(error) = std::thread::Builder::new().name("removal".to_owned()).spawn(retry) {
+                tracing::warn!(%error, "work directories may be left until the next start");
+            }
+            added
+        });
+        // This fails if there is no thread.
+        let _ = added.send(dir);
+    }
+}
+
+/// Whether a removal can succeed later.
+pub(super) fn may_pass(error: &io::Error) -> bool {
+    !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
+}
 
 /// Deletes a directory with everything in it. Returns how many files it had. Blocks.
 ///
@@ -32,7 +76,15 @@ pub(super) fn remove(dir: &Path) -> io::Result<u64> {
 /// See [`remove`].
 pub(super) fn remove_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Result<u64> {
     let (parent, name) = split(dir)?;
-    until_empty(&parent, &name, || empty_if_owned(dir, is_allowed))
+    let mut files = 0;
+    for _ in 0..MAX_PASSES {
+        files += empty_if_owned(dir, is_allowed)?;
+        match rustix::fs::unlinkat(&parent, &name, AtFlags::REMOVEDIR) {
+            Err(Errno::NOTEMPTY) => {}
+            removed => return removed.map(|()| files).map_err(Into::into),
+        }
+    }
+    Err(Errno::NOTEMPTY.into())
 }
 
 /// Deletes everything in a directory, but not the directory. See [`remove`].
@@ -40,24 +92,60 @@ pub(super) fn remove_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Re
 /// # Errors
 /// See [`remove`].
 pub(super) fn empty(dir: &Path) -> io::Result<u64> {
-    empty_if_owned(dir, |_| true)
+    let files = empty_if_owned(dir, |_| true)?;
+    if std::fs::read_dir(dir)?.next().is_some() { Err(Errno::NOTEMPTY.into()) } else { Ok(files) }
 }
 
+/// A directory on the way from the top to the one that is being emptied.
+struct Level {
+    /// The device and the inode.
+    id: (u64, u64),
+    /// The subdirectories that are left. The removal is in the last one, if it is below this level.
+    subdirectories: Vec<CString>,
+}
+
+/// Deletes what a directory contains. If a process changes it meanwhile, something can be left.
 fn empty_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Result<u64> {
-    let open = |parent: &OwnedFd, name: &CStr| {
-        let opened = open(parent, name)?;
-        if is_allowed(rustix::fs::fstat(&opened)?.st_uid) { Ok(opened) } else { Err(io::Error::from(Errno::PERM)) }
+    let mut files = 0;
+    let mut enter = |dir: &OwnedFd| {
+        let found = rustix::fs::fstat(dir)?;
+        if !is_allowed(found.st_uid) {
+            return Err(io::Error::from(Errno::PERM));
+        }
+        let subdirectories = delete_files(dir, &mut files)?;
+        Ok(Level { id: (found.st_dev, found.st_ino), subdirectories })
     };
     let (parent, name) = split(dir)?;
-    let top = open(&parent, &name)?;
-    // Only the modes of the directories above protect some files, and these directories go first.
-    if rustix::fs::fstat(&top)?.st_mode & 0o077 != 0 {
-        rustix::fs::fchmod(&top, Mode::RWXU)?;
+    let mut current = open(&parent, &name)?;
+    // Other users must not enter the directory while it is being emptied.
+    let top = rustix::fs::fstat(&current)?;
+    if top.st_mode & 0o077 != 0 && is_allowed(top.st_uid) {
+        rustix::fs::fchmod(&current, Mode::RWXU)?;
     }
-    let mut dirs = Vec::new();
-    let mut files = empty_one(&top, None, &mut dirs)?;
-    while let Some(name) = dirs.pop() {
-        files += until_empty(&top, &name, || empty_one(&open(&top, &name)?, Some(&top), &mut dirs))?;
+    let mut levels = vec![enter(&current)?];
+    while let Some(level) = levels.last_mut() {
+        if let Some(name) = level.subdirectories.last() {
+            match open(&current, name) {
+                Ok(below) => {
+                    levels.push(enter(&below)?);
+                    current = below;
+                }
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => drop(level.subdirectories.pop()),
+                Err(error) => return Err(error.into()),
+            }
+            continue;
+        }
+        levels.pop();
+        let Some(level) = levels.last_mut() else { break };
+        // A process may have moved the directory. Then `..` is a directory that must stay as it is.
+        let is_parent = |above: &OwnedFd| rustix::fs::fstat(above).is_ok_and(|is| (is.st_dev, is.st_ino) == level.id);
+        let Some(above) = open(&current, c"..").ok().filter(is_parent) else { break };
+        current = above;
+        let Some(emptied) = level.subdirectories.pop() else { break };
+        match rustix::fs::unlinkat(&current, &emptied, AtFlags::REMOVEDIR) {
+            Ok(()) | Err(Errno::NOENT | Errno::NOTDIR | Errno::NOTEMPTY) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
     Ok(files)
 }
@@ -68,38 +156,33 @@ fn split(dir: &Path) -> io::Result<(OwnedFd, CString)> {
     Ok((parent, CString::new(name.as_bytes())?))
 }
 
-/// Deletes the directory `name` after `empty` has emptied it, if necessary several times. Returns the number of files.
-fn until_empty(parent: &OwnedFd, name: &CStr, mut empty: impl FnMut() -> io::Result<u64>) -> io::Result<u64> {
-    let (mut files, mut pass) = (0, 0);
-    loop {
-        files += empty()?;
-        match rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR) {
-            Err(Errno::NOTEMPTY) if pass < MAX_PASSES => pass += 1,
-            removed => return removed.map(|()| files).map_err(Into::into),
-        }
-    }
-}
-
-fn open(parent: &OwnedFd, name: &CStr) -> io::Result<OwnedFd> {
+fn open(parent: &OwnedFd, name: &CStr) -> Result<OwnedFd, Errno> {
     let open = || {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         rustix::fs::openat(parent, name, flags, Mode::empty())
     };
-    let opened = open().or_else(|error| {
+    open().or_else(|error| {
         if error == Errno::ACCESS {
             allow_changes(parent, name);
         }
         open()
-    });
-    opened.map_err(Into::into)
+    })
 }
 
-/// Deletes the files in a directory. Moves its subdirectories to `top`, or leaves them where they are without `top`. Adds
-/// their names to `dirs`. Returns the number of files.
-fn empty_one(dir: &OwnedFd, top: Option<&OwnedFd>, dirs: &mut Vec<CString>) -> io::Result<u64> {
-    let mut files = 0;
-    for entry in Dir::read_from(dir)? {
-        let entry = entry?;
+/// Deletes the files and the empty directories in a directory, and counts the files. Returns the other directories.
+fn delete_files(dir: &OwnedFd, files: &mut u64) -> io::Result<Vec<CString>> {
+    // `fchmod` needs no path, and the node's own user owns the directory.
+    let entries = match Dir::read_from(dir) {
+        Err(Errno::ACCESS) => rustix::fs::fchmod(dir, Mode::RWXU).and_then(|()| Dir::read_from(dir)),
+        entries => entries,
+    };
+    let mut subdirectories = Vec::new();
+    for entry in entries? {
+        let entry = match entry {
+            // A process has deleted the directory.
+            Err(Errno::NOENT) => break,
+            entry => entry?,
+        };
         let name = entry.file_name();
         if [c".", c".."].contains(&name) {
             continue;
@@ -107,33 +190,20 @@ fn empty_one(dir: &OwnedFd, top: Option<&OwnedFd>, dirs: &mut Vec<CString>) -> i
         let unlink = |flags| rustix::fs::unlinkat(dir, name, flags);
         let unlinked = match unlink(AtFlags::empty()) {
             Err(Errno::ACCESS) => {
-                // `fchmod` needs no path, and the node's own user owns the directory.
                 rustix::fs::fchmod(dir, Mode::RWXU)?;
                 unlink(AtFlags::empty())
             }
             unlinked => unlinked,
         };
         match unlinked {
-            Ok(()) => files += 1,
+            Ok(()) => *files += 1,
             Err(Errno::NOENT) => {}
             Err(Errno::ISDIR) if unlink(AtFlags::REMOVEDIR).is_ok() => {}
-            Err(Errno::ISDIR) => {
-                let Some(top) = top else {
-                    dirs.push(name.to_owned());
-                    continue;
-                };
-                let new_name = CString::new(format!("removed-{:032x}", rand::random::<u128>()))?;
-                let rename = || rustix::fs::renameat(dir, name, top, &new_name);
-                rename().or_else(|_| {
-                    allow_changes(dir, name);
-                    rename()
-                })?;
-                dirs.push(new_name);
-            }
+            Err(Errno::ISDIR) => subdirectories.push(name.to_owned()),
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(files)
+    Ok(subdirectories)
 }
 
 /// Gives the owner of a directory all rights in it. Root needs none, and must not change what a link names.
@@ -194,5 +264,31 @@ mod tests {
         fs::write(dir.path().join("file"), "").unwrap();
         assert_eq!(remove_if_owned(dir.path(), |_| false).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
         assert_eq!(remove_if_owned(dir.path(), |_| true).unwrap(), 1);
+    }
+
+    #[test]
+    fn directory_that_a_process_changes_is_deleted_afterwards() {
+        let parent = tempfile::tempdir().unwrap();
+        let (dir, outside) = (parent.path().join("dir"), parent.path().join("outside"));
+        fs::create_dir(&outside).unwrap();
+        fs::write(outside.join("kept"), "").unwrap();
+        let inner: Vec<PathBuf> = (0..300).map(|number| dir.join(format!("{number}/a/b"))).collect();
+        inner.iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for (number, path) in inner.iter().cycle().take(3_000).enumerate() {
+                    let (inside, moved) = (path.parent().unwrap(), outside.join(number.to_string()));
+                    let _ = fs::rename(inside, &moved).and_then(|()| fs::rename(&moved, inside));
+                }
+            });
+            assert!(!remove(&dir).is_err_and(|error| !may_pass(&error)));
+        });
+        let retries = Retries::default();
+        fs::create_dir_all(&inner[0]).unwrap();
+        retries.add(dir.clone());
+        while dir.exists() {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        assert!(outside.join("kept").exists());
     }
 }

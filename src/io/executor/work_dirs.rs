@@ -79,6 +79,7 @@ pub(super) struct WorkDirPool {
     dir: PathBuf,
     spare: Mutex<Vec<WorkDir>>,
     made: AtomicU64,
+    retries: removal::Retries,
 }
 
 /// Age from which a change time can be compared. It exceeds the coarsest time stamps of file systems (2 seconds on
@@ -185,7 +186,7 @@ impl WorkDir {
 impl WorkDirPool {
     /// An empty pool. `dir` is created with the first work directory.
     pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, spare: Mutex::default(), made: AtomicU64::new(0) }
+        Self { dir, spare: Mutex::default(), made: AtomicU64::new(0), retries: removal::Retries::default() }
     }
 
     /// The parent directory of all work directories.
@@ -250,7 +251,12 @@ impl WorkDirPool {
             return Ok(removed);
         }
         match removal::remove(&work_dir.path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                if removal::may_pass(&error) {
+                    self.retries.add(work_dir.path);
+                }
+                Err(error)
+            }
             _ => Ok(removed),
         }
     }
