@@ -332,16 +332,39 @@ fn count_in_ranges(list: &str) -> u64 {
 const FREE_SHARE: u64 = 10;
 const MAX_FREE_BYTES: u64 = 1 << 30;
 
-/// Whether the disk that holds `path` has space for stored files of `bytes` bytes. A tenth of the disk, at most 1 GiB,
-/// remains free for the records of jobs.
-pub fn has_space_for_files(path: &Path, bytes: u64) -> bool {
-    // The database writes new rows to its log first, and both grow in steps.
-    let needed = bytes.saturating_mul(3);
-    rustix::fs::statvfs(path).is_ok_and(|disk| {
-        let size = disk.f_blocks.saturating_mul(disk.f_frsize);
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        free >= needed.saturating_add((size / FREE_SHARE).min(MAX_FREE_BYTES))
-    })
+/// The space of a disk. Its last part is for the records of jobs, and the last quarter of that for administrators.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DiskSpace {
+    size_bytes: u64,
+    /// If a smaller share of the inodes is free than of the blocks, that share counts.
+    free_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Measures the disk that holds `path`. It counts as full if that fails.
+    pub fn at(path: &Path) -> Self {
+        let Ok(disk) = rustix::fs::statvfs(path) else { return Self::default() };
+        let size_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+        // Some file systems have no fixed number of inodes.
+        let by_inodes = (u128::from(size_bytes) * u128::from(disk.f_favail)).checked_div(disk.f_files.into());
+        let by_inodes = by_inodes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(u64::MAX);
+        Self { size_bytes, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).min(by_inodes) }
+    }
+
+    fn kept_bytes(self) -> u64 {
+        (self.size_bytes / FREE_SHARE).min(MAX_FREE_BYTES)
+    }
+
+    /// Whether stored files of `bytes` bytes leave a tenth of the disk free, or 1 GiB if that is less.
+    pub fn has_space_for_files(self, bytes: u64) -> bool {
+        // The database writes new rows to its log first, and both grow in steps.
+        self.free_bytes > 0 && self.free_bytes >= bytes.saturating_mul(3).saturating_add(self.kept_bytes())
+    }
+
+    /// The free bytes that the jobs of people with the role `submit` can take in the database.
+    pub fn free_bytes_for_people(self) -> u64 {
+        self.free_bytes.saturating_sub(self.kept_bytes() / 4)
+    }
 }
 
 /// The resources that this process uses.

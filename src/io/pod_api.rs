@@ -123,6 +123,9 @@ pub enum ReportError {
     /// No node could store the report.
     #[error("no node could write the report to its disk in time")]
     NotStored,
+    /// The person who has submitted the job has used up the quota of this node's disk.
+    #[error("{}", Rejected::NoSpace)]
+    NoSpace,
     /// The node does not know whether the report is stored.
     #[error("the node did not answer in time or is shutting down: the report may or may not be stored")]
     Unavailable,
@@ -134,6 +137,7 @@ impl From<Rejected> for ReportError {
             Rejected::Stale => Self::Stale,
             Rejected::Overtaken => Self::Overtaken,
             Rejected::NotStored => Self::NotStored,
+            Rejected::NoSpace => Self::NoSpace,
         }
     }
 }
@@ -624,7 +628,9 @@ impl From<ReportError> for ErrorResponse {
             ReportError::Invalid { field, message } => Self::invalid(field, message),
             ReportError::Busy => Self::new(StatusCode::TOO_MANY_REQUESTS, "slow_down", message),
             ReportError::Overtaken => Self::new(StatusCode::CONFLICT, "conflict", message),
-            ReportError::NotStored => Self::new(StatusCode::INSUFFICIENT_STORAGE, "full", message),
+            ReportError::NotStored | ReportError::NoSpace => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, "full", message)
+            }
             ReportError::Unavailable => Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message),
         }
     }

@@ -154,14 +154,18 @@ pub struct Submitter {
     pub name_hash: u32,
     /// As how many jobs the job counts while it is unfinished. This is at least 1.
     pub jobs: u16,
+    /// The size of the checkpoint, the results and the log tails of the job.
+    pub blob_bytes: u64,
 }
 
 impl Submitter {
     /// Returns `None` for the jobs of administrators.
     pub fn of(record: &Job) -> Option<Self> {
+        let name_hash = Self::name_hash_of(record.spec())?;
         let jobs =
             if record.has_tasks() { JOBS_PER_ARRAY } else { 1 } + record.spec().after.len() / DEPENDENCIES_PER_JOB;
-        Some(Self { name_hash: Self::name_hash_of(record.spec())?, jobs: u16::try_from(jobs).unwrap_or(u16::MAX) })
+        let blob_bytes = record.blobs().iter().map(|blob| blob.size).sum();
+        Some(Self { name_hash, jobs: u16::try_from(jobs).unwrap_or(u16::MAX), blob_bytes })
     }
 
     /// Returns the [`name_hash`](Self::name_hash) for a job with this spec.
@@ -169,13 +173,22 @@ impl Submitter {
         spec.token_id.and(spec.submitted_by.as_ref()).map(|name| crc32fast::hash(name.as_bytes()))
     }
 
-    /// Encodes the value as a number that is never 0.
-    fn to_number(self) -> u64 {
-        u64::from(self.name_hash) << 16 | u64::from(self.jobs)
+    /// Appends the value to the head of a packed record. `None` takes one byte.
+    fn write(submitter: Option<Self>, packed: &mut Vec<u8>) {
+        let Some(Self { name_hash, jobs, blob_bytes }) = submitter else { return packed.push(0) };
+        // This number is never 0.
+        packed.extend(written_size(u64::from(name_hash) << 16 | u64::from(jobs), &mut [0; 10]));
+        packed.extend(written_size(blob_bytes, &mut [0; 10]));
     }
 
-    fn from_number(number: u64) -> Option<Self> {
-        (number != 0).then_some(Self { name_hash: (number >> 16) as u32, jobs: number as u16 })
+    /// Reads what [`write`](Self::write) has appended. Also returns the bytes behind it.
+    fn read(bytes: &[u8]) -> (Option<Self>, &[u8]) {
+        let (number, rest) = read_size(bytes);
+        if number == 0 {
+            return (None, rest);
+        }
+        let (blob_bytes, rest) = read_size(rest);
+        (Some(Self { name_hash: (number >> 16) as u32, jobs: number as u16, blob_bytes: blob_bytes as u64 }), rest)
     }
 }
 
@@ -261,7 +274,7 @@ impl Packer {
         packed.extend(node_hint(node_of(record)).to_le_bytes());
         packed.extend(written_size(self.encoded.len() as u64, &mut [0; 10]));
         packed.extend(written_size(weight_of(&self.encoded) as u64, &mut [0; 10]));
-        packed.extend(written_size(Submitter::of(record).map_or(0, Submitter::to_number), &mut [0; 10]));
+        Submitter::write(Submitter::of(record), packed);
         let head = packed.len();
         packed.resize(head + lz4_flex::block::get_maximum_output_size(self.encoded.len()), 0);
         let length =
@@ -322,7 +335,7 @@ impl Packed {
     }
 
     fn decompress_into(&self, buffer: &mut [u8]) {
-        let (_, compressed) = read_size(self.weight_and_rest().1);
+        let (_, compressed) = Submitter::read(self.weight_and_rest().1);
         lz4_flex::block::decompress_into_with_dict(compressed, buffer, &COMPRESSION_DICTIONARY)
             .expect("these bytes were compressed in this process and never left it");
     }
@@ -347,7 +360,7 @@ impl Packed {
 
     /// See [`Submitter::of`].
     pub fn submitter(&self) -> Option<Submitter> {
-        Submitter::from_number(read_size(self.weight_and_rest().1).0 as u64)
+        Submitter::read(self.weight_and_rest().1).0
     }
 
     fn weight_and_rest(&self) -> (usize, &[u8]) {

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 
 use super::handle::Handle;
 use crate::io::executor::{FileReader, FileStore, JobInputs};
-use crate::io::machine::has_space_for_files;
+use crate::io::machine::DiskSpace;
 use crate::model::blob::Blob;
 use crate::model::file::{FileContent, FileRef, MAX_INPUT_FILES, MAX_PIECES, PIECE_BYTES, check_path};
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
@@ -267,7 +267,7 @@ impl ClusterFiles {
         while let Some(part) = parts.next().await {
             let part = part?;
             // The job could fill the disk with its own rights, but not the part that is reserved for root.
-            if !has_space_for_files(path.parent().unwrap_or(path), part.len() as u64) {
+            if !DiskSpace::at(path.parent().unwrap_or(path)).has_space_for_files(part.len() as u64) {
                 return Err(cannot_write(io::ErrorKind::StorageFull.into()));
             }
             written.write_all(&part).await.map_err(cannot_write)?;

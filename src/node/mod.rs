@@ -33,9 +33,11 @@ use crate::io::blob_exchange::BlobExchange;
 use crate::io::clock::Clock;
 use crate::io::credentials::{Credentials, CredentialsError};
 use crate::io::datagram::Datagrams;
-use crate::io::executor::{Executor, ExecutorConfig, GuardProgram, Handlers, remove_containers_of};
+use crate::io::executor::{
+    Executor, ExecutorConfig, GuardProgram, Handlers, remove_containers_of, remove_work_dirs_of,
+};
 use crate::io::gossip::{Gossip, GossipConfig, GossipError};
-use crate::io::machine::Machine;
+use crate::io::machine::{DiskSpace, Machine};
 use crate::io::store::{CommitDone, Loaded, Store, StoreError, lock_dir};
 use crate::io::transport::{Listener, Transport, TransportConfig, ask_who_listens};
 use crate::model::config::Config;
@@ -438,6 +440,14 @@ async fn open_store(
     let (committed, commits_done) = mpsc::unbounded_channel();
     let (dir, name, wall) = (options.data_dir.clone(), options.name.clone(), clock.now().wall);
     let opening = tokio::task::spawn_blocking(move || {
+        // The jobs of an earlier start may have left no space for the first writes.
+        let pods = dir.join(PODS_DIR);
+        if pods.exists()
+            && DiskSpace::at(&dir).free_bytes_for_people() == 0
+            && let Ok(_lock) = lock_dir(&dir)
+        {
+            remove_work_dirs_of(&pods);
+        }
         Store::open(&dir, name.as_deref(), wall, move |done| {
             // The loop may have ended already.
             let _ = committed.send(done);

@@ -22,7 +22,7 @@ use crate::io::datagram::Datagrams;
 use crate::io::executor::Executor;
 use crate::io::faults::{DiskFault, Faults};
 use crate::io::gossip::Gossip;
-use crate::io::machine::{Machine, has_space_for_files};
+use crate::io::machine::{DiskSpace, Machine};
 use crate::io::store::{CommitDone, CommitError, Store};
 use crate::io::transport::{Incoming, LinkEvent, RosterError, Transport};
 use crate::model::attempt::Phase;
@@ -251,6 +251,7 @@ impl NodeLoop {
                     self.peer.handle_driver(PodDriver::Container, self.services.executor.has_containers());
                     if self.services.transport.has_had_submitters() {
                         self.services.store.keep_reserve();
+                        self.measure_disk();
                     }
                 }
                 _ = snapshot.tick() => self.publish_snapshot(),
@@ -272,6 +273,10 @@ impl NodeLoop {
                 self.peer.handle_probe(now, from, probe, false);
             }
             self.handle_some_incoming(&mut incoming);
+            if pods.iter().any(|event| matches!(event, PodEvent::Reported { .. })) {
+                // A job can fill the disk in an instant, and then send a checkpoint.
+                self.measure_disk();
+            }
             for event in pods.drain(..) {
                 log_pod_event(&event);
                 pass_pod_crash_point(&event);
@@ -479,12 +484,19 @@ impl NodeLoop {
         LoopAction::Continue
     }
 
+    /// Measures the disk of the data directory, and tells the `Peer`.
+    fn measure_disk(&mut self) -> DiskSpace {
+        let space = DiskSpace::at(self.services.machine.disk());
+        self.peer.handle_free_disk(space.free_bytes_for_people());
+        space
+    }
+
     fn commit(&mut self, commit: Commit) -> LoopAction {
         self.committing_since = Some(Instant::now());
         let simulated_error = match self.services.faults.disk() {
             DiskFault::Real => {
                 let pieces = bytes_of_pieces(&commit);
-                if !has_space_for_files(self.services.machine.disk(), pieces) {
+                if !self.measure_disk().has_space_for_files(pieces) {
                     let now = self.services.clock.now();
                     if pieces > 0 {
                         self.committing_since = None;

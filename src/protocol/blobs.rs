@@ -321,6 +321,11 @@ impl Blobs {
         }
     }
 
+    /// The size of the blobs that are requested or wait for the disk.
+    pub fn bytes_in_transit(&self) -> u64 {
+        self.bytes_in_transit
+    }
+
     /// Whether so many contents wait for the disk that the node must take no more files.
     pub fn is_disk_behind(&self) -> bool {
         self.bytes_in_transit >= MAX_UNSTORED_BYTES

@@ -193,6 +193,9 @@ pub enum Rejected {
     /// No node could write the report to its disk in time, for example because the disks are full.
     #[error("no node could write it to its disk in time")]
     NotStored,
+    /// The person who has submitted the job has used up the quota of this node's disk.
+    #[error("the submitter of the job stores as much on the node as its disk has free")]
+    NoSpace,
 }
 
 /// The log tails of a pod: the last bytes of its two outputs.

@@ -5,6 +5,8 @@
 //!
 //! - The counts follow from the records that this node holds. Nodes exchange nothing about them.
 //! - Only new records are refused. A node always accepts the copies that other nodes send.
+//! - A person may store as much on a disk as is still free there. So no person can fill a disk, whatever its size and its
+//!   other contents (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
 //! - A person can go beyond the limit of unfinished jobs only with tasks, so that arrays cannot block themselves.
 
 use std::collections::BTreeMap;
@@ -33,6 +35,8 @@ pub struct QuotaUsage {
     pub bytes: u64,
     /// The [size of the large records](super::records::Records::large_bytes), without compression.
     pub large_bytes: u64,
+    /// The size of the records and of their blobs on the disk.
+    pub disk_bytes: u64,
     /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs), and counts at
     /// least as its [weight](crate::model::packed::weight_of).
     pub unfinished: u64,
@@ -42,6 +46,7 @@ pub struct QuotaUsage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exceeded {
     Memory,
+    Disk,
     Unfinished,
 }
 
@@ -54,6 +59,7 @@ impl Quotas {
         let sum = self.0.entry(holder).or_default();
         sum.bytes += usage.bytes;
         sum.large_bytes += usage.large_bytes;
+        sum.disk_bytes += usage.disk_bytes;
         sum.unfinished += usage.unfinished;
     }
 
@@ -62,6 +68,7 @@ impl Quotas {
         let sum = self.0.entry(holder).or_default();
         sum.bytes -= usage.bytes;
         sum.large_bytes -= usage.large_bytes;
+        sum.disk_bytes -= usage.disk_bytes;
         sum.unfinished -= usage.unfinished;
         if *sum == QuotaUsage::default() {
             self.0.remove(&holder);
@@ -91,7 +98,7 @@ mod tests {
     #[test]
     fn person_with_too_many_arrays_gets_only_tasks_and_blocks_no_other_person() {
         let (mut quotas, ana) = (Quotas::default(), QuotaHolder::Person(1));
-        let array = QuotaUsage { bytes: 1_000, large_bytes: 0, unfinished: 100 };
+        let array = QuotaUsage { bytes: 1_000, unfinished: 100, ..QuotaUsage::default() };
         (0..500).for_each(|_| quotas.add(ana, array));
         assert_eq!([false, true].map(|is_task| quotas.exceeded(ana, is_task, 0)), [Some(Exceeded::Unfinished), None]);
         assert_eq!(quotas.exceeded(ana, true, 4_000_000), Some(Exceeded::Memory));

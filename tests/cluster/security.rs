@@ -281,7 +281,10 @@ async fn last_free_disk_space_is_for_administrators() {
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "64m").await else { return };
     let spec = json!({"command": ["true"]});
     assert!(submit_with(&cluster, &alice, spec.clone()).await.0 < 300);
-    std::fs::write(disk.dir().join("ballast"), vec![0; 56 << 20]).unwrap();
+    wait_for_reserve(&cluster).await;
+    let space = rustix::fs::statvfs(disk.dir()).unwrap();
+    std::fs::write(disk.dir().join("ballast"), vec![0; (space.f_bavail * space.f_frsize) as usize - (1 << 20)])
+        .unwrap();
     let refusal = eventually("jobs of alice are refused", seconds(20), async || {
         // The node looks at the free space when it writes.
         assert!(cluster.post(0, &spec).await.0 < 300);
@@ -289,7 +292,7 @@ async fn last_free_disk_space_is_for_administrators() {
         if status == 507 { Ok(answer) } else { Err(format!("{status} {answer}")) }
     })
     .await;
-    assert!(text(&refusal["error"]["message"]).contains("disk of node node-0 is nearly full"), "{refusal}");
+    assert!(text(&refusal["error"]["message"]).contains("disk of node node-0 is too full"), "{refusal}");
 }
 
 #[tokio::test]
@@ -819,11 +822,7 @@ async fn node_works_for_administrators_while_a_job_fills_its_disk() {
     let eve = create_token(&cluster, "eve", "submit").await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "128m").await else { return };
     let free_blocks = || rustix::fs::statvfs(disk.dir()).unwrap().f_bavail;
-    eventually("the node has a reserve", seconds(10), async || {
-        let database = std::fs::metadata(cluster.node(0).data_dir().join("node.db")).unwrap();
-        (database.blocks() * 512 > database.len() + (1 << 20)).then_some(()).ok_or_else(String::new)
-    })
-    .await;
+    wait_for_reserve(&cluster).await;
     let fill = format!("while :; do cat /dev/zero >> {}/ballast; done 2> /dev/null", disk.dir().display());
     let filler = cluster.submit(0, json!({"command": ["sh", "-c", fill]})).await;
     eventually("the disk is full", seconds(20), async || (free_blocks() == 0).then_some(()).ok_or_else(String::new))
@@ -868,4 +867,46 @@ async fn browser_is_asked_for_a_token_only_over_https() {
     assert!(answer.contains("www-authenticate: Bearer\r"), "{answer}");
     let behind_proxy = get("/").replace("localhost", "flock.example");
     assert!(request_of_other_user(&cluster, &behind_proxy).unwrap().contains("www-authenticate: Basic"));
+}
+
+/// Waits until node 0 has reserved disk space for its database.
+async fn wait_for_reserve(cluster: &Cluster) {
+    eventually("the node has a reserve", seconds(10), async || {
+        let database = std::fs::metadata(cluster.node(0).data_dir().join("node.db")).unwrap();
+        (database.blocks() * 512 > database.len() + (1 << 20)).then_some(()).ok_or_else(String::new)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn checkpoints_and_output_of_one_person_leave_disk_space_for_others() {
+    let mut cluster = Cluster::of(1).await;
+    let (eve, bob) = (create_token(&cluster, "eve", "submit").await, create_token(&cluster, "bob", "submit").await);
+    let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "64m").await else { return };
+    let save = r#"head -c 2000000 /dev/urandom |
+        curl --fail -H "authorization: Bearer $FLOCKWORK_POD_TOKEN" --data-binary @- "$FLOCKWORK_POD_URL?kind=checkpoint""#;
+    let succeeds = async |token: &Token, script: &str| {
+        let (status, job) = submit_with(&cluster, token, json!({"command": ["sh", "-c", script]})).await;
+        status < 300 && cluster.ended(0, &text(&job["id"])).await["state"] == "succeeded"
+    };
+    let mut saved = 0;
+    while succeeds(&eve, save).await {
+        saved += 1;
+    }
+    assert!((5..16).contains(&saved), "{saved}");
+    assert!(succeeds(&bob, save).await);
+    assert!(succeeds(&bob, "head -c 60000000 /dev/zero").await);
+    assert!(succeeds(&create_token(&cluster, "cem", "submit").await, "true").await);
+}
+
+#[tokio::test]
+async fn node_starts_on_a_disk_that_a_job_has_filled_before_its_crash() {
+    let mut cluster = Cluster::of(1).await;
+    let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "32m").await else { return };
+    cluster.kill(0).await;
+    let work_dir = cluster.node(0).data_dir().join("pods/tmp/0/own");
+    std::fs::create_dir_all(&work_dir).unwrap();
+    assert!(std::fs::write(work_dir.join("ballast"), vec![0; 32 << 20]).is_err());
+    cluster.restart(&[0]).await;
+    assert!(!work_dir.exists());
 }

@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::identity::Identity;
 use super::node_cgroup::Tick;
 use super::pod_marker::{self, PodMarker};
-use super::{Core, Executor, docker, now, removal, work_dirs};
+use super::{Core, Executor, Layout, directory_id, docker, now, removal, work_dirs};
 use crate::io::machine;
 use crate::io::private::{self, Access};
 use crate::model::id::{AttemptKey, ObjectId};
@@ -181,26 +182,38 @@ impl Core {
     }
 }
 
+/// Ends the isolated jobs of the executor that has used `dir`, and removes all its work directories. No executor may run
+/// there. Blocks until the space is free.
+pub(crate) fn remove_work_dirs_of(dir: &Path) {
+    let layout = Layout { dir: dir.to_owned() };
+    let public = directory_id(&layout).map(work_dirs::earlier_public_dirs).unwrap_or_default();
+    for dir in public.into_iter().chain([layout.work_dirs(), layout.earlier_work_dirs()]) {
+        work_dirs::owners_in(&dir).into_iter().for_each(Identity::kill_all_processes);
+        remove_or_warn(&dir);
+    }
+}
+
+fn remove_or_warn(dir: &Path) {
+    if let Err(error) = remove_all(dir) {
+        tracing::warn!(dir = %dir.display(), %error, "cannot remove the work directories of an earlier start");
+    }
+}
+
 /// Removes the work directories of earlier starts: those in the data directory, and those in `public`. Blocks for at most
 /// [`EARLIER_DIRS_TIMEOUT`]. A job can leave millions of files, so the removal then continues alone.
 fn remove_earlier_work_dirs(core: &Core, public: Vec<PathBuf>) {
-    let (used, set_aside) = (core.work_dirs.dir(), core.layout.dir.join("earlier-tmp"));
-    let remove = |dir: &Path| {
-        if let Err(error) = remove_all(dir) {
-            tracing::warn!(dir = %dir.display(), %error, "cannot remove the work directories of an earlier start");
-        }
-    };
+    let (used, set_aside) = (core.work_dirs.dir(), core.layout.earlier_work_dirs());
     let new_name = set_aside.join(format!("{:016x}", core.origin.start));
     // A full disk may have no space for the new names.
     if used.exists()
         && private::create_dir(&set_aside, Access::Owner).and_then(|()| fs::rename(used, new_name)).is_err()
     {
-        remove(used);
+        remove_or_warn(used);
     }
     public.iter().for_each(|dir| make_private(dir));
     let (done, removed) = std::sync::mpsc::channel::<()>();
     let remove_dirs = move || {
-        public.iter().chain([&set_aside]).for_each(|dir| remove(dir));
+        public.iter().chain([&set_aside]).for_each(|dir| remove_or_warn(dir));
         drop(done);
     };
     if let Err(error) = std::thread::Builder::new().name("earlier-dirs".to_owned()).spawn(remove_dirs) {

@@ -26,10 +26,12 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::io::clock;
+use crate::io::machine::DiskSpace;
 use crate::io::private::{self, Access};
 use crate::model::blob::{Blob, MAX_TAIL_BYTES};
 use crate::model::output_order::{Lengths, OutputOrder, Run};
 use crate::model::resources::Memory;
+use crate::model::spec::Spec;
 use crate::model::wire::{LogChunk, LogPiece, LogRequest, Stream};
 use crate::protocol::effect::OutputTails;
 
@@ -62,6 +64,8 @@ pub(super) struct AttemptLog {
     dir: PathBuf,
     /// Number of newest bytes of each output that are kept in files.
     limit_bytes: u64,
+    /// Whether the job is of a person with the role `submit`. Such a log leaves as much of the disk free as stored files.
+    is_of_other_person: bool,
     /// Locked while files are written, which can take long. Never lock `writers` while `index` is locked.
     writers: Mutex<[Option<SegmentWriter>; 2]>,
     /// Locked only for moments, because async readers use it.
@@ -129,7 +133,12 @@ impl AttemptLog {
     /// An empty log. If it needs files, they are created in `dir`.
     pub(super) fn new(dir: PathBuf, limit_bytes: u64) -> Self {
         let (writers, index, changed) = Default::default();
-        Self { dir, limit_bytes, writers, index, changed }
+        Self { dir, limit_bytes, is_of_other_person: false, writers, index, changed }
+    }
+
+    /// An empty log for an attempt of the job with this spec.
+    pub(super) fn of_job(dir: PathBuf, limit_bytes: u64, spec: &Spec) -> Self {
+        Self { is_of_other_person: spec.token_id.is_some(), ..Self::new(dir, limit_bytes) }
     }
 
     /// Opens the log files of an ended attempt in `dir`. Blocks.
@@ -244,8 +253,8 @@ impl AttemptLog {
         let most = usize::try_from(segment.free_bytes).unwrap_or(usize::MAX).min(bytes.len());
         // After a failure, twice the reserved space must be free. So the log gets one gap instead of many.
         let times = if self.index().disk_error.is_some() { 2 } else { 1 };
-        if is_nearly_full(&segment.file, most, times)? {
-            return Err(io::Error::new(ErrorKind::StorageFull, "the disk is nearly full"));
+        if is_nearly_full(&segment.file, most, times)? || self.lacks_space_for_person() {
+            return Err(nearly_full());
         }
         let written = match segment.file.write(&bytes[..most])? {
             0 => return Err(ErrorKind::WriteZero.into()),
@@ -277,6 +286,9 @@ impl AttemptLog {
 
     /// Creates a file, and its directory if that does not exist.
     fn create(&self, path: &Path) -> io::Result<File> {
+        if self.lacks_space_for_person() {
+            return Err(nearly_full());
+        }
         let mut tries = 1;
         loop {
             match private::file_options().write(true).create(true).truncate(true).open(path) {
@@ -289,6 +301,12 @@ impl AttemptLog {
                 outcome => return outcome,
             }
         }
+    }
+
+    fn lacks_space_for_person(&self) -> bool {
+        // The directories of the attempt and of its job may not exist yet.
+        let all_logs = self.dir.ancestors().nth(2);
+        self.is_of_other_person && all_logs.is_some_and(|dir| !DiskSpace::at(dir).has_space_for_files(0))
     }
 
     fn remove_empty_segment(&self, stream: Stream) {
@@ -611,6 +629,10 @@ impl Output {
         }
         dropped
     }
+}
+
+fn nearly_full() -> io::Error {
+    io::Error::new(ErrorKind::StorageFull, "the disk is nearly full")
 }
 
 /// Whether the disk would have less than `times` the reserved space free after `more` bytes.

@@ -94,6 +94,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use super::pod_api::ReportError;
+pub(crate) use cleanup::remove_work_dirs_of;
 pub(crate) use docker::remove_containers_of;
 pub use files::{FileReader, FileStore, JobInputs};
 pub use guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
@@ -316,6 +317,15 @@ struct Layout {
 }
 
 impl Layout {
+    fn work_dirs(&self) -> PathBuf {
+        self.dir.join("tmp")
+    }
+
+    /// Holds the work directories of earlier starts while they are removed.
+    fn earlier_work_dirs(&self) -> PathBuf {
+        self.dir.join("earlier-tmp")
+    }
+
     fn job(&self, job: ObjectId) -> PathBuf {
         self.dir.join(job.to_string())
     }
@@ -383,7 +393,7 @@ impl Executor {
         let core = Arc::new(Core {
             dev_null: fs::File::open("/dev/null")?,
             inherited_environment: launch::inherited_environment(),
-            work_dirs: WorkDirPool::new(layout.dir.join("tmp")),
+            work_dirs: WorkDirPool::new(layout.work_dirs()),
             public_work_dirs: work_dirs::public_dir(&layout.dir, origin.directory, origin.start).map(WorkDirPool::new),
             guard_reports,
             layout,
@@ -553,7 +563,11 @@ impl Pod {
             usage: OnceLock::new(),
             ended_at: OnceLock::new(),
             stop: CancellationToken::new(),
-            log: Arc::new(AttemptLog::new(core.layout.attempt(key), core.config.log_limit_bytes)),
+            log: Arc::new(AttemptLog::of_job(
+                core.layout.attempt(key),
+                core.config.log_limit_bytes,
+                &start.submission.spec,
+            )),
             swept: AtomicBool::new(false),
             cwd: OnceLock::new(),
             user: OnceLock::new(),

@@ -43,6 +43,15 @@ pub(super) struct EndedPod {
     because: &'static str,
 }
 
+impl EndedPod {
+    /// Turns a success into a failure, because the result cannot be stored.
+    pub(super) fn lose_result(&mut self) {
+        if self.end == PodEnd::Exited(Exit::Code(0)) {
+            self.end = PodEnd::ResultLost;
+        }
+    }
+}
+
 impl Peer {
     /// Carries out the next action for each attempt of the job that names this node as executor.
     pub(super) fn reconcile_own_attempts(&mut self, now: Now, job: ObjectId) {

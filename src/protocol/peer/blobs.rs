@@ -95,7 +95,12 @@ impl Peer {
             };
             let Some((from, blob)) = self.blobs.poll_fetch(now.moment, candidates, &mut nowhere) else { break };
             progress = true;
-            self.storage_queue.send(Effect::FetchBlob { from, blob });
+            if self.blobs.jobs_of(blob.id).into_iter().any(|job| self.may_store_blob(job, 0)) {
+                self.storage_queue.send(Effect::FetchBlob { from, blob });
+            } else {
+                // The search continues later, and other nodes do not count this one as a holder.
+                self.blobs.handle_fetched(from, blob.id, BlobFetchResult::Failed);
+            }
         }
         for id in nowhere {
             progress = true;

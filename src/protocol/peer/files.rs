@@ -118,7 +118,7 @@ impl Peer {
     pub fn refuse_pieces(&mut self, now: Now, number: u64) {
         self.storage_queue.handle_commit_failed(number);
         self.storage_queue.resume();
-        self.note_nearly_full_disk(now);
+        self.full_disk.handle_nearly_full(now.moment);
         // The requests that wait for copies of these pieces get their answers at once.
         let deadline = Now { moment: now.moment + self.config.timing.acknowledge_within, ..now };
         let pieces: Vec<ObjectId> = self.storage_queue.unsaved().filter(|file| self.is_unstored_piece(*file)).collect();
@@ -128,9 +128,14 @@ impl Peer {
         }
     }
 
-    /// For a while, this node takes no new files, and new jobs only from administrators.
+    /// For a while, this node takes no new files.
     pub fn note_nearly_full_disk(&mut self, now: Now) {
         self.full_disk.handle_nearly_full(now.moment);
+    }
+
+    /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
+    pub fn handle_free_disk(&mut self, bytes: u64) {
+        self.full_disk.free_bytes_for_people = Some(bytes);
     }
 
     /// Whether this node may delete files whose time has passed.

@@ -7,8 +7,7 @@
 //!   [`MIN_RETRY_DELAY`] to [`MAX_RETRY_DELAY`].
 //! - After the first successful write the node waits for the same pause. It serves again only if no write fails in this
 //!   time.
-//!
-//! - While a disk is nearly full, the node takes no new files, and new jobs only from administrators.
+//! - While a disk is nearly full, the node takes no new files.
 //!
 //! `Peer` changes the status of the node: see `handle_commit_failed`.
 
@@ -35,6 +34,8 @@ pub(super) struct FullDisk {
     /// The status to which the node returns when its disk accepts writes again.
     pub(super) status_before: Option<Status>,
     nearly_full_until: Option<Moment>,
+    /// See [`Peer::handle_free_disk`](super::Peer::handle_free_disk). `None` before the first measurement.
+    pub(super) free_bytes_for_people: Option<u64>,
 }
 
 /// The next step for a node whose disk was full.

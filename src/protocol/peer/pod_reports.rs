@@ -4,6 +4,7 @@
 //!   the time is over. The answer names the nodes.
 //! - A checkpoint is accepted only while the attempt is current. Results and log tails are accepted from an attempt
 //!   that is being stopped, too.
+//! - Nothing of these is stored for a person who has used up the quota of the disk.
 //! - When a pod ends, its outcome and everything it leaves behind are written in one change.
 
 use crate::model::blob::Blob;
@@ -13,7 +14,7 @@ use crate::model::report::{Checkpoint, LogTails, ResultRef};
 use crate::model::request::Receipt;
 use crate::model::time::{Now, Timestamp};
 
-use super::super::effect::{Effect, PodArtifacts, PodReport, Rejected};
+use super::super::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
 use super::super::lifecycle::PodState;
 use super::attempts::{EndedPod, attempt_outcome};
 use super::{CopyWaiter, Peer};
@@ -24,6 +25,11 @@ const ACKNOWLEDGE_TIMEOUT_FACTOR: u32 = 4;
 impl Peer {
     pub(super) fn handle_report(&mut self, now: Now, key: AttemptKey, report: PodReport) {
         match report {
+            PodReport::Checkpoint { answer, blob, .. } | PodReport::Result { answer, blob, .. }
+                if !self.may_store_blob(key.job, blob.size()) =>
+            {
+                self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::NoSpace) });
+            }
             PodReport::Progress(progress) => {
                 if progress.validate().is_ok() && !self.is_stale(key) {
                     self.write(now, key.job, |record, dot| record.report_progress(dot, key.claim, progress));
@@ -51,7 +57,7 @@ impl Peer {
                 }
             }
             PodReport::Output { at, tails: contents } => {
-                if !self.is_over(key) {
+                if !self.is_over(key) && self.may_store_blob(key.job, 0) {
                     let tails = self.without_new_fields(contents.references(Some(at)));
                     self.keep_own_blobs(now, contents.into_blobs());
                     self.write(now, key.job, |record, dot| record.save_result_and_tails(dot, key.claim, None, tails));
@@ -124,15 +130,23 @@ impl Peer {
     }
 
     /// Writes the outcome of a pod that has ended, with its result, log tails and usage.
-    pub(super) fn handle_end(&mut self, now: Now, key: AttemptKey, ending: EndedPod, left: PodArtifacts) {
-        let PodArtifacts { progress, result, tails: contents, usage, files, remark } = left;
+    pub(super) fn handle_end(&mut self, now: Now, key: AttemptKey, mut ending: EndedPod, left: PodArtifacts) {
+        let PodArtifacts { progress, mut result, tails: mut contents, usage, files, mut remark } = left;
+        let (has_output, has_space) = (!contents.references(None).is_empty(), self.may_store_blob(key.job, 0));
+        if !has_space {
+            contents = OutputTails::default();
+            if result.take().is_some() {
+                ending.lose_result();
+                remark = format!("its result is lost: {}", Rejected::NoSpace);
+            }
+        }
         let tails = self.without_new_fields(contents.references(None));
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
         self.keep_own_blobs(now, result.into_iter().chain(contents.into_blobs()));
         // `write` changes nothing if the record is sealed or was dropped.
         let mut has_tails = false;
         self.write(now, key.job, |record, dot| {
-            has_tails = true;
+            has_tails = has_space;
             if let Some(progress) = progress {
                 record.report_progress(dot, key.claim, progress);
             }
@@ -147,7 +161,7 @@ impl Peer {
             record.advance(key.claim, outcome);
         });
         self.blobs.drop_unreferenced_content();
-        if !tails.is_empty() {
+        if has_output {
             self.storage_queue.send_when_stored(Effect::ReleaseLog { key, has_tails });
         }
     }

@@ -275,9 +275,8 @@ impl Peer {
         if !takes {
             return Err(SubmitOutcome::NotOwner);
         }
-        // The last free space is for records of running jobs, and for new jobs of administrators.
-        let needs_space = submission.file.is_some() || submission.spec.submitted_by.is_some();
-        if needs_space && self.full_disk.is_nearly_full(now.moment) && self.records.get(id).is_none() {
+        // The last free space is for the records of jobs.
+        if submission.file.is_some() && self.full_disk.is_nearly_full(now.moment) && self.records.get(id).is_none() {
             let name = &self.membership.me().name;
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
@@ -358,7 +357,7 @@ impl Peer {
             let message = format!("must be at most {} with the role submit", humantime::format_duration(max_ttl));
             return Some(InvalidField::new("ttl", message).into());
         }
-        let exceeded = self.records.quotas().exceeded(holder, false, self.config.capacity.memory.bytes)?;
+        let exceeded = self.exceeded_quota(holder, false)?;
         let (node, person) = (&self.membership.me().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
         let (message, hint) = match (holder, exceeded) {
             (QuotaHolder::Files, _) => {
@@ -367,6 +366,10 @@ impl Peer {
             (QuotaHolder::Person(_), Exceeded::Memory) => (
                 format!("the jobs of {person} use all their memory on node {node}"),
                 "ended jobs count until they are deleted: wait for that, and use `--ttl` for new ones",
+            ),
+            (QuotaHolder::Person(_), Exceeded::Disk) => (
+                format!("the disk of node {node} is too full for more jobs of {person}"),
+                "a person may store as much as is still free: wait until ended jobs are deleted, or ask an administrator",
             ),
             (QuotaHolder::Person(_), Exceeded::Unfinished) => (
                 format!(
@@ -379,14 +382,35 @@ impl Peer {
         Some(RequestError::new(ErrorCode::Full, message).with_hint(hint))
     }
 
+    /// Returns the limit that forbids a further record of the holder.
+    fn exceeded_quota(&self, holder: QuotaHolder, is_task: bool) -> Option<Exceeded> {
+        let exceeded = self.records.quotas().exceeded(holder, is_task, self.config.capacity.memory.bytes);
+        exceeded.or_else(|| (!self.has_disk_for(holder, 0)).then_some(Exceeded::Disk))
+    }
+
+    /// Whether the quota of a person allows `bytes` more on this node's disk. Files have [a rule of their own](Self::refuse_pieces).
+    fn has_disk_for(&self, holder: QuotaHolder, bytes: u64) -> bool {
+        let (QuotaHolder::Person(_), Some(free)) = (holder, self.full_disk.free_bytes_for_people) else { return true };
+        // The database writes new bytes twice, first to its log.
+        let unwritten = 2 * (bytes + self.blobs.bytes_in_transit());
+        self.records.quotas().usage(holder).disk_bytes + unwritten < free
+    }
+
+    /// Whether this node may store a blob of `bytes` bytes for the job.
+    pub(super) fn may_store_blob(&self, job: ObjectId, bytes: u64) -> bool {
+        let holder = self.records.get(job).and_then(|held| held.quota_holder());
+        holder.is_none_or(|holder| self.has_disk_for(holder, bytes))
+    }
+
     /// Returns why an array or a schedule of a person with a token must wait with further tasks, as a text for users.
     pub(super) fn reason_to_hold_tasks(&self, array: ObjectId) -> Option<&'static str> {
         if self.has_no_memory_for_tasks(array) {
             return Some("its owner has no memory for more large tasks: give their input as a file, with `--in FILE`");
         }
         let holder = self.records.get(array)?.quota_holder()?;
-        Some(match self.records.quotas().exceeded(holder, true, self.config.capacity.memory.bytes)? {
+        Some(match self.exceeded_quota(holder, true)? {
             Exceeded::Memory => "the jobs of its submitter use all their memory: it continues when some are deleted",
+            Exceeded::Disk => "the disk of its owner is too full for its submitter: it continues when there is space",
             Exceeded::Unfinished => "its submitter has too many unfinished jobs: it continues when some have ended",
         })
     }

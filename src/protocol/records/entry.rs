@@ -214,13 +214,14 @@ impl Entry {
             Body::Unpacked(record) => (Submitter::of(record), TYPICAL_RECORD_BYTES, 1),
             Body::Packed(packed) => (packed.submitter(), packed.len() + INDEX_BYTES, packed.weight()),
         };
-        let usage = QuotaUsage { bytes: bytes as u64, large_bytes: self.large_bytes(), unfinished: 0 };
+        let usage = QuotaUsage { bytes: bytes as u64, large_bytes: self.large_bytes(), ..QuotaUsage::default() };
         if self.summary.is_file() {
             return Some((QuotaHolder::Files, usage));
         }
         let submitter = submitter?;
         let unfinished = if self.state().is_terminal() { 0 } else { u64::from(submitter.jobs).max(weight as u64) };
-        Some((QuotaHolder::Person(submitter.name_hash), QuotaUsage { unfinished, ..usage }))
+        let disk_bytes = usage.large_bytes.max(usage.bytes) + submitter.blob_bytes;
+        Some((QuotaHolder::Person(submitter.name_hash), QuotaUsage { disk_bytes, unfinished, ..usage }))
     }
 
     pub(super) fn add_to(&self, quotas: &mut Quotas) {
