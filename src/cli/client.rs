@@ -31,6 +31,7 @@ use tokio_util::io::ReaderStream;
 use super::failure::{Failure, Kind};
 use super::login::Login;
 use super::render::{note, span};
+use super::reserved_port;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -185,10 +186,25 @@ pub(crate) fn unexpected_answer(error: serde_json::Error) -> Failure {
         .with_hint("the node may have another version: see `flockwork nodes -o wide`")
 }
 
+/// Why a connection fails with `EADDRNOTAVAIL`.
+const NO_FREE_PORT: &str = "this machine has no free port or no address for the connection";
+
+fn http_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
+    // The proxy settings of the environment are for the web, not for this cluster.
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .tls_info(true)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .user_agent(concat!("flockwork/", env!("CARGO_PKG_VERSION")))
+}
+
 /// Sends requests to one of several nodes.
 #[derive(Debug)]
 pub(crate) struct Client {
     http: reqwest::Client,
+    tls: rustls::ClientConfig,
     /// `http://host:port` or `https://host:port`, at least one.
     bases: Vec<String>,
     /// The header for requests over HTTPS.
@@ -244,18 +260,10 @@ impl Client {
             Ok(value)
         });
         let authorization = authorization.transpose().map_err(|error: header::InvalidHeaderValue| internal(&error))?;
-        // The proxy settings of the environment are for the web, not for this cluster.
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .tls_info(true)
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .user_agent(concat!("flockwork/", env!("CARGO_PKG_VERSION")))
-            .build()
-            .map_err(|error| internal(&error))?;
+        let http = http_builder(tls.clone()).build().map_err(|error| internal(&error))?;
         Ok(Self {
             http,
+            tls,
             bases,
             authorization,
             preferred: AtomicUsize::new(0),
@@ -401,11 +409,28 @@ impl Client {
         request: &Request,
         within: Option<Duration>,
     ) -> Result<reqwest::Response, AddressError> {
+        let sent = self.send_with(&self.http, base, request, within).await;
+        if matches!(&sent, Err(AddressError::Unsent(why)) if why == NO_FREE_PORT)
+            && let Some((_, address)) = base.split_once("://")
+            && let Ok(Ok(socket)) = tokio::time::timeout(CONNECT_TIMEOUT, reserved_port::connect(address)).await
+            && let Ok(http) = http_builder(self.tls.clone()).unix_socket(socket).build()
+        {
+            return self.send_with(&http, base, request, within).await;
+        }
+        sent
+    }
+
+    async fn send_with(
+        &self,
+        http: &reqwest::Client,
+        base: &str,
+        request: &Request,
+        within: Option<Duration>,
+    ) -> Result<reqwest::Response, AddressError> {
         if let Some(why) = self.reason_to_avoid(base) {
             return Err(AddressError::Unsent(why));
         }
-        let mut builder = self
-            .http
+        let mut builder = http
             .request(request.method.clone(), format!("{base}{}", request.path))
             .header(header::ACCEPT, request.accept);
         if let Some(authorization) = self.authorization.as_ref().filter(|_| base.starts_with("https://")) {
@@ -620,9 +645,13 @@ fn root_cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return "no answer in time".to_owned();
     }
-    let mut cause: &dyn std::error::Error = error;
+    let mut cause: &(dyn std::error::Error + 'static) = error;
     while let Some(deeper) = cause.source() {
         cause = deeper;
+    }
+    if cause.downcast_ref::<std::io::Error>().is_some_and(|cause| cause.kind() == std::io::ErrorKind::AddrNotAvailable)
+    {
+        return NO_FREE_PORT.to_owned();
     }
     let text = cause.to_string();
     if text.contains("InvalidContentType") {

@@ -49,6 +49,7 @@ mod process;
 mod queue;
 mod render;
 mod replace;
+mod reserved_port;
 mod secrets;
 mod serve;
 mod service_manager;

@@ -910,3 +910,27 @@ async fn node_starts_on_a_disk_that_a_job_has_filled_before_its_crash() {
     cluster.restart(&[0]).await;
     assert!(!work_dir.exists());
 }
+
+#[test]
+fn root_reaches_its_node_when_no_port_is_free() {
+    let in_own_network = || {
+        let mut command = Command::new("unshare");
+        command.arg("--net");
+        command
+    };
+    if !in_own_network().args(["ip", "link"]).output().is_ok_and(|ran| ran.status.success()) {
+        return eprintln!("skipped: this needs `ip`, and the right to create namespaces");
+    }
+    let home = tempfile::tempdir().unwrap();
+    // The node has the only port that the kernel may give to clients.
+    let script = r#"ip link set lo up
+        timeout 60 "$0" node --data-dir "$HOME/node" --docker off > /dev/null 2>&1 &
+        timeout 30 sh -c 'until "$0" nodes; do sleep 0.1; done' "$0" > /dev/null 2>&1
+        echo 7070 7070 > /proc/sys/net/ipv4/ip_local_port_range
+        bash -c ': <> /dev/tcp/127.0.0.1/7070' || "$0" run -- echo reached
+        kill $!; wait"#;
+    let mut command = in_own_network();
+    command.args(["sh", "-c", script, env!("CARGO_BIN_EXE_flockwork")]).env("HOME", home.path());
+    let ran = command.env_remove("XDG_STATE_HOME").env_remove("FLOCKWORK_ADDR").output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&ran.stdout), "reached\n", "{}", String::from_utf8_lossy(&ran.stderr));
+}
