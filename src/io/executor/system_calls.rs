@@ -5,8 +5,10 @@
 //! | those for keys, see keyrings(7) | Keys stay until the machine restarts, and each isolated user has a new quota. |
 //! | creating a user namespace | In it, a job can copy thousands of mounts, while the starts of others wait. It can also take memory that no control group counts. |
 //! | tracing the exit of a process | Two processes that do so for each other can never be killed. |
+//! | asking for the sockets of the machine, see sock_diag(7) | Before Linux 6.9, all such questions share a lock. The node asks for each client. |
+//! | io_uring, and `socketcall` to create a socket | The filter cannot read what these calls do. |
 //!
-//! Docker forbids only the first two by default, and its profile cannot be extended. So containers get a profile of their own.
+//! Docker allows tracing and sock_diag by default, and its profile cannot be extended. So containers get a profile of their own.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -23,19 +25,28 @@ struct Calls {
     add_key: u32,
     clone: u32,
     ptrace: u32,
+    socket: u32,
+    /// Only some instruction sets have this call.
+    socketcall: Option<u32>,
     unshare: u32,
 }
 
 /// x86_64, i386, aarch64 and arm. A 64-bit program can also make the calls of its 32-bit set.
 const INSTRUCTION_SETS: [Calls; 4] = [
-    Calls { arch: 0xc000_003e, add_key: 248, clone: 56, ptrace: 101, unshare: 272 },
-    Calls { arch: 0x4000_0003, add_key: 286, clone: 120, ptrace: 26, unshare: 310 },
-    Calls { arch: 0xc000_00b7, add_key: 217, clone: 220, ptrace: 117, unshare: 97 },
-    Calls { arch: 0x4000_0028, add_key: 309, clone: 120, ptrace: 26, unshare: 337 },
+    Calls { arch: 0xc000_003e, add_key: 248, clone: 56, ptrace: 101, socket: 41, socketcall: None, unshare: 272 },
+    Calls { arch: 0x4000_0003, add_key: 286, clone: 120, ptrace: 26, socket: 359, socketcall: Some(102), unshare: 310 },
+    Calls { arch: 0xc000_00b7, add_key: 217, clone: 220, ptrace: 117, socket: 198, socketcall: None, unshare: 97 },
+    Calls { arch: 0x4000_0028, add_key: 309, clone: 120, ptrace: 26, socket: 281, socketcall: None, unshare: 337 },
 ];
 
 /// A filter cannot read the flags of this call. If it seems to be missing, programs use `clone`.
 const CLONE3: u32 = 435;
+
+/// Programs use other calls if this one seems to be missing.
+const IO_URING_SETUP: u32 = 425;
+
+/// The first argument of `socketcall` that creates a socket.
+const SYS_SOCKET: u32 = 1;
 
 /// The x32 interface has a number of its own for `ptrace`.
 const X32_PTRACE: u32 = 521;
@@ -50,6 +61,7 @@ const X32_BIT: u32 = 0x4000_0000;
 const NUMBER_OFFSET: u32 = 0;
 const ARCH_OFFSET: u32 = 4;
 const FIRST_ARGUMENT_OFFSET: u32 = 16;
+const THIRD_ARGUMENT_OFFSET: u32 = 32;
 const FOURTH_ARGUMENT_OFFSET: u32 = 40;
 
 /// Further calls that containers may not make. Docker forbids them by default, and some work without capabilities.
@@ -72,6 +84,12 @@ pub(super) fn container_profile() -> Value {
         refuse(MISSING_IN_CONTAINERS, libc::ENOSYS, &[]),
         refuse("clone unshare", libc::EPERM, &[has_flag(0, libc::CLONE_NEWUSER)]),
         refuse("socket", libc::EPERM, &[first_is(libc::AF_VSOCK.cast_unsigned())]),
+        refuse(
+            "socket",
+            libc::EPERM,
+            &[first_is(libc::AF_NETLINK.cast_unsigned()), bits(2, u32::MAX, libc::NETLINK_SOCK_DIAG.cast_unsigned())],
+        ),
+        refuse("socketcall", libc::ENOSYS, &[first_is(SYS_SOCKET)]),
         refuse("socket", libc::EPERM, &[first_is(libc::AF_ALG.cast_unsigned())]),
     ];
     let traces_exit =
@@ -122,13 +140,21 @@ fn filter() -> Vec<sock_filter> {
     };
     let refuse_flag =
         |argument, flag: i32| [load(argument), jump(BPF_JSET, flag.cast_unsigned(), 0, 1), fail(libc::EPERM)];
-    let traces_exit = if_any(&REQUESTS_WITH_OPTIONS, &refuse_flag(FOURTH_ARGUMENT_OFFSET, libc::PTRACE_O_TRACEEXIT));
-    let traces_exit = [&[load(FIRST_ARGUMENT_OFFSET)], &traces_exit[..]].concat();
-    let check = |Calls { arch, add_key, clone, ptrace, unshare }| {
+    let if_argument =
+        |offset, values: &[u32], rule: &[sock_filter]| [vec![load(offset)], if_any(values, rule)].concat();
+    let traces_exit = refuse_flag(FOURTH_ARGUMENT_OFFSET, libc::PTRACE_O_TRACEEXIT);
+    let traces_exit = if_argument(FIRST_ARGUMENT_OFFSET, &REQUESTS_WITH_OPTIONS, &traces_exit);
+    let lists_sockets =
+        if_argument(THIRD_ARGUMENT_OFFSET, &[libc::NETLINK_SOCK_DIAG.cast_unsigned()], &[fail(libc::EPERM)]);
+    let lists_sockets = if_argument(FIRST_ARGUMENT_OFFSET, &[libc::AF_NETLINK.cast_unsigned()], &lists_sockets);
+    let creates_socket = if_argument(FIRST_ARGUMENT_OFFSET, &[SYS_SOCKET], &[fail(libc::ENOSYS)]);
+    let check = |Calls { arch, add_key, clone, ptrace, socket, socketcall, unshare }| {
         let rules = [
-            if_any(&[add_key, add_key + 1, add_key + 2, CLONE3], &[fail(libc::ENOSYS)]),
+            if_any(&[add_key, add_key + 1, add_key + 2, CLONE3, IO_URING_SETUP], &[fail(libc::ENOSYS)]),
             if_any(&[clone, unshare], &refuse_flag(FIRST_ARGUMENT_OFFSET, libc::CLONE_NEWUSER)),
             if_any(&[ptrace, X32_PTRACE], &traces_exit),
+            if_any(&[socket], &lists_sockets),
+            socketcall.map(|call| if_any(&[call], &creates_socket)).unwrap_or_default(),
         ];
         let rules: Vec<_> = rules.into_iter().flat_map(|rule| number.into_iter().chain(rule)).collect();
         [load(ARCH_OFFSET)].into_iter().chain(if_any(&[arch], &rules))
@@ -142,6 +168,10 @@ mod tests {
 
     /// Returns whether the filter answers a call whose other arguments are invalid.
     fn is_refused(call: libc::c_long, first_argument: i32) -> bool {
+        is_refused_with(call, first_argument, -1)
+    }
+
+    fn is_refused_with(call: libc::c_long, first_argument: i32, third_argument: i32) -> bool {
         let mut command = Command::new("true");
         #[expect(unsafe_code, reason = "the test makes its calls between fork and exec")]
         // SAFETY: the calls are async-signal-safe, and fail at their invalid arguments without changing anything.
@@ -149,7 +179,7 @@ mod tests {
             command.pre_exec(|| Ok(rustix::thread::set_no_new_privs(true)?));
             restrict(&mut command);
             command.pre_exec(move || {
-                libc::syscall(call, first_argument, -1_isize, -1_isize, -1_isize, -1_isize);
+                libc::syscall(call, first_argument, -1_isize, third_argument, -1_isize, -1_isize);
                 Err(io::Error::last_os_error())
             });
         }
@@ -158,10 +188,18 @@ mod tests {
 
     #[test]
     fn only_the_harmful_calls_are_refused() {
-        for call in [libc::SYS_add_key, libc::SYS_request_key, libc::SYS_keyctl, libc::SYS_clone3] {
+        for call in
+            [libc::SYS_add_key, libc::SYS_request_key, libc::SYS_keyctl, libc::SYS_clone3, libc::SYS_io_uring_setup]
+        {
             assert!(is_refused(call, -1), "{call}");
         }
         assert!(!is_refused(libc::SYS_waitid, -1) && !is_refused(libc::SYS_ioprio_set, -1));
+        let refuses_socket = |family, protocol| is_refused_with(libc::SYS_socket, family, protocol);
+        assert!(refuses_socket(libc::AF_NETLINK, libc::NETLINK_SOCK_DIAG));
+        assert!(
+            !refuses_socket(libc::AF_NETLINK, libc::NETLINK_ROUTE)
+                && !refuses_socket(libc::AF_INET, libc::NETLINK_SOCK_DIAG)
+        );
         // The fourth argument has all options. The requests are `PTRACE_SEIZE` and `PTRACE_CONT`.
         assert!(is_refused(libc::SYS_ptrace, 0x4206) && !is_refused(libc::SYS_ptrace, 7));
         // The kernel rejects a thread without its signal handlers, and `CLONE_PTRACE` for `unshare`.
