@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -79,8 +78,10 @@ pub struct Credentials {
     tls: Tls,
     roster: Mutex<Roster>,
     roster_file: PathBuf,
-    /// True if the last attempt to write the roster has failed.
-    is_file_outdated: AtomicBool,
+    /// True if the roster has statements that its file lacks.
+    is_file_outdated: watch::Sender<bool>,
+    /// Locked while the file is written. `roster` is free then: a job can slow the disk, and each request needs the roster.
+    writing: Mutex<()>,
     file_key: FileKey,
     /// The tokens of attempts that run here. No other node knows them.
     attempts: Mutex<BTreeMap<KeyId, AttemptToken>>,
@@ -133,7 +134,8 @@ impl Credentials {
             key,
             roster: Mutex::new(roster),
             roster_file,
-            is_file_outdated: AtomicBool::new(false),
+            is_file_outdated: watch::Sender::new(false),
+            writing: Mutex::default(),
             file_key,
             attempts: Mutex::default(),
             revoked_with_jobs,
@@ -142,44 +144,42 @@ impl Credentials {
         })
     }
 
-    /// Writes the roster. From then on, the node belongs to its cluster and needs no invite.
+    /// Writes the roster. From then on, the node belongs to its cluster and needs no invite. Blocks.
     ///
     /// # Errors
     /// The file cannot be written.
     pub fn store(&self) -> Result<(), CredentialsError> {
-        self.save(&self.roster())
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let (version, cluster, statements) = {
+            let roster = self.roster();
+            (roster.version(), roster.cluster(), roster.statements().cloned().collect::<Vec<_>>())
+        };
+        let failed = |error| CredentialsError::File { path: self.roster_file.clone(), error };
+        let content =
+            rmp_serde::to_vec_named(&(cluster, statements)).map_err(|error| failed(io::Error::other(error)))?;
+        private::replace(&self.roster_file, &self.file_key.seal(content)?).map_err(failed)?;
+        let roster = self.roster();
+        self.is_file_outdated.send_replace(roster.version() != version);
+        Ok(())
     }
 
     fn roster(&self) -> MutexGuard<'_, Roster> {
         self.roster.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn save(&self, roster: &Roster) -> Result<(), CredentialsError> {
-        let failed = |error| CredentialsError::File { path: self.roster_file.clone(), error };
-        let content = (roster.cluster(), roster.statements().collect::<Vec<_>>());
-        let content = rmp_serde::to_vec_named(&content).map_err(|error| failed(io::Error::other(error)))?;
-        let content = self.file_key.seal(content)?;
-        let written = private::replace(&self.roster_file, &content);
-        self.is_file_outdated.store(written.is_err(), Ordering::Relaxed);
-        written.map_err(failed)
+    /// Follows whether a restart would lose statements. [`store`](Self::store) changes that.
+    pub(super) fn is_file_outdated(&self) -> watch::Receiver<bool> {
+        self.is_file_outdated.subscribe()
     }
 
-    /// Whether a restart would lose statements, because the roster could not be written.
-    pub(super) fn is_file_outdated(&self) -> bool {
-        self.is_file_outdated.load(Ordering::Relaxed)
-    }
-
-    /// Adds statements with valid signatures, and writes the roster if it has changed. Returns what was new.
+    /// Adds statements with valid signatures. They count at once, and the transport writes them. Returns what was new.
     fn add(&self, roster: &mut Roster, statements: Vec<Statement>) -> Vec<Statement> {
         let news = roster.merge(statements);
         if *self.revoked_with_jobs.borrow() != *roster.revoked_with_jobs() {
             self.revoked_with_jobs.send_replace(roster.revoked_with_jobs().clone());
         }
-        if !news.is_empty()
-            && let Err(error) = self.save(roster)
-        {
-            // The transport tries again. After a restart, the node gets the statements from other members.
-            tracing::warn!(%error, "the roster is not on the disk");
+        if !news.is_empty() {
+            self.is_file_outdated.send_replace(true);
         }
         news
     }

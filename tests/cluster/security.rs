@@ -934,3 +934,19 @@ fn root_reaches_its_node_when_no_port_is_free() {
     let ran = command.env_remove("XDG_STATE_HOME").env_remove("FLOCKWORK_ADDR").output().unwrap();
     assert_eq!(String::from_utf8_lossy(&ran.stdout), "reached\n", "{}", String::from_utf8_lossy(&ran.stderr));
 }
+
+#[tokio::test]
+async fn revocation_cancels_jobs_while_the_disk_does_not_answer() {
+    let cluster = Cluster::of(1).await;
+    let eve = create_token(&cluster, "eve", "submit").await;
+    let id = text(&submit_with(&cluster, &eve, json!({"command": ["sleep", "600"]})).await.1["id"]);
+    cluster.runs_on(0, &id).await;
+    // The node cannot open a pipe before it has a reader.
+    let next_roster = cluster.node(0).data_dir().join(format!("roster.{}.new", cluster.pid(0)));
+    assert!(Command::new("mkfifo").arg(&next_roster).status().unwrap().success());
+    let revoking = tokio::spawn(send_request(cluster.request(0, Method::DELETE, "/v1/tokens/eve")));
+    assert_eq!(cluster.ended(0, &id).await["state"], "cancelled");
+    assert!(!revoking.is_finished());
+    std::fs::read(&next_roster).unwrap();
+    revoking.await.unwrap();
+}

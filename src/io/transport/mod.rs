@@ -373,6 +373,7 @@ impl Transport {
         });
         tracker.spawn(accept(Arc::clone(&shared), listener));
         tracker.spawn(roster_exchange::compare_regularly(Arc::clone(&shared)));
+        tracker.spawn(roster_exchange::keep_stored(Arc::clone(&shared)));
         (Self { shared }, gossip_inbox)
     }
 

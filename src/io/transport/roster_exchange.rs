@@ -15,6 +15,7 @@ use super::connection;
 use super::link::LinkHandle;
 use super::{Shared, Transport};
 use crate::io::clock;
+use crate::io::credentials::Credentials;
 use crate::io::keys::KeyError;
 use crate::model::id::NodeId;
 use crate::model::invite::{Invite, Token};
@@ -55,18 +56,41 @@ pub enum RosterError {
     Key(#[from] KeyError),
 }
 
-/// Compares the roster with one random peer again and again, until the node stops. Also repeats a failed write.
+/// Compares the roster with one random peer again and again, until the node stops.
 pub(super) async fn compare_regularly(shared: Arc<Shared>) {
-    let Some(credentials) = &shared.config.credentials else { return };
+    if shared.config.credentials.is_none() {
+        return;
+    }
     while tokio::time::timeout(COMPARE_INTERVAL, shared.stop.cancelled()).await.is_err() {
         let peer = shared.peers().values().filter(|peer| peer.is_open()).choose(&mut rand::rng()).cloned();
         if let Some(peer) = peer {
             shared.compare_roster_with(&peer);
         }
-        if credentials.is_file_outdated() {
-            let credentials = Arc::clone(credentials);
-            // The first failure was logged.
-            let _ = tokio::task::spawn_blocking(move || credentials.store()).await;
+    }
+}
+
+/// Writes the roster after each change, and repeats failed writes, until the node stops.
+pub(super) async fn keep_stored(shared: Arc<Shared>) {
+    let Some(credentials) = &shared.config.credentials else { return };
+    let (mut is_outdated, mut has_warned) = (credentials.is_file_outdated(), false);
+    loop {
+        tokio::select! {
+            biased;
+            _ = is_outdated.wait_for(|is_outdated| *is_outdated) => {}
+            () = shared.stop.cancelled() => return,
+        }
+        let credentials = Arc::clone(credentials);
+        let Ok(stored) = tokio::task::spawn_blocking(move || credentials.store()).await else { return };
+        let Err(error) = stored else {
+            has_warned = false;
+            continue;
+        };
+        if !std::mem::replace(&mut has_warned, true) {
+            // After a restart, the node gets the statements from other members.
+            tracing::warn!(%error, "the roster is not on the disk");
+        }
+        if tokio::time::timeout(COMPARE_INTERVAL, shared.stop.cancelled()).await.is_ok() {
+            return;
         }
     }
 }
@@ -133,7 +157,7 @@ impl Transport {
         let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
         let addresses = vec![self.shared.config.hello.cluster_addr.to_string()];
         let (invite, ends_at, news) = credentials.invite(valid_for, addresses, clock::wall())?;
-        self.shared.spread(&news);
+        self.spread_and_store(credentials, &news);
         Ok((invite, ends_at))
     }
 
@@ -144,7 +168,7 @@ impl Transport {
     pub fn create_token(&self, permission: Permission, addresses: Vec<String>) -> Result<Token, RosterError> {
         let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
         let (token, news) = credentials.create_token(permission, addresses)?;
-        self.shared.spread(&news);
+        self.spread_and_store(credentials, &news);
         Ok(token)
     }
 
@@ -157,7 +181,7 @@ impl Transport {
         let news =
             credentials.revoke_token(name, cancels_jobs)?.ok_or_else(|| RosterError::UnknownToken(name.to_owned()))?;
         self.shared.spread(&news);
-        if credentials.is_file_outdated() { Err(RosterError::NotStored) } else { Ok(()) }
+        credentials.store().map_err(|_| RosterError::NotStored)
     }
 
     /// Sets the value of a secret. `None` removes it.
@@ -169,7 +193,7 @@ impl Transport {
         let is_removed = value.is_none();
         let news = credentials.set_secret(&name, value, clock::wall())?;
         let refused = || if is_removed { RosterError::UnknownSecret(name) } else { RosterError::TooManySecrets };
-        self.shared.spread(&news.ok_or_else(refused)?);
+        self.spread_and_store(credentials, &news.ok_or_else(refused)?);
         Ok(())
     }
 
@@ -181,7 +205,13 @@ impl Transport {
         let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
         let news = credentials.revoke(node)?.ok_or(RosterError::UnknownNode)?;
         self.shared.spread(&news);
-        if credentials.is_file_outdated() { Err(RosterError::NotStored) } else { Ok(()) }
+        credentials.store().map_err(|_| RosterError::NotStored)
+    }
+
+    /// Sends new statements to the peers, and waits for the disk. [`keep_stored`] reports and repeats a failed write.
+    fn spread_and_store(&self, credentials: &Credentials, news: &[Statement]) {
+        self.shared.spread(news);
+        let _ = credentials.store();
     }
 
     /// Whether the key of this node was revoked. The node must then stop.
