@@ -7,6 +7,7 @@
 //! - Links are not followed, even if a process replaces a directory by a link in the meantime.
 //! - A job can take away the permission to change a directory. It is given back.
 
+use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,6 +22,11 @@ use rustix::io::Errno;
 
 /// How often a directory is emptied again if a process still creates files in it.
 const MAX_PASSES: u32 = 100;
+
+/// How many directories above the present one, and how many names in them, a removal keeps in memory. Another job can lead
+/// it downwards without end. After the removal has returned to the highest directory that it knows, it begins at the top.
+const MAX_LEVELS: usize = 1 << 18;
+const MAX_NAMES: usize = 1 << 16;
 
 /// The pause between two rounds of [`Retries`].
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -100,54 +106,71 @@ pub(super) fn empty(dir: &Path) -> io::Result<u64> {
 struct Level {
     /// The device and the inode.
     id: (u64, u64),
-    /// The subdirectories that are left. The removal is in the last one, if it is below this level.
+    /// Some of the subdirectories that are not empty yet.
     subdirectories: Vec<CString>,
+}
+
+/// The number of entries that a removal has deleted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Deleted {
+    files: u64,
+    directories: u64,
 }
 
 /// Deletes what a directory contains. If a process changes it meanwhile, something can be left.
 fn empty_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Result<u64> {
-    let mut files = 0;
-    let mut enter = |dir: &OwnedFd| {
+    let level_of = |dir: &OwnedFd| {
         let found = rustix::fs::fstat(dir)?;
-        if !is_allowed(found.st_uid) {
-            return Err(io::Error::from(Errno::PERM));
-        }
-        let subdirectories = delete_files(dir, &mut files)?;
-        Ok(Level { id: (found.st_dev, found.st_ino), subdirectories })
+        let level = Level { id: (found.st_dev, found.st_ino), subdirectories: Vec::new() };
+        if is_allowed(found.st_uid) { Ok(level) } else { Err(Errno::PERM) }
     };
     let (parent, name) = split(dir)?;
     let mut current = open(&parent, &name)?;
+    let mut levels = VecDeque::from([level_of(&current)?]);
     // Other users must not enter the directory while it is being emptied.
-    let top = rustix::fs::fstat(&current)?;
-    if top.st_mode & 0o077 != 0 && is_allowed(top.st_uid) {
+    if rustix::fs::fstat(&current)?.st_mode & 0o077 != 0 {
         rustix::fs::fchmod(&current, Mode::RWXU)?;
     }
-    let mut levels = vec![enter(&current)?];
-    while let Some(level) = levels.last_mut() {
-        if let Some(name) = level.subdirectories.last() {
-            match open(&current, name) {
+    let (mut deleted, mut names) = (Deleted::default(), 0);
+    let (mut deleted_at_last_dead_end, mut useless_dead_ends) = (deleted, 0);
+    while let Some(level) = levels.back_mut() {
+        if level.subdirectories.is_empty() {
+            // This also deletes the subdirectories that were emptied since the last reading.
+            let most = (MAX_NAMES.saturating_sub(names) / 16).max(1);
+            level.subdirectories = delete_entries(&current, most, &mut deleted)?;
+            names += level.subdirectories.len();
+        }
+        if let Some(name) = level.subdirectories.pop() {
+            names -= 1;
+            level.subdirectories.shrink_to(2 * level.subdirectories.len());
+            match open(&current, &name) {
                 Ok(below) => {
-                    levels.push(enter(&below)?);
+                    levels.push_back(level_of(&below)?);
                     current = below;
+                    if levels.len() > MAX_LEVELS {
+                        names -= levels.pop_front().map_or(0, |forgotten| forgotten.subdirectories.len());
+                    }
+                    continue;
                 }
-                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => drop(level.subdirectories.pop()),
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
                 Err(error) => return Err(error.into()),
             }
-            continue;
+        } else {
+            levels.pop_back();
+            // A process may have moved the directory. Then `..` is a directory that must stay as it is.
+            let is_parent = |above: &OwnedFd, id| level_of(above).is_ok_and(|above| above.id == id);
+            let above = levels.back().and_then(|level| open(&current, c"..").ok().filter(|up| is_parent(up, level.id)));
+            let Some(above) = above else { break };
+            current = above;
         }
-        levels.pop();
-        let Some(level) = levels.last_mut() else { break };
-        // A process may have moved the directory. Then `..` is a directory that must stay as it is.
-        let is_parent = |above: &OwnedFd| rustix::fs::fstat(above).is_ok_and(|is| (is.st_dev, is.st_ino) == level.id);
-        let Some(above) = open(&current, c"..").ok().filter(is_parent) else { break };
-        current = above;
-        let Some(emptied) = level.subdirectories.pop() else { break };
-        match rustix::fs::unlinkat(&current, &emptied, AtFlags::REMOVEDIR) {
-            Ok(()) | Err(Errno::NOENT | Errno::NOTDIR | Errno::NOTEMPTY) => {}
-            Err(error) => return Err(error.into()),
+        // A damaged file system can have a directory that shows no entries and cannot be deleted.
+        useless_dead_ends = if deleted == deleted_at_last_dead_end { useless_dead_ends + 1 } else { 0 };
+        deleted_at_last_dead_end = deleted;
+        if useless_dead_ends == MAX_PASSES {
+            break;
         }
     }
-    Ok(files)
+    Ok(deleted.files)
 }
 
 fn split(dir: &Path) -> io::Result<(OwnedFd, CString)> {
@@ -169,8 +192,8 @@ fn open(parent: &OwnedFd, name: &CStr) -> Result<OwnedFd, Errno> {
     })
 }
 
-/// Deletes the files and the empty directories in a directory, and counts the files. Returns the other directories.
-fn delete_files(dir: &OwnedFd, files: &mut u64) -> io::Result<Vec<CString>> {
+/// Deletes the files and the empty directories in a directory, until it has found `most` other directories. Returns those.
+fn delete_entries(dir: &OwnedFd, most: usize, deleted: &mut Deleted) -> io::Result<Vec<CString>> {
     // `fchmod` needs no path, and the node's own user owns the directory.
     let entries = match Dir::read_from(dir) {
         Err(Errno::ACCESS) => rustix::fs::fchmod(dir, Mode::RWXU).and_then(|()| Dir::read_from(dir)),
@@ -196,11 +219,19 @@ fn delete_files(dir: &OwnedFd, files: &mut u64) -> io::Result<Vec<CString>> {
             unlinked => unlinked,
         };
         match unlinked {
-            Ok(()) => *files += 1,
+            Ok(()) => deleted.files += 1,
             Err(Errno::NOENT) => {}
-            Err(Errno::ISDIR) if unlink(AtFlags::REMOVEDIR).is_ok() => {}
-            Err(Errno::ISDIR) => subdirectories.push(name.to_owned()),
+            Err(Errno::ISDIR) => match unlink(AtFlags::REMOVEDIR) {
+                Ok(()) => deleted.directories += 1,
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::NOTEMPTY | Errno::EXIST) => {
+                    subdirectories.push(name.to_owned());
+                }
+                Err(error) => return Err(error.into()),
+            },
             Err(error) => return Err(error.into()),
+        }
+        if subdirectories.len() == most {
+            break;
         }
     }
     Ok(subdirectories)
@@ -290,5 +321,16 @@ mod tests {
             std::thread::sleep(Duration::from_millis(20));
         }
         assert!(outside.join("kept").exists());
+    }
+
+    #[test]
+    fn wide_directory_is_deleted_in_several_readings() {
+        let dir = tempfile::tempdir().unwrap();
+        for number in 0..5_000 {
+            let below = dir.path().join(number.to_string());
+            fs::create_dir(&below).unwrap();
+            fs::write(below.join("file"), "").unwrap();
+        }
+        assert_eq!(empty(dir.path()).unwrap(), 5_000);
     }
 }
