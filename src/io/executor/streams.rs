@@ -6,10 +6,14 @@
 //!
 //! - The input is a file in memory.
 //! - Each output has a thread that copies it to a second pipe, which only the node has.
+//! - That thread has a table of descriptors of its own. So a new process gets no copy of the first pipe, and a blocked thread
+//!   does not keep the ports of a killed node open.
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Seek, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::channel;
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::MemfdFlags;
@@ -33,16 +37,59 @@ pub(super) fn input(content: &[u8]) -> io::Result<File> {
 ///
 /// # Errors
 /// The node has reached its limit of open files or of threads.
-pub(super) fn output(is_of_other_user: bool) -> io::Result<(OwnedFd, PipeWriter)> {
-    let (from_job, of_job) = io::pipe()?;
+pub(super) fn output(is_of_other_user: bool) -> io::Result<(OwnedFd, OwnedFd)> {
     if !is_of_other_user {
-        return Ok((from_job.into(), of_job));
+        return io::pipe().map(|(of_node, of_job)| (of_node.into(), of_job.into()));
     }
-    let (of_node, to_node) = io::pipe()?;
-    rustix::io::ioctl_fionbio(&from_job, true)?;
+    let ((send_paths, paths), (are_open, until_open)) = (channel(), channel::<()>());
     // After an error both pipes are closed, so the node sees the end of the output.
-    std::thread::Builder::new().name("pod-output".to_owned()).spawn(move || copy(&from_job, to_node))?;
-    Ok((of_node.into(), of_job))
+    let copy_output = move || {
+        leave_descriptors();
+        let pipes = Pipes::new();
+        let _ = send_paths.send(pipes.as_ref().map(Pipes::paths_of_outer_ends).map_err(io::Error::kind));
+        let _ = until_open.recv();
+        let Pipes { from_job, to_node, outer_ends, .. } = pipes?;
+        drop(outer_ends);
+        copy(&from_job, to_node)
+    };
+    std::thread::Builder::new().name("pod-output".to_owned()).spawn(copy_output)?;
+    let [of_node, of_job] = paths.recv().map_err(io::Error::other)??;
+    let ends = (File::open(of_node)?.into(), File::options().write(true).open(of_job)?.into());
+    drop(are_open);
+    Ok(ends)
+}
+
+/// Gives this thread a new table of descriptors, which has only the standard streams. Linux before 5.9 cannot do so.
+fn leave_descriptors() {
+    #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+    // SAFETY: other threads keep their descriptors, and this thread uses only those that it opens later.
+    unsafe {
+        libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE);
+    }
+}
+
+/// The two pipes of an output, in the table of the thread between them.
+struct Pipes {
+    from_job: PipeReader,
+    to_node: PipeWriter,
+    /// The ends of the node and of the job.
+    outer_ends: (PipeReader, PipeWriter),
+    /// The directory in `/proc` through which other threads can open the descriptors of this one.
+    table: PathBuf,
+}
+
+impl Pipes {
+    fn new() -> io::Result<Self> {
+        let ((from_job, of_job), (of_node, to_node)) = (io::pipe()?, io::pipe()?);
+        rustix::io::ioctl_fionbio(&from_job, true)?;
+        let table = Path::new("/proc").join(std::fs::read_link("/proc/thread-self")?).join("fd");
+        Ok(Self { from_job, to_node, outer_ends: (of_node, of_job), table })
+    }
+
+    fn paths_of_outer_ends(&self) -> [PathBuf; 2] {
+        let path = |file: RawFd| self.table.join(file.to_string());
+        [path(self.outer_ends.0.as_raw_fd()), path(self.outer_ends.1.as_raw_fd())]
+    }
 }
 
 /// Copies bytes until the job or the node closes its end. `io::copy` would use `splice`, which locks both pipes.
@@ -69,11 +116,11 @@ mod tests {
 
     #[test]
     fn copied_output_is_complete() {
-        let (of_node, mut of_job) = output(true).unwrap();
+        let (of_node, of_job) = output(true).unwrap();
         let text = "0123456789".repeat(PIPE_BYTES);
         std::thread::scope(|scope| {
             let bytes = text.as_bytes();
-            scope.spawn(move || of_job.write_all(bytes).unwrap());
+            scope.spawn(move || File::from(of_job).write_all(bytes).unwrap());
             assert!(io::read_to_string(File::from(of_node)).unwrap() == text);
         });
     }
@@ -83,5 +130,13 @@ mod tests {
         let ((from_job, _of_job), (of_node, to_node)) = (io::pipe().unwrap(), io::pipe().unwrap());
         drop(of_node);
         copy(&from_job, to_node).unwrap();
+    }
+
+    #[test]
+    fn node_has_only_the_writing_end_of_the_pipe_of_a_job() {
+        let (_of_node, of_job) = output(true).unwrap();
+        let pipe = std::fs::read_link(format!("/proc/self/fd/{}", of_job.as_raw_fd())).unwrap();
+        let all = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        assert_eq!(all.filter(|file| std::fs::read_link(file.path()).is_ok_and(|to| to == pipe)).count(), 1);
     }
 }
