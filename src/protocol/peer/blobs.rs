@@ -95,12 +95,15 @@ impl Peer {
             };
             let Some((from, blob)) = self.blobs.poll_fetch(now.moment, candidates, &mut nowhere) else { break };
             progress = true;
-            if self.blobs.jobs_of(blob.id).into_iter().any(|job| self.may_store_blob(job, 0)) {
+            let jobs = self.blobs.jobs_of(blob.id);
+            if jobs.iter().any(|job| self.may_copy_blob(*job)) {
                 self.storage_queue.send(Effect::FetchBlob { from, blob });
-            } else {
-                // The search continues later, and other nodes do not count this one as a holder.
-                self.blobs.handle_fetched(from, blob.id, BlobFetchResult::Failed);
+                continue;
             }
+            // The search continues later. An ended job must be sealed meanwhile, or it would never free its space.
+            let has_ended = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.state().is_terminal());
+            let outcome = if jobs.iter().all(has_ended) { BlobFetchResult::Absent } else { BlobFetchResult::Failed };
+            self.blobs.handle_fetched(from, blob.id, outcome);
         }
         for id in nowhere {
             progress = true;

@@ -62,6 +62,9 @@ pub(super) enum Caller {
     },
 }
 
+/// A node takes copies of a person's blobs up to this multiple of the quota. Several nodes can accept blobs at the same time.
+const COPY_QUOTA_FACTOR: u64 = 4;
+
 impl Peer {
     /// Serves a request at once, or when it is its turn among the heavy ones.
     pub(super) fn serve(&mut self, now: Now, caller: Caller, request: Request) {
@@ -385,21 +388,28 @@ impl Peer {
     /// Returns the limit that forbids a further record of the holder.
     fn exceeded_quota(&self, holder: QuotaHolder, is_task: bool) -> Option<Exceeded> {
         let exceeded = self.records.quotas().exceeded(holder, is_task, self.config.capacity.memory.bytes);
-        exceeded.or_else(|| (!self.has_disk_for(holder, 0)).then_some(Exceeded::Disk))
+        exceeded.or_else(|| (!self.has_disk_for(holder, 0, 1)).then_some(Exceeded::Disk))
     }
 
-    /// Whether the quota of a person allows `bytes` more on this node's disk. Files have [a rule of their own](Self::refuse_pieces).
-    fn has_disk_for(&self, holder: QuotaHolder, bytes: u64) -> bool {
+    /// Whether `factor` times the quota of a person allows `bytes` more on this node's disk. Files have
+    /// [a rule of their own](Self::refuse_pieces).
+    fn has_disk_for(&self, holder: QuotaHolder, bytes: u64, factor: u64) -> bool {
         let (QuotaHolder::Person(_), Some(free)) = (holder, self.full_disk.free_bytes_for_people) else { return true };
         // The database writes new bytes twice, first to its log.
         let unwritten = 2 * (bytes + self.blobs.bytes_in_transit());
-        self.records.quotas().usage(holder).disk_bytes + unwritten < free
+        self.records.quotas().usage(holder).disk_bytes / factor + unwritten < free
     }
 
     /// Whether this node may store a blob of `bytes` bytes for the job.
     pub(super) fn may_store_blob(&self, job: ObjectId, bytes: u64) -> bool {
         let holder = self.records.get(job).and_then(|held| held.quota_holder());
-        holder.is_none_or(|holder| self.has_disk_for(holder, bytes))
+        holder.is_none_or(|holder| self.has_disk_for(holder, bytes, 1))
+    }
+
+    /// Whether this node may copy a blob of the job from another node.
+    pub(super) fn may_copy_blob(&self, job: ObjectId) -> bool {
+        let holder = self.records.get(job).and_then(|held| held.quota_holder());
+        holder.is_none_or(|holder| self.has_disk_for(holder, 0, COPY_QUOTA_FACTOR))
     }
 
     /// Returns why an array or a schedule of a person with a token must wait with further tasks, as a text for users.
