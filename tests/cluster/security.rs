@@ -950,3 +950,19 @@ async fn revocation_cancels_jobs_while_the_disk_does_not_answer() {
     std::fs::read(&next_roster).unwrap();
     revoking.await.unwrap();
 }
+
+#[tokio::test]
+async fn start_in_a_control_group_reports_the_program_and_leaves_no_process() {
+    let cluster = Cluster::of(1).await;
+    let eve = create_token(&cluster, "eve", "submit").await;
+    let script = format!("test $PPID = {} && exit 7", cluster.pid(0));
+    for (command, reason) in [(json!(["sh", "-c", script]), "code 7"), (json!(["/missing"]), "does not exist")] {
+        let id = text(&submit_with(&cluster, &eve, json!({"command": command})).await.1["id"]);
+        let job = cluster.ended(0, &id).await;
+        assert!(text(&job["reason"]).contains(reason), "{job}");
+    }
+    let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.pid(0))).unwrap().flatten();
+    let children: String =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok()).collect();
+    assert_eq!(children.split_whitespace().count(), 1, "only the guard is left: {children}");
+}

@@ -11,7 +11,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::process::{Child, ExitStatus};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use std::time::Duration;
 
@@ -55,15 +56,19 @@ impl Children {
 
     /// Reads the exit status of a process. Returns `None` if it has not ended, or if another process traces it: Linux
     /// shows the end to the tracer first.
-    pub(super) fn reap(&self, child: &mut Child) -> io::Result<Option<ExitStatus>> {
+    pub(super) fn reap(&self, child: Pid) -> io::Result<Option<ExitStatus>> {
+        let try_wait = || {
+            let ended = rustix::process::waitpid(Some(child), WaitOptions::NOHANG)?;
+            Ok(ended.map(|(_, status)| ExitStatus::from_raw(status.as_raw())))
+        };
         if !self.adopts {
-            return child.try_wait();
+            return try_wait();
         }
         // The list stays locked, because a new process can get the same id as soon as the status is read.
         let mut known = self.known();
-        let status = child.try_wait();
+        let status = try_wait();
         if !matches!(status, Ok(None)) {
-            known.remove(&child.id());
+            known.remove(&child.as_raw_nonzero().get().cast_unsigned());
         }
         status
     }

@@ -633,18 +633,17 @@ mod tests {
             unsafe { libc::prctl(libc::PR_SET_PTRACER, libc::PR_SET_PTRACER_ANY) };
             0
         };
-        let mut traced = start_after(&["sleep", "60"], allow_tracers);
-        let pid = Pid::from_child(&traced);
+        let pid = Pid::from_child(&start_after(&["sleep", "60"], allow_tracers));
         // SAFETY: the call uses no memory.
         let trace = move || unsafe { libc::ptrace(libc::PTRACE_SEIZE, pid.as_raw_nonzero().get(), 0, 0) };
         let mut tracer = start_after(&["sleep", "60"], trace);
         rustix::process::kill_process(pid, Signal::KILL).unwrap();
         let children = super::super::children::Children::new(false);
-        assert!(children.reap(&mut traced).unwrap().is_none());
+        assert!(children.reap(pid).unwrap().is_none());
         let uid = rustix::process::geteuid().as_raw();
         Identity { uid, gid: 0 }.kill_blockers_of(pid);
         assert!(!tracer.wait().unwrap().success());
-        while children.reap(&mut traced).unwrap().is_none() {
+        while children.reap(pid).unwrap().is_none() {
             std::thread::yield_now();
         }
     }

@@ -20,6 +20,7 @@ use std::sync::PoisonError;
 use rustix::io::Errno;
 use rustix::process::Pid;
 
+use super::cgroup_entry::CgroupEntry;
 use super::gpu_access::GpuVariables;
 use super::identity::{self, Account, Identity};
 use super::planted_paths::OtherUsers;
@@ -249,33 +250,35 @@ impl Launch<'_> {
         }
         self.set_environment(&mut command, path);
         let cannot = |error| node_cannot_start(&format!("this node cannot start another process: {error}"));
-        if identity.is_some() {
-            pod.starting.watch(&mut command).map_err(cannot)?;
-        }
         let outputs = self.set_streams(&mut command).map_err(cannot)?;
         if let Some(count) = core.memory.count_at_start() {
             // `memory_kills` is set only here.
             let _ = pod.memory_kills.set(count);
         }
-        let control = control_group(core, start, identity, &mut command)?;
-        if let Some(mounts) = self.mounts.clone() {
-            mounts.apply(&mut command);
+        let (control, entry) = control_group(core, start, identity, &mut command)?.unzip();
+        if let Err(error) = self.set_rights(&mut command, cwd) {
+            control.map(PodCgroup::end);
+            return Err(cannot(error).into());
         }
-        if identity.is_some() && identity::is_confined(spec) {
-            private_processes::apply(&mut command).map_err(cannot)?;
-        }
-        identity::apply(&mut command, spec, identity, cwd, core.share_of_processes);
         let leased = spec.on_partition == OnPartition::Pause;
         crash_points::pass(CrashPoint::Launch);
         if leased && core.was_frozen(pod) {
             control.map(PodCgroup::end);
             return Err(node_cannot_start(NODE_WAS_FROZEN).into());
         }
-        let started = core.children.start(|| command.spawn(), |child| Some(child.id()));
+        let mut stdin = None;
+        let spawn = || {
+            let first = command.spawn().map(|mut child| {
+                stdin = child.stdin.take().map(OwnedFd::from);
+                Pid::from_child(&child)
+            });
+            if let Some(entry) = entry.flatten() { entry.finish(first) } else { first }
+        };
+        let started = core.children.start(spawn, |leader| Some(leader.as_raw_nonzero().get().cast_unsigned()));
         // From here on, the process id can belong to another process.
         pod.starting.end();
-        let child = match started {
-            Ok(child) => child,
+        let group = match started {
+            Ok(leader) => leader,
             Err(error) => {
                 control.map(PodCgroup::end);
                 let failure = match &spec.user {
@@ -293,14 +296,29 @@ impl Launch<'_> {
             }
         };
         crash_points::pass(CrashPoint::Spawn);
-        let group = Pid::from_child(&child);
         let mark = PodMarker { origin: core.origin.clone(), key: start.key };
         core.guard_adds(group, leased.then_some(&mark));
         if leased && core.was_frozen(pod) {
             // The node was frozen before the guard knew the pod.
             kill(group);
         }
-        Ok(Spawned::new(child, outputs, control))
+        Ok(Spawned::new(group, stdin, outputs, control))
+    }
+
+    /// Adds the steps that give the process its user, its view of the machine, its working directory and its limits.
+    fn set_rights(&self, command: &mut Command, cwd: &Path) -> io::Result<()> {
+        let (spec, identity) = (&self.start.submission.spec, self.account.as_ref().map(|account| account.identity));
+        if identity.is_some() {
+            self.pod.starting.watch(command)?;
+        }
+        if let Some(mounts) = self.mounts.clone() {
+            mounts.apply(command);
+        }
+        if identity.is_some() && identity::is_confined(spec) {
+            private_processes::apply(command)?;
+        }
+        identity::apply(command, spec, identity, cwd, self.core.share_of_processes);
+        Ok(())
     }
 
     /// Refuses a job whose command names a file that the job of another person may have created.
@@ -390,7 +408,7 @@ fn control_group(
     start: &PodStart,
     identity: Option<Identity>,
     command: &mut Command,
-) -> Result<Option<PodCgroup>, PodEnd> {
+) -> Result<Option<(PodCgroup, Option<CgroupEntry>)>, PodEnd> {
     let spec = &start.submission.spec;
     let processes = spec.limits.get(&Limit::Processes).copied().filter(|_| identity::is_beyond_limits(identity));
     if processes.is_some() && !core.pod_cgroups.as_ref().is_some_and(PodCgroups::can_count_processes) {
@@ -403,8 +421,8 @@ fn control_group(
     let wrong =
         |error: io::Error| node_cannot_start(&format!("this node cannot make a control group for the job: {error}"));
     let group = groups.make(&pod_cgroups::name_of(&start.key), bounds).map_err(wrong)?;
-    match group.apply(command) {
-        Ok(()) => Ok(Some(group)),
+    match group.apply(command, among_others.is_some()) {
+        Ok(entry) => Ok(Some((group, entry))),
         Err(error) => {
             group.end();
             Err(wrong(error))

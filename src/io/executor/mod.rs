@@ -32,6 +32,7 @@
 //! The executor does not know why a pod is started or stopped, what its exit means for the job, or that other nodes
 //! exist.
 
+mod cgroup_entry;
 mod children;
 mod cleanup;
 mod conclusion;

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal};
 
+use super::cgroup_entry::CgroupEntry;
 use super::pod_marker::{self, NodeRunMarker};
 use crate::io::machine::OwnGroups;
 use crate::model::attempt::Usage;
@@ -290,14 +291,24 @@ impl PodCgroup {
         Ok(())
     }
 
-    /// Makes `command` start in the group.
+    /// Makes `command` start in the group. This must be the first step of the start. The job of another person needs the
+    /// returned entry after the start, if the group is of version 2.
     ///
     /// # Errors
     /// If the group does not exist any more.
-    pub(super) fn apply(&self, command: &mut Command) -> io::Result<()> {
-        let mut files = Vec::new();
+    pub(super) fn apply(&self, command: &mut Command, is_of_other_person: bool) -> io::Result<Option<CgroupEntry>> {
+        let (mut files, mut entry) = (Vec::new(), None);
         for dir in self.dirs() {
-            files.push(OwnedFd::from(File::options().write(true).open(dir.join("cgroup.procs"))?));
+            // Only version 1 has this file. It moves the one thread of the process without the lock of `cgroup_entry`.
+            let members = match dir.join("tasks") {
+                threads if threads.exists() => threads,
+                _ if is_of_other_person => {
+                    entry = Some(CgroupEntry::prepare(command, &dir)?);
+                    continue;
+                }
+                _ => dir.join("cgroup.procs"),
+            };
+            files.push(OwnedFd::from(File::options().write(true).open(members)?));
         }
         let in_child = move || {
             for file in &files {
@@ -314,7 +325,7 @@ impl PodCgroup {
         unsafe {
             command.pre_exec(in_child);
         }
-        Ok(())
+        Ok(entry)
     }
 
     /// Kills the remaining processes, reads the kernel's counts, and removes the group. Blocks until all processes have

@@ -18,7 +18,7 @@
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, ExitStatus};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,7 +89,6 @@ const MAX_READ_BYTES: usize = 64 << 10;
 
 /// A pod whose process has just started.
 pub(super) struct Spawned {
-    child: Child,
     /// Process id of the leader, which is also the id of the group.
     group: Pid,
     stdin: Option<OwnedFd>,
@@ -102,10 +101,9 @@ pub(super) struct Spawned {
 
 impl Spawned {
     /// `outputs` are the node's ends of standard output and standard error.
-    pub(super) fn new(mut child: Child, outputs: [OwnedFd; 2], control: Option<PodCgroup>) -> Self {
+    pub(super) fn new(group: Pid, stdin: Option<OwnedFd>, outputs: [OwnedFd; 2], control: Option<PodCgroup>) -> Self {
         let [stdout, stderr] = outputs.map(Output::Open);
-        let (group, stdin) = (Pid::from_child(&child), child.stdin.take().map(OwnedFd::from));
-        Self { child, group, stdin, stdout, stderr, control, has_exited: false }
+        Self { group, stdin, stdout, stderr, control, has_exited: false }
     }
 
     /// Waits up to `timeout` for the end of the process, and then kills the rest of its group. Blocks.
@@ -258,7 +256,7 @@ pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         kill(group);
     }
     core.guard_removes(group);
-    let exit = match reap(core, pod, group, spawned.child).await {
+    let exit = match reap(core, pod, group).await {
         Ok(status) => exit_of(status),
         Err(error) => {
             // Other code in this program waits for any child process and read the status first.
@@ -325,10 +323,10 @@ async fn wait_for_killed(pod: &Pod, killed: Pid, timeout: Duration) {
 }
 
 /// Reads the exit status of a process that has ended or was killed. If it does not end, reports its kill.
-async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid, mut child: Child) -> io::Result<ExitStatus> {
+async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<ExitStatus> {
     let mut given_up = std::pin::pin!(wait_for_killed(pod, process, STATUS_TIMEOUT));
     loop {
-        if let Some(status) = core.children.reap(&mut child)? {
+        if let Some(status) = core.children.reap(process)? {
             return Ok(status);
         }
         tokio::select! {
@@ -338,7 +336,7 @@ async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid, mut child: Child) -> io
     }
     let reaping = Arc::clone(core);
     let until_reaped = async move {
-        while let Ok(None) = reaping.children.reap(&mut child) {
+        while let Ok(None) = reaping.children.reap(process) {
             if tokio::time::timeout(STATUS_TIMEOUT, reaping.closing.cancelled()).await.is_ok() {
                 return;
             }

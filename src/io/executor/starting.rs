@@ -21,7 +21,7 @@ pub(super) struct StartingProcess {
 }
 
 impl StartingProcess {
-    /// Lets the process of `command` report its id. This must be its first step, which still has the rights of the node.
+    /// Lets the process of `command` report its id. It must still have the rights of the node at this step.
     ///
     /// # Errors
     /// The node has reached its limit of open files.
