@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::identity::{Identity, is_isolated_user};
-use super::removal;
+use super::removal::Removal;
 
 /// Directories in which every user may create files.
 const OPEN_DIRS: [&str; 6] = ["/dev/shm", "/dev/mqueue", "/run/lock", "/tmp", "/var/crash", "/var/tmp"];
@@ -84,11 +84,8 @@ fn delete_files(dir: &Path, user: u32) {
         let Some(found) = entry.metadata().ok().filter(|found| found.uid() == user) else { continue };
         let path = entry.path();
         // The directory can contain private ones of other isolated jobs.
-        let deleted = if found.is_dir() {
-            removal::remove_if_owned(&path, is_isolated_user).map(drop)
-        } else {
-            fs::remove_file(&path)
-        };
+        let deleted =
+            if found.is_dir() { Removal::of_owners(is_isolated_user).remove(&path) } else { fs::remove_file(&path) };
         if let Err(error) = deleted {
             tracing::debug!(path = %path.display(), %error, "cannot delete a file of an ended job");
         }

@@ -10,7 +10,7 @@
 //!   node shuts down. If [`PodEvent::Started`] is sent, it comes first. A pod of a sequence (`sequence`) can be
 //!   postponed instead.
 //! - When the end is reported, no process of the pod's process group runs, its log is complete, and its work directory
-//!   is empty or removed.
+//!   is empty or removed. If the removal takes more than a few seconds, it continues afterwards.
 //! - No process group outlives its node. While the node runs, its tasks end the groups. If the node is killed, its
 //!   guard ends them (`guard`). If both are killed, the next start of the node ends them
 //!   ([`reap_leftovers`](Executor::reap_leftovers)).

@@ -10,23 +10,23 @@
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 use std::io;
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use rustix::fs::{AtFlags, Dir, Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, RawDir, SeekFrom};
 use rustix::io::Errno;
 
-/// How often a directory is emptied again if a process still creates files in it.
+/// How often a removal begins again if a process changes the directory.
 const MAX_PASSES: u32 = 100;
 
-/// How many directories above the present one, and how many names in them, a removal keeps in memory. Another job can lead
-/// it downwards without end. After the removal has returned to the highest directory that it knows, it begins at the top.
-const MAX_LEVELS: usize = 1 << 18;
-const MAX_NAMES: usize = 1 << 16;
+/// How many directories above the present one a removal keeps in memory. Another job can lead it downwards without end.
+/// After the removal has returned to the highest directory that it knows, it begins again at the top.
+const MAX_LEVELS: usize = 1 << 20;
 
 /// The pause between two rounds of [`Retries`].
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -67,110 +67,169 @@ pub(super) fn may_pass(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
 }
 
-/// Deletes a directory with everything in it. Returns how many files it had. Blocks.
+/// Deletes a directory with everything in it. Blocks.
 ///
 /// # Errors
 /// The directory does not exist, or something in it cannot be deleted.
-pub(super) fn remove(dir: &Path) -> io::Result<u64> {
-    remove_if_owned(dir, |_| true)
+pub(super) fn remove(dir: &Path) -> io::Result<()> {
+    Removal::unlimited().remove(dir)
 }
 
-/// Like [`remove`], but fails at the first directory for whose owner `is_allowed` does not hold. A job can move a directory into
-/// its own, although it may not empty it.
-///
-/// # Errors
-/// See [`remove`].
-pub(super) fn remove_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Result<u64> {
-    let (parent, name) = split(dir)?;
-    let mut files = 0;
-    for _ in 0..MAX_PASSES {
-        files += empty_if_owned(dir, is_allowed)?;
-        match rustix::fs::unlinkat(&parent, &name, AtFlags::REMOVEDIR) {
-            Err(Errno::NOTEMPTY) => {}
-            removed => return removed.map(|()| files).map_err(Into::into),
-        }
-    }
-    Err(Errno::NOTEMPTY.into())
-}
-
-/// Deletes everything in a directory, but not the directory. See [`remove`].
-///
-/// # Errors
-/// See [`remove`].
-pub(super) fn empty(dir: &Path) -> io::Result<u64> {
-    let files = empty_if_owned(dir, |_| true)?;
-    if std::fs::read_dir(dir)?.next().is_some() { Err(Errno::NOTEMPTY.into()) } else { Ok(files) }
+/// Deletes directories, and counts their files.
+#[derive(Debug)]
+pub(super) struct Removal {
+    /// Whether a directory of this user may be emptied.
+    is_allowed: fn(u32) -> bool,
+    deadline: Option<Instant>,
+    /// How many files and directories were deleted.
+    files: u64,
+    directories: u64,
 }
 
 /// A directory on the way from the top to the one that is being emptied.
 struct Level {
     /// The device and the inode.
     id: (u64, u64),
-    /// Some of the subdirectories that are not empty yet.
-    subdirectories: Vec<CString>,
+    /// Where the reading of the directory continues.
+    position: u64,
 }
 
-/// The number of entries that a removal has deleted.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Deleted {
-    files: u64,
-    directories: u64,
-}
-
-/// Deletes what a directory contains. If a process changes it meanwhile, something can be left.
-fn empty_if_owned(dir: &Path, is_allowed: fn(u32) -> bool) -> io::Result<u64> {
-    let level_of = |dir: &OwnedFd| {
-        let found = rustix::fs::fstat(dir)?;
-        let level = Level { id: (found.st_dev, found.st_ino), subdirectories: Vec::new() };
-        if is_allowed(found.st_uid) { Ok(level) } else { Err(Errno::PERM) }
-    };
-    let (parent, name) = split(dir)?;
-    let mut current = open(&parent, &name)?;
-    let mut levels = VecDeque::from([level_of(&current)?]);
-    // Other users must not enter the directory while it is being emptied.
-    if rustix::fs::fstat(&current)?.st_mode & 0o077 != 0 {
-        rustix::fs::fchmod(&current, Mode::RWXU)?;
+impl Removal {
+    fn unlimited() -> Self {
+        Self { is_allowed: |_| true, deadline: None, files: 0, directories: 0 }
     }
-    let (mut deleted, mut names) = (Deleted::default(), 0);
-    let (mut deleted_at_last_dead_end, mut useless_dead_ends) = (deleted, 0);
-    while let Some(level) = levels.back_mut() {
-        if level.subdirectories.is_empty() {
-            // This also deletes the subdirectories that were emptied since the last reading.
-            let most = (MAX_NAMES.saturating_sub(names) / 16).max(1);
-            level.subdirectories = delete_entries(&current, most, &mut deleted)?;
-            names += level.subdirectories.len();
+
+    /// A removal that fails after `timeout`.
+    pub(super) fn within(timeout: Duration) -> Self {
+        Self { deadline: Some(Instant::now() + timeout), ..Self::unlimited() }
+    }
+
+    /// A removal that fails at the first directory for whose owner `is_allowed` does not hold. A job can move a directory
+    /// into its own, although it may not empty it.
+    pub(super) fn of_owners(is_allowed: fn(u32) -> bool) -> Self {
+        Self { is_allowed, ..Self::unlimited() }
+    }
+
+    /// How many files were deleted.
+    pub(super) fn files(&self) -> u64 {
+        self.files
+    }
+
+    /// Deletes a directory with everything in it. Blocks.
+    ///
+    /// # Errors
+    /// The directory does not exist, something in it cannot be deleted, or the time is over.
+    pub(super) fn remove(&mut self, dir: &Path) -> io::Result<()> {
+        self.empty(dir)?;
+        let (parent, name) = split(dir)?;
+        Ok(rustix::fs::unlinkat(&parent, &name, AtFlags::REMOVEDIR)?)
+    }
+
+    /// Deletes everything in a directory, but not the directory. Blocks.
+    ///
+    /// # Errors
+    /// See [`remove`](Self::remove).
+    pub(super) fn empty(&mut self, dir: &Path) -> io::Result<()> {
+        let (parent, name) = split(dir)?;
+        for _ in 0..MAX_PASSES {
+            if self.pass(open(&parent, &name)?)? {
+                return Ok(());
+            }
         }
-        if let Some(name) = level.subdirectories.pop() {
-            names -= 1;
-            level.subdirectories.shrink_to(2 * level.subdirectories.len());
-            match open(&current, &name) {
-                Ok(below) => {
-                    levels.push_back(level_of(&below)?);
+        Err(Errno::NOTEMPTY.into())
+    }
+
+    /// Deletes what the directory `current` contains. Returns false if the removal must begin again at this directory.
+    fn pass(&mut self, mut current: OwnedFd) -> io::Result<bool> {
+        let mut levels = VecDeque::from([self.level_of(&current)?]);
+        let top = levels[0].id;
+        // Other users must not enter the directory while it is being emptied.
+        if rustix::fs::fstat(&current)?.st_mode & 0o077 != 0 {
+            rustix::fs::fchmod(&current, Mode::RWXU)?;
+        }
+        let (mut deleted_before, mut useless_dead_ends) = (0, 0);
+        while let Some(level) = levels.back_mut().filter(|_| useless_dead_ends < MAX_PASSES) {
+            let is_at_start = level.position == 0;
+            match self.delete_entries(&current, &mut level.position)?.map(|name| open(&current, &name)) {
+                Some(Ok(below)) => {
+                    levels.push_back(self.level_of(&below)?);
                     current = below;
                     if levels.len() > MAX_LEVELS {
-                        names -= levels.pop_front().map_or(0, |forgotten| forgotten.subdirectories.len());
+                        levels.pop_front();
                     }
                     continue;
                 }
-                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
-                Err(error) => return Err(error.into()),
+                Some(Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => {}
+                Some(Err(error)) => return Err(error.into()),
+                // Some file systems renumber the entries after a deletion.
+                None if !is_at_start => level.position = 0,
+                None if level.id == top => return Ok(true),
+                None => {
+                    levels.pop_back();
+                    // A process may have moved the directory. Then `..` is a directory that must stay as it is.
+                    let expected = levels.back().map(|level| level.id);
+                    let is_parent = |up: &OwnedFd| self.level_of(up).is_ok_and(|up| Some(up.id) == expected);
+                    let Some(above) = open(&current, c"..").ok().filter(is_parent) else { break };
+                    current = above;
+                }
             }
-        } else {
-            levels.pop_back();
-            // A process may have moved the directory. Then `..` is a directory that must stay as it is.
-            let is_parent = |above: &OwnedFd, id| level_of(above).is_ok_and(|above| above.id == id);
-            let above = levels.back().and_then(|level| open(&current, c"..").ok().filter(|up| is_parent(up, level.id)));
-            let Some(above) = above else { break };
-            current = above;
+            // A damaged file system can have a directory that shows no entries and cannot be deleted.
+            let deleted = self.files + self.directories;
+            useless_dead_ends = if deleted == deleted_before { useless_dead_ends + 1 } else { 0 };
+            deleted_before = deleted;
         }
-        // A damaged file system can have a directory that shows no entries and cannot be deleted.
-        useless_dead_ends = if deleted == deleted_at_last_dead_end { useless_dead_ends + 1 } else { 0 };
-        deleted_at_last_dead_end = deleted;
-        if useless_dead_ends == MAX_PASSES {
-            break;
+        Ok(false)
+    }
+
+    fn level_of(&self, dir: &OwnedFd) -> Result<Level, Errno> {
+        let found = rustix::fs::fstat(dir)?;
+        let level = Level { id: (found.st_dev, found.st_ino), position: 0 };
+        if (self.is_allowed)(found.st_uid) { Ok(level) } else { Err(Errno::PERM) }
+    }
+
+    /// Deletes files and empty directories from `position` on. Returns the first other directory, and leaves `position` at it.
+    fn delete_entries(&mut self, dir: &OwnedFd, position: &mut u64) -> io::Result<Option<CString>> {
+        rustix::fs::seek(dir, SeekFrom::Start(*position))?;
+        let mut buffer = [MaybeUninit::uninit(); 2_048];
+        let mut entries = RawDir::new(dir, &mut buffer);
+        let mut at = *position;
+        loop {
+            if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            let entry = match entries.next() {
+                // With this error, a process has deleted the directory.
+                None | Some(Err(Errno::NOENT)) => return Ok(None),
+                Some(entry) => entry?,
+            };
+            if ![c".", c".."].contains(&entry.file_name()) && !self.delete_entry(dir, entry.file_name())? {
+                *position = at;
+                return Ok(Some(entry.file_name().to_owned()));
+            }
+            at = entry.next_entry_cookie();
         }
     }
-    Ok(deleted.files)
+
+    /// Deletes a file or an empty directory. Returns false for another directory.
+    fn delete_entry(&mut self, dir: &OwnedFd, name: &CStr) -> Result<bool, Errno> {
+        let unlink = |flags| rustix::fs::unlinkat(dir, name, flags);
+        let unlinked = match unlink(AtFlags::empty()) {
+            // `fchmod` needs no path, and the node's own user owns the directory.
+            Err(Errno::ACCESS) => rustix::fs::fchmod(dir, Mode::RWXU).and_then(|()| unlink(AtFlags::empty())),
+            unlinked => unlinked,
+        };
+        match unlinked {
+            Ok(()) => self.files += 1,
+            Err(Errno::NOENT) => {}
+            Err(Errno::ISDIR) => match unlink(AtFlags::REMOVEDIR) {
+                Ok(()) => self.directories += 1,
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::NOTEMPTY | Errno::EXIST) => return Ok(false),
+                Err(error) => return Err(error),
+            },
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
 }
 
 fn split(dir: &Path) -> io::Result<(OwnedFd, CString)> {
@@ -192,51 +251,6 @@ fn open(parent: &OwnedFd, name: &CStr) -> Result<OwnedFd, Errno> {
     })
 }
 
-/// Deletes the files and the empty directories in a directory, until it has found `most` other directories. Returns those.
-fn delete_entries(dir: &OwnedFd, most: usize, deleted: &mut Deleted) -> io::Result<Vec<CString>> {
-    // `fchmod` needs no path, and the node's own user owns the directory.
-    let entries = match Dir::read_from(dir) {
-        Err(Errno::ACCESS) => rustix::fs::fchmod(dir, Mode::RWXU).and_then(|()| Dir::read_from(dir)),
-        entries => entries,
-    };
-    let mut subdirectories = Vec::new();
-    for entry in entries? {
-        let entry = match entry {
-            // A process has deleted the directory.
-            Err(Errno::NOENT) => break,
-            entry => entry?,
-        };
-        let name = entry.file_name();
-        if [c".", c".."].contains(&name) {
-            continue;
-        }
-        let unlink = |flags| rustix::fs::unlinkat(dir, name, flags);
-        let unlinked = match unlink(AtFlags::empty()) {
-            Err(Errno::ACCESS) => {
-                rustix::fs::fchmod(dir, Mode::RWXU)?;
-                unlink(AtFlags::empty())
-            }
-            unlinked => unlinked,
-        };
-        match unlinked {
-            Ok(()) => deleted.files += 1,
-            Err(Errno::NOENT) => {}
-            Err(Errno::ISDIR) => match unlink(AtFlags::REMOVEDIR) {
-                Ok(()) => deleted.directories += 1,
-                Err(Errno::NOENT | Errno::NOTDIR | Errno::NOTEMPTY | Errno::EXIST) => {
-                    subdirectories.push(name.to_owned());
-                }
-                Err(error) => return Err(error.into()),
-            },
-            Err(error) => return Err(error.into()),
-        }
-        if subdirectories.len() == most {
-            break;
-        }
-    }
-    Ok(subdirectories)
-}
-
 /// Gives the owner of a directory all rights in it. Root needs none, and must not change what a link names.
 fn allow_changes(parent: impl AsFd, name: &CStr) {
     if !rustix::process::geteuid().is_root() {
@@ -252,6 +266,12 @@ mod tests {
 
     use super::*;
 
+    fn files_deleted_by(delete: fn(&mut Removal, &Path) -> io::Result<()>, dir: &Path) -> u64 {
+        let mut removal = Removal::unlimited();
+        delete(&mut removal, dir).unwrap();
+        removal.files()
+    }
+
     #[test]
     fn very_deep_directories_are_deleted() {
         let parent = tempfile::tempdir().unwrap();
@@ -266,7 +286,7 @@ mod tests {
             }
             fs::rename(&next, &top).unwrap();
         }
-        assert_eq!(remove(&top).unwrap(), 20_000);
+        assert_eq!(files_deleted_by(Removal::remove, &top), 20_000);
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
     }
 
@@ -281,7 +301,7 @@ mod tests {
         fs::set_permissions(dir.join("locked/below"), fs::Permissions::from_mode(0o000)).unwrap();
         fs::set_permissions(dir.join("locked"), fs::Permissions::from_mode(0o500)).unwrap();
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(empty(&dir).unwrap(), 2);
+        assert_eq!(files_deleted_by(Removal::empty, &dir), 2);
         let mode = fs::metadata(&dir).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o700, "nobody else may read what was below a private directory");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
@@ -293,8 +313,11 @@ mod tests {
     fn directory_of_another_owner_keeps_its_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), "").unwrap();
-        assert_eq!(remove_if_owned(dir.path(), |_| false).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
-        assert_eq!(remove_if_owned(dir.path(), |_| true).unwrap(), 1);
+        assert_eq!(
+            Removal::of_owners(|_| false).remove(dir.path()).unwrap_err().kind(),
+            io::ErrorKind::PermissionDenied
+        );
+        assert!(dir.path().join("file").exists());
     }
 
     #[test]
@@ -324,13 +347,14 @@ mod tests {
     }
 
     #[test]
-    fn wide_directory_is_deleted_in_several_readings() {
+    fn wide_directory_is_deleted_unless_the_time_is_over() {
         let dir = tempfile::tempdir().unwrap();
         for number in 0..5_000 {
             let below = dir.path().join(number.to_string());
             fs::create_dir(&below).unwrap();
             fs::write(below.join("file"), "").unwrap();
         }
-        assert_eq!(empty(dir.path()).unwrap(), 5_000);
+        assert_eq!(Removal::within(Duration::ZERO).empty(dir.path()).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(files_deleted_by(Removal::empty, dir.path()), 5_000);
     }
 }

@@ -31,10 +31,14 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::identity::Identity;
-use super::removal;
+use super::removal::{self, Removal};
 
 /// Mode of the directories: only the node's user can read them.
 const MODE: u32 = 0o700;
+
+/// How long the end of an attempt waits for the removal of its files. A job can leave millions, so the removal then continues
+/// alone.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Every user can enter this directory, and only root can write to it. In `/var/tmp`, a job could plant files that the tools
 /// of other jobs search in all parent directories, such as `node_modules`.
@@ -165,21 +169,15 @@ impl WorkDir {
         builder.create(self.exchange())
     }
 
-    /// Empties both directories. Returns whether the work directory can be reused. Adds the number of deleted job files
-    /// to `removed`.
-    fn clear(&self, removed: &mut u64) -> io::Result<bool> {
-        let is_intact = self.is_reusable
-            && has_original_owner_and_mode(&self.path)?
-            && has_original_owner_and_mode(&self.own())?
-            && has_original_owner_and_mode(&self.exchange())?;
-        if !is_intact {
-            // The job may have replaced the directory by something else.
-            *removed += removal::empty(&self.own()).unwrap_or_default();
-            return Ok(false);
-        }
-        *removed += removal::empty(&self.own())?;
-        removal::empty(&self.exchange())?;
-        Ok(fs::read_dir(&self.path)?.count() == 2)
+    /// Empties both directories. Returns how many files the job's own one had, and whether the work directory can be reused.
+    fn clear(&self, removal: &mut Removal) -> (u64, bool) {
+        let is_original = |dir: &PathBuf| has_original_owner_and_mode(dir).unwrap_or(false);
+        let is_intact = self.is_reusable && [self.path.clone(), self.own(), self.exchange()].iter().all(is_original);
+        // This fails if the job has replaced the directory by something else.
+        let is_empty = removal.empty(&self.own()).is_ok();
+        let files = removal.files();
+        let has_only_both = || fs::read_dir(&self.path).is_ok_and(|entries| entries.count() == 2);
+        (files, is_intact && is_empty && removal.empty(&self.exchange()).is_ok() && has_only_both())
     }
 }
 
@@ -244,19 +242,20 @@ impl WorkDirPool {
     /// # Errors
     /// If the work directory can be neither emptied nor removed.
     pub(super) fn give_back(&self, mut work_dir: WorkDir) -> io::Result<u64> {
-        let mut removed = 0;
-        if matches!(work_dir.clear(&mut removed), Ok(true)) {
+        let mut removal = Removal::within(REMOVAL_TIMEOUT);
+        let (removed, is_reusable) = work_dir.clear(&mut removal);
+        if is_reusable {
             work_dir.changed = work_dir.changes().ok();
             self.give_back_untouched(work_dir);
             return Ok(removed);
         }
-        match removal::remove(&work_dir.path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                if removal::may_pass(&error) {
-                    self.retries.add(work_dir.path);
-                }
-                Err(error)
+        match removal.remove(&work_dir.path) {
+            Err(error) if removal::may_pass(&error) => {
+                tracing::info!(dir = %work_dir.path.display(), %error, "a work directory will be removed later");
+                self.retries.add(work_dir.path);
+                Ok(removed)
             }
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(removed),
         }
     }
