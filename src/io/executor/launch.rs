@@ -30,6 +30,7 @@ use super::pod_marker::PodMarker;
 use super::private_mounts::PrivateMounts;
 use super::process::{Spawned, kill};
 use super::start_dir::{self, HIDDEN_PATH_REASON, MAX_PATH_DIRS, StartDir};
+use super::streams::ThreadCount;
 use super::work_dirs::{WorkDir, paths_below};
 use super::{Core, GuardProgram, Pod, job_tasks, private_processes, streams, user_locks};
 use crate::io::crash_points::{self, CrashPoint};
@@ -53,6 +54,9 @@ pub(super) const UNBUFFERED: (&str, &str) = ("PYTHONUNBUFFERED", "1");
 /// Why the node cannot enforce a job's limit of processes.
 const PROCESS_LIMIT_UNAVAILABLE: &str = "the limit of processes has no effect for root on this node, because it \
      cannot make a pids control group: run the job as another user (--user) or remove the limit";
+
+/// Why a person with too many [threads](streams::OutputThreads) can start no job.
+const LOCKED_OUTPUTS: &str = "a job of the same person keeps the outputs of many ended jobs locked: cancel that job";
 
 /// Why an exclusive job does not start: another node may run it already.
 pub(super) const NODE_WAS_FROZEN: &str = "this node was frozen before the pod started";
@@ -250,7 +254,11 @@ impl Launch<'_> {
         }
         self.set_environment(&mut command, path);
         let cannot = |error| node_cannot_start(&format!("this node cannot start another process: {error}"));
-        let outputs = self.set_streams(&mut command).map_err(cannot)?;
+        let threads = identity.map(|_| {
+            let count = core.output_threads.count_of(spec.submitted_by.as_deref(), core.config.slots);
+            count.ok_or_else(|| could_not_start(126, LOCKED_OUTPUTS.to_owned()))
+        });
+        let outputs = self.set_streams(&mut command, threads.transpose()?).map_err(cannot)?;
         if let Some(count) = core.memory.count_at_start() {
             // `memory_kills` is set only here.
             let _ = pod.memory_kills.set(count);
@@ -339,7 +347,7 @@ impl Launch<'_> {
     }
 
     /// Sets the standard streams. Returns the node's ends of standard output and standard error.
-    fn set_streams(&self, command: &mut Command) -> io::Result<[OwnedFd; 2]> {
+    fn set_streams(&self, command: &mut Command, threads: Option<ThreadCount>) -> io::Result<[OwnedFd; 2]> {
         let (spec, is_of_other_user) = (&self.start.submission.spec, self.account.is_some());
         command.stdin(match spec.stdin.as_ref().filter(|stdin| !stdin.0.is_empty()) {
             _ if spec.array.is_some() => job_tasks::input(spec)?.into(),
@@ -347,7 +355,7 @@ impl Launch<'_> {
             Some(_) => Stdio::piped(),
             None => self.core.dev_null.try_clone()?.into(),
         });
-        let (stdout, stderr) = (streams::output(is_of_other_user)?, streams::output(is_of_other_user)?);
+        let (stdout, stderr) = (streams::output(threads.clone())?, streams::output(threads)?);
         command.stdout(stdout.1).stderr(stderr.1);
         Ok([stdout.0, stderr.0])
     }

@@ -136,6 +136,7 @@ use pod_deadlines::Cause;
 use pod_marker::{ListedProcess, NodeRunMarker, PodMarker};
 use process::Spawned;
 use starting::StartingProcess;
+use streams::OutputThreads;
 use work_dirs::{WorkDir, WorkDirPool};
 
 /// Maximum number of processes that are spawned at the same time. A value above the number of CPUs helps only if
@@ -245,6 +246,7 @@ struct Core {
     files: OnceLock<Arc<dyn FileStore>>,
     children: Arc<Children>,
     leftovers: Leftovers,
+    output_threads: OutputThreads,
     /// The processes that existed before this executor, so that they belong to none of its pods.
     older_processes: HashSet<ListedProcess>,
     /// How many processes and threads a job of another user can have.
@@ -413,6 +415,7 @@ impl Executor {
             files: OnceLock::new(),
             children,
             leftovers: Leftovers::default(),
+            output_threads: OutputThreads::default(),
             older_processes: pod_marker::processes().collect(),
             share_of_processes,
             memory_of_others,

@@ -8,12 +8,15 @@
 //! - Each output has a thread that copies it to a second pipe, which only the node has.
 //! - That thread has a table of descriptors of its own. So a new process gets no copy of the first pipe, and a blocked thread
 //!   does not keep the ports of a killed node open.
+//! - [`OutputThreads`] limits the number of blocked threads.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Seek, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::MemfdFlags;
@@ -21,6 +24,27 @@ use rustix::io::{Errno, retry_on_intr};
 
 /// The capacity of a pipe on Linux.
 const PIPE_BYTES: usize = 64 << 10;
+
+/// How many threads of ended attempts one person may have. Such a thread usually ends at once.
+const MAX_LEFTOVER_THREADS: usize = 64;
+
+/// Counts the threads that copy outputs, by the person who has submitted the job.
+#[derive(Debug, Default)]
+pub(super) struct OutputThreads(Mutex<BTreeMap<Option<String>, ThreadCount>>);
+
+/// Each thread has a clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ThreadCount(Arc<()>);
+
+impl OutputThreads {
+    /// Returns the count for further threads of a person. `None` if the person has more than the attempts in `slots` need.
+    pub(super) fn count_of(&self, person: Option<&str>, slots: u32) -> Option<ThreadCount> {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(person.map(str::to_owned)).or_default();
+        // An attempt has three clones while it starts.
+        (Arc::strong_count(&count.0) <= 3 * slots as usize + MAX_LEFTOVER_THREADS).then(|| count.clone())
+    }
+}
 
 /// Returns a file in memory with this content.
 ///
@@ -33,17 +57,17 @@ pub(super) fn input(content: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Returns the node's end and the job's end of an output. `is_of_other_user` adds the thread between them.
+/// Returns the node's end and the job's end of an output. With a `count`, a thread copies between them.
 ///
 /// # Errors
 /// The node has reached its limit of open files or of threads.
-pub(super) fn output(is_of_other_user: bool) -> io::Result<(OwnedFd, OwnedFd)> {
-    if !is_of_other_user {
-        return io::pipe().map(|(of_node, of_job)| (of_node.into(), of_job.into()));
-    }
+pub(super) fn output(count: Option<ThreadCount>) -> io::Result<(OwnedFd, OwnedFd)> {
+    let Some(count) = count else { return io::pipe().map(|(of_node, of_job)| (of_node.into(), of_job.into())) };
     let ((send_paths, paths), (are_open, until_open)) = (channel(), channel::<()>());
     // After an error both pipes are closed, so the node sees the end of the output.
     let copy_output = move || {
+        // This is dropped last, after the pipes are closed.
+        let _count = count;
         leave_descriptors();
         let pipes = Pipes::new();
         let _ = send_paths.send(pipes.as_ref().map(Pipes::paths_of_outer_ends).map_err(io::Error::kind));
@@ -116,7 +140,7 @@ mod tests {
 
     #[test]
     fn copied_output_is_complete() {
-        let (of_node, of_job) = output(true).unwrap();
+        let (of_node, of_job) = output(Some(ThreadCount::default())).unwrap();
         let text = "0123456789".repeat(PIPE_BYTES);
         std::thread::scope(|scope| {
             let bytes = text.as_bytes();
@@ -134,9 +158,22 @@ mod tests {
 
     #[test]
     fn node_has_only_the_writing_end_of_the_pipe_of_a_job() {
-        let (_of_node, of_job) = output(true).unwrap();
+        let (_of_node, of_job) = output(Some(ThreadCount::default())).unwrap();
         let pipe = std::fs::read_link(format!("/proc/self/fd/{}", of_job.as_raw_fd())).unwrap();
         let all = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         assert_eq!(all.filter(|file| std::fs::read_link(file.path()).is_ok_and(|to| to == pipe)).count(), 1);
+    }
+
+    #[test]
+    fn person_with_many_open_outputs_gets_no_further_one() {
+        let threads = OutputThreads::default();
+        let outputs = std::iter::from_fn(|| threads.count_of(Some("eve"), 0)).map(|count| output(Some(count)).unwrap());
+        let outputs: Vec<_> = outputs.take(2 * MAX_LEFTOVER_THREADS).collect();
+        assert_eq!(outputs.len(), MAX_LEFTOVER_THREADS);
+        assert!(threads.count_of(Some("bob"), 0).is_some());
+        drop(outputs);
+        while threads.count_of(Some("eve"), 0).is_none() {
+            std::thread::yield_now();
+        }
     }
 }
