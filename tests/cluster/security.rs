@@ -809,11 +809,24 @@ async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_pr
 
     let scratch = tempfile::Builder::new().prefix("scratch").tempfile_in("/dev/shm").unwrap();
     std::fs::set_permissions(&scratch, std::fs::Permissions::from_mode(0o644)).unwrap();
-    let spec = json!({"command": ["true"], "user": "isolated", "cwd": "/dev", "files_out": ["shm/scratch*"]});
-    let id = cluster.submit(0, spec).await;
+    let spec = json!({"command": ["true"], "cwd": "/dev", "files_out": ["shm/scratch*"]});
+    let id = text(&submit_with(&cluster, &bea, spec).await.1["id"]);
     cluster.ended(0, &id).await;
     let files = cluster.get(0, &format!("/v1/jobs/{id}/files")).await.1;
     assert!(!files.to_string().contains("scratch"), "{files}");
+
+    let first = json!({"command": ["sh", "-c", "pwd; exec sleep 600"]});
+    let first = text(&submit_with(&cluster, &bea, first).await.1["id"]);
+    let first_dir = eventually("the first job has started", seconds(10), async || {
+        let request = cluster.request(0, Method::GET, &format!("/v1/jobs/{first}/logs"));
+        let output = request.send().await.unwrap().text().await.unwrap();
+        output.ends_with("/own\n").then(|| output.trim().to_owned()).ok_or(output)
+    })
+    .await;
+    let second = text(&submit_with(&cluster, &bea, json!({"command": ["test", "!", "-e", first_dir]})).await.1["id"]);
+    assert_eq!(cluster.ended(0, &second).await["state"], "succeeded");
+    cluster.cancel(0, &first, "").await;
+    cluster.ended(0, &first).await;
 }
 
 #[tokio::test]

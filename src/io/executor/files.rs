@@ -33,6 +33,7 @@ use super::identity::Identity;
 use super::launch::{could_not_start, node_cannot_start};
 use super::log::AttemptLog;
 use super::pod_deadlines::Cause;
+use super::private_mounts::PrivateMounts;
 use super::work_dirs::WorkDir;
 use super::{Core, Pod};
 use crate::model::blob::MAX_RESULT_BYTES;
@@ -177,12 +178,13 @@ pub(super) async fn save(
     let Some(store) = core.files.get() else { return Ok(None) };
     let mut left: Vec<(String, Content)> = Vec::new();
     let user = pod.user.get().copied();
+    let view = if user.is_some() && PrivateMounts::are_used_for(spec) { View::Private } else { View::OfNode };
     let dir = pod.cwd.get().cloned().unwrap_or_default();
     if !spec.files_out.is_empty() {
         let (dir, patterns, stop) = (dir.clone(), spec.files_out.clone(), CancellationToken::new());
         // If nobody waits for the result any more, the search ends, too.
         let _guard = stop.clone().drop_guard();
-        let found = with_rights_of(user, move || find_outputs(&dir, &patterns, &stop)).await;
+        let found = with_rights_of(user, move || find_outputs(&dir, view, &patterns, &stop)).await;
         left.extend(found.map_err(|error| error.to_string())?.into_iter().map(|path| (path, Content::OutputFile)));
     }
     if has_files && let Some(file) = large_result(pod).await {
@@ -216,7 +218,7 @@ pub(super) async fn save(
                 }
                 Content::OutputFile => {
                     let path = path.clone();
-                    with_rights_of(user, move || open_output(&dir, Path::new(&path), user)).await
+                    with_rights_of(user, move || open_output(&dir, Path::new(&path), user, view)).await
                 }
             };
             let Some(OpenContent { content, bytes, executable }) = opened.map_err(|error| failed(&error))? else {
@@ -320,20 +322,33 @@ impl OpenContent {
     }
 }
 
-/// Opens an output file. Returns `None` if the job is isolated and has not created it: the node sees directories that are hidden
-/// from the job, such as the `/tmp` of the machine.
-fn open_output(dir: &Path, path: &Path, user: Option<Identity>) -> io::Result<Option<OpenContent>> {
+/// Which files of the machine a job sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum View {
+    OfNode,
+    /// The job has [`PrivateMounts`], so the `/tmp` of the machine is not its own.
+    Private,
+}
+
+impl View {
+    fn shows(self, file: impl AsFd) -> bool {
+        self == Self::OfNode || !PrivateMounts::hides_file(file)
+    }
+}
+
+/// Opens an output file. Returns `None` if the job does not see it, or is isolated and has not created it.
+fn open_output(dir: &Path, path: &Path, user: Option<Identity>, view: View) -> io::Result<Option<OpenContent>> {
     let file = open_below(dir, path)?;
     let owner = file.metadata()?.uid();
     let is_of_others = user.is_some_and(|user| user.is_isolated() && user.uid != owner);
-    (!is_of_others).then(|| OpenContent::of(file)).transpose()
+    (!is_of_others && view.shows(&file)).then(|| OpenContent::of(file)).transpose()
 }
 
 /// Returns the files below `dir` that match one of the patterns, or are in a directory that does. Blocks.
 ///
 /// # Errors
 /// There are too many files, the name of one is not UTF-8, or `stop` was cancelled.
-fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io::Result<Vec<String>> {
+fn find_outputs(dir: &Path, view: View, patterns: &[String], stop: &CancellationToken) -> io::Result<Vec<String>> {
     let top = match open_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         opened => opened?,
@@ -343,7 +358,7 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
     // The directories to read, and whether all files in them match.
     let mut unread = vec![(PathBuf::new(), patterns.is_match(b""))];
     while let Some((below, all_match)) = unread.pop() {
-        for (name, kind) in entries_below(&top, &below) {
+        for (name, kind) in entries_below(&top, &below, view) {
             let path = below.join(name);
             seen += path.as_os_str().len();
             if seen > MAX_SEEN_BYTES {
@@ -371,10 +386,11 @@ fn find_outputs(dir: &Path, patterns: &[String], stop: &CancellationToken) -> io
 
 /// Returns the names and types of the entries of a directory below `top`. Returns none if a link leads to the directory: a
 /// process of the job's owner may have put it there during the search.
-fn entries_below(top: &OwnedFd, below: &Path) -> impl Iterator<Item = (OsString, FileType)> {
+fn entries_below(top: &OwnedFd, below: &Path, view: View) -> impl Iterator<Item = (OsString, FileType)> {
     let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
     let opened = rustix::fs::openat2(top, Path::new(".").join(below), flags, Mode::empty(), resolve);
-    let mut dir = opened.ok().filter(|dir| refuse_proc(dir).is_ok()).and_then(|dir| Dir::new(dir).ok());
+    let mut dir =
+        opened.ok().filter(|dir| refuse_proc(dir).is_ok() && view.shows(dir)).and_then(|dir| Dir::new(dir).ok());
     let entries = std::iter::from_fn(move || {
         let dir = dir.as_mut()?;
         let entry = dir.read()?.ok()?;
@@ -435,7 +451,7 @@ mod tests {
 
     fn found(dir: &Path, patterns: &[&str]) -> Vec<String> {
         let patterns: Vec<String> = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
-        let mut found = find_outputs(dir, &patterns, &CancellationToken::new()).unwrap();
+        let mut found = find_outputs(dir, View::OfNode, &patterns, &CancellationToken::new()).unwrap();
         found.sort();
         found
     }
@@ -470,7 +486,7 @@ mod tests {
         symlink(other.path().join("secret"), dir.path().join("file")).unwrap();
         symlink(other.path(), dir.path().join("dir")).unwrap();
         assert!(found(dir.path(), &["**"]).is_empty());
-        assert_eq!(entries_below(&open_dir(dir.path()).unwrap(), Path::new("dir")).count(), 0);
+        assert_eq!(entries_below(&open_dir(dir.path()).unwrap(), Path::new("dir"), View::OfNode).count(), 0);
         assert!(open_below(dir.path(), Path::new("file")).is_err());
         assert!(open_below(dir.path(), Path::new("dir/secret")).is_err());
         assert!(open_below(Path::new("/"), Path::new("proc/version")).is_err());

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `/proc` shows only processes of the job's user | arguments can contain tokens and passwords |
 //! | own `/tmp`, `/var/tmp` and `/run/lock` | the job could plant programs there for other jobs |
+//! | only its own work directory | other jobs can have the same user |
 //! | own `/dev/shm`, message queues and System V objects | their memory would outlive the job |
 //!
 //! systemd does the same with `ProtectProc=`, `PrivateTmp=` and `PrivateIPC=`. A node in a container usually may not create
@@ -12,18 +13,21 @@
 use std::ffi::{CStr, CString};
 use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::ffi::OsStringExt;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
+use rustix::fs::Mode;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind, mount_change};
 use rustix::thread::UnshareFlags;
 
-use super::identity::Identity;
+use super::identity::{Identity, is_confined};
+use crate::model::spec::Spec;
 
 /// The directories that are replaced, with the names of their replacements in the work directory.
 const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", "tmp"), (c"/var/tmp", "var-tmp"), (c"/run/lock", "lock")];
@@ -51,6 +55,9 @@ static CAN_CREATE_NAMESPACES: LazyLock<bool> = LazyLock::new(|| {
 pub(super) struct PrivateMounts {
     /// The replacements for [`TEMPORARY_DIRS`].
     temporary: Vec<CString>,
+    work_dir: CString,
+    /// The directory with the work directories of all jobs.
+    work_dirs: CString,
 }
 
 impl PrivateMounts {
@@ -67,9 +74,32 @@ impl PrivateMounts {
             let dir = work_dir.join(name);
             DirBuilder::new().mode(0o700).create(&dir)?;
             user.owns(std::slice::from_ref(&dir))?;
-            temporary.push(CString::new(dir.into_os_string().into_vec())?);
+            temporary.push(c_string(&dir)?);
         }
-        Ok(Some(Self { temporary }))
+        let work_dirs = c_string(work_dir.parent().unwrap_or(work_dir))?;
+        Ok(Some(Self { temporary, work_dir: c_string(work_dir)?, work_dirs }))
+    }
+
+    /// Whether a job with this spec has these mounts, if it runs as another user.
+    pub(super) fn are_used_for(spec: &Spec) -> bool {
+        is_confined(spec) && *CAN_CREATE_NAMESPACES
+    }
+
+    /// Whether a job with these mounts does not see a file or directory that the node has opened.
+    pub(super) fn hides_file(file: impl AsFd) -> bool {
+        let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()));
+        path.is_ok_and(|path| Self::hides_path(&path))
+    }
+
+    /// Covers all work directories, and mounts that of the job at its path again.
+    fn hide_other_work_dirs(&self) -> Result<(), Errno> {
+        rustix::process::chdir(self.work_dir.as_c_str())?;
+        let covered = mount(c"tmpfs", self.work_dirs.as_c_str(), c"tmpfs", MountFlags::empty(), c"mode=711");
+        if covered.is_ok() {
+            let shown = rustix::fs::mkdir(self.work_dir.as_c_str(), Mode::RWXU);
+            shown.and_then(|()| mount_bind(c".", self.work_dir.as_c_str())).map_err(|_| Errno::NOMEM)?;
+        }
+        rustix::process::chdir(c"/").and(covered)
     }
 
     /// Whether a job with these mounts does not see this path of the node. Links are not followed.
@@ -83,6 +113,7 @@ impl PrivateMounts {
         let in_child = move || {
             enter_mount_namespace()?;
             ignore_unsupported(hide_other_processes())?;
+            ignore_unsupported(self.hide_other_work_dirs())?;
             for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
                 ignore_unsupported(mount_bind(own.as_c_str(), shared))?;
             }
@@ -100,6 +131,10 @@ impl PrivateMounts {
             command.pre_exec(in_child);
         }
     }
+}
+
+fn c_string(path: &Path) -> io::Result<CString> {
+    Ok(CString::new(path.as_os_str().as_bytes())?)
 }
 
 /// Ignores that a machine lacks a directory or forbids a mount. A job can cause a lack of resources, so that ends the start.

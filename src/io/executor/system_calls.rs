@@ -1,4 +1,4 @@
-//! Forbids the system calls with which the job of another person could slow its machine for all others.
+//! Forbids the system calls with which the job of another person could harm others on its machine.
 //!
 //! | call | why |
 //! |---|---|
@@ -6,6 +6,7 @@
 //! | creating a user namespace | In it, a job can copy thousands of mounts, while the starts of others wait. It can also take memory that no control group counts. |
 //! | tracing the exit of a process | Two processes that do so for each other can never be killed. |
 //! | asking for the sockets of the machine, see sock_diag(7) | Before Linux 6.9, all such questions share a lock. The node asks for each client. |
+//! | `prlimit` for another process | A job could make a process of the same user write its memory to a core file. |
 //! | io_uring, and `socketcall` to create a socket | The filter cannot read what these calls do. |
 //!
 //! Docker allows tracing and sock_diag by default, and its profile cannot be extended. So containers get a profile of their own.
@@ -24,6 +25,7 @@ struct Calls {
     /// `request_key` and `keyctl` have the next two numbers.
     add_key: u32,
     clone: u32,
+    prlimit: u32,
     ptrace: u32,
     socket: u32,
     /// Only some instruction sets have this call.
@@ -33,10 +35,46 @@ struct Calls {
 
 /// x86_64, i386, aarch64 and arm. A 64-bit program can also make the calls of its 32-bit set.
 const INSTRUCTION_SETS: [Calls; 4] = [
-    Calls { arch: 0xc000_003e, add_key: 248, clone: 56, ptrace: 101, socket: 41, socketcall: None, unshare: 272 },
-    Calls { arch: 0x4000_0003, add_key: 286, clone: 120, ptrace: 26, socket: 359, socketcall: Some(102), unshare: 310 },
-    Calls { arch: 0xc000_00b7, add_key: 217, clone: 220, ptrace: 117, socket: 198, socketcall: None, unshare: 97 },
-    Calls { arch: 0x4000_0028, add_key: 309, clone: 120, ptrace: 26, socket: 281, socketcall: None, unshare: 337 },
+    Calls {
+        arch: 0xc000_003e,
+        add_key: 248,
+        clone: 56,
+        prlimit: 302,
+        ptrace: 101,
+        socket: 41,
+        socketcall: None,
+        unshare: 272,
+    },
+    Calls {
+        arch: 0x4000_0003,
+        add_key: 286,
+        clone: 120,
+        prlimit: 340,
+        ptrace: 26,
+        socket: 359,
+        socketcall: Some(102),
+        unshare: 310,
+    },
+    Calls {
+        arch: 0xc000_00b7,
+        add_key: 217,
+        clone: 220,
+        prlimit: 261,
+        ptrace: 117,
+        socket: 198,
+        socketcall: None,
+        unshare: 97,
+    },
+    Calls {
+        arch: 0x4000_0028,
+        add_key: 309,
+        clone: 120,
+        prlimit: 369,
+        ptrace: 26,
+        socket: 281,
+        socketcall: None,
+        unshare: 337,
+    },
 ];
 
 /// A filter cannot read the flags of this call. If it seems to be missing, programs use `clone`.
@@ -44,6 +82,9 @@ const CLONE3: u32 = 435;
 
 /// Programs use other calls if this one seems to be missing.
 const IO_URING_SETUP: u32 = 425;
+
+/// As a flag, this matches each argument except 0.
+const ANY_BIT: i32 = !0;
 
 /// The first argument of `socketcall` that creates a socket.
 const SYS_SOCKET: u32 = 1;
@@ -148,11 +189,12 @@ fn filter() -> Vec<sock_filter> {
         if_argument(THIRD_ARGUMENT_OFFSET, &[libc::NETLINK_SOCK_DIAG.cast_unsigned()], &[fail(libc::EPERM)]);
     let lists_sockets = if_argument(FIRST_ARGUMENT_OFFSET, &[libc::AF_NETLINK.cast_unsigned()], &lists_sockets);
     let creates_socket = if_argument(FIRST_ARGUMENT_OFFSET, &[SYS_SOCKET], &[fail(libc::ENOSYS)]);
-    let check = |Calls { arch, add_key, clone, ptrace, socket, socketcall, unshare }| {
+    let check = |Calls { arch, add_key, clone, prlimit, ptrace, socket, socketcall, unshare }| {
         let rules = [
             if_any(&[add_key, add_key + 1, add_key + 2, CLONE3, IO_URING_SETUP], &[fail(libc::ENOSYS)]),
             if_any(&[clone, unshare], &refuse_flag(FIRST_ARGUMENT_OFFSET, libc::CLONE_NEWUSER)),
             if_any(&[ptrace, X32_PTRACE], &traces_exit),
+            if_any(&[prlimit], &refuse_flag(FIRST_ARGUMENT_OFFSET, ANY_BIT)),
             if_any(&[socket], &lists_sockets),
             socketcall.map(|call| if_any(&[call], &creates_socket)).unwrap_or_default(),
         ];
@@ -194,6 +236,7 @@ mod tests {
             assert!(is_refused(call, -1), "{call}");
         }
         assert!(!is_refused(libc::SYS_waitid, -1) && !is_refused(libc::SYS_ioprio_set, -1));
+        assert!(is_refused(libc::SYS_prlimit64, 1) && !is_refused(libc::SYS_prlimit64, 0));
         let refuses_socket = |family, protocol| is_refused_with(libc::SYS_socket, family, protocol);
         assert!(refuses_socket(libc::AF_NETLINK, libc::NETLINK_SOCK_DIAG));
         assert!(
