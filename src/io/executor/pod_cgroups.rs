@@ -328,6 +328,18 @@ impl PodCgroup {
         Ok(entry)
     }
 
+    /// Returns a step that removes the limit of processor time. The step blocks.
+    ///
+    /// Killed processes free their memory within that limit, which can take minutes.
+    pub(super) fn lift_cpu_limit(&self) -> impl FnOnce() + use<> {
+        let (file, no_limit) = match &self.cpu {
+            Hierarchy::V1(dir) => (dir.join("cpu.cfs_quota_us"), "-1"),
+            Hierarchy::V2(dir) => (dir.join("cpu.max"), "max"),
+        };
+        // This fails if the group is gone.
+        move || drop(fs::write(file, no_limit))
+    }
+
     /// Kills the remaining processes, reads the kernel's counts, and removes the group. Blocks until all processes have
     /// ended.
     pub(super) fn end(self) -> CgroupEvents {

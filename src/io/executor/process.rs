@@ -231,6 +231,7 @@ pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let mut deadlines = PodDeadlines::new(core, pod, spec);
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
+    let mut lift_cpu_limit = spawned.control.as_ref().filter(|_| spec.cpus.millis > 0).map(PodCgroup::lift_cpu_limit);
     loop {
         tokio::select! {
             biased;
@@ -239,6 +240,7 @@ pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
                 StopStep::AskToEnd => terminate(group),
                 StopStep::Kill => {
                     kill(group);
+                    lift_cpu_limit.take().map(tokio::task::spawn_blocking);
                     is_killed = true;
                 }
             },
@@ -255,6 +257,7 @@ pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     if !spawned.has_exited {
         kill(group);
     }
+    lift_cpu_limit.map(tokio::task::spawn_blocking);
     core.guard_removes(group);
     let exit = match reap(core, pod, group).await {
         Ok(status) => exit_of(status),
