@@ -22,7 +22,7 @@ use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
 use tokio::sync::Notify;
 
 use super::pod_marker::PodMarker;
-use super::{Core, Layout, directory_id};
+use super::{Core, Layout, directory_id, removal};
 
 /// Labels of a container. The last three are for people who list the daemon's containers.
 pub(super) const LABEL_OF_DIRECTORY: &str = "flockwork.directory";
@@ -38,6 +38,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for one answer of the daemon. A higher value tolerates a daemon under load. A lower value shortens the
 /// wait if the daemon hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An error of Docker can contain a path of any length.
+const MAX_LOGGED_CHARS: usize = 300;
 
 /// The state of the connection to the daemon.
 #[derive(Debug)]
@@ -127,17 +130,37 @@ impl Docker {
 
     /// Kills and removes a container. Returns whether it is removed. If not, the next check tries again.
     pub(super) async fn remove(&self, client: &bollard::Docker, container: &str) -> bool {
+        // After a failed removal, Docker no longer names these directories.
+        let dirs = written_dirs(client, container).await;
         let options = RemoveContainerOptions { force: true, v: true, link: false };
         match call(client.remove_container(container, Some(options))).await {
             Ok(()) => true,
             Err(error) if status_of(&error) == Some(404) => true,
             Err(error) => {
-                tracing::warn!(container, error = %error_text(&error), "cannot remove a container, will retry");
+                let text = error_text(&error);
+                // Docker cannot delete directories that are nested deeper than its limit of open files.
+                if text.contains("too many open files") || text.contains("file name too long") {
+                    let empty_all = move || dirs.iter().try_for_each(|dir| removal::empty(dir));
+                    let emptying = std::thread::Builder::new().name("container-files".to_owned()).spawn(empty_all);
+                    // The next removal shows whether this has helped.
+                    drop(emptying);
+                }
+                let error: String = text.chars().take(MAX_LOGGED_CHARS).collect();
+                tracing::warn!(container, error, "cannot remove a container, will retry");
                 self.request_check();
                 false
             }
         }
     }
+}
+
+/// Returns the directories of the machine that hold the files of a container: its top layer, and the volumes of its image.
+async fn written_dirs(client: &bollard::Docker, container: &str) -> Vec<PathBuf> {
+    let Ok(found) = call(client.inspect_container(container, None)).await else { return Vec::new() };
+    let layer = found.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
+    // A node gives a container no named volumes. So these belong to this container alone.
+    let volumes = found.mounts.into_iter().flatten().filter(|mount| mount.driver.as_deref() == Some("local"));
+    layer.into_iter().chain(volumes.filter_map(|volume| volume.source)).map(PathBuf::from).collect()
 }
 
 /// Checks the daemon, and removes containers of pods that no longer run, from this or an earlier start of the node.

@@ -75,6 +75,14 @@ pub(super) fn remove(dir: &Path) -> io::Result<()> {
     Removal::unlimited().remove(dir)
 }
 
+/// Deletes everything in a directory, but not the directory. Blocks.
+///
+/// # Errors
+/// See [`remove`].
+pub(super) fn empty(dir: &Path) -> io::Result<()> {
+    Removal::unlimited().empty(dir)
+}
+
 /// Deletes directories, and counts their files.
 #[derive(Debug)]
 pub(super) struct Removal {
