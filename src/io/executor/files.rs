@@ -178,13 +178,14 @@ pub(super) async fn save(
     let Some(store) = core.files.get() else { return Ok(None) };
     let mut left: Vec<(String, Content)> = Vec::new();
     let user = pod.user.get().copied();
-    let view = if user.is_some() && PrivateMounts::are_used_for(spec) { View::Private } else { View::OfNode };
+    let view = &View::of(pod, spec);
     let dir = pod.cwd.get().cloned().unwrap_or_default();
     if !spec.files_out.is_empty() {
         let (dir, patterns, stop) = (dir.clone(), spec.files_out.clone(), CancellationToken::new());
+        let view = view.clone();
         // If nobody waits for the result any more, the search ends, too.
         let _guard = stop.clone().drop_guard();
-        let found = with_rights_of(user, move || find_outputs(&dir, view, &patterns, &stop)).await;
+        let found = with_rights_of(user, move || find_outputs(&dir, &view, &patterns, &stop)).await;
         left.extend(found.map_err(|error| error.to_string())?.into_iter().map(|path| (path, Content::OutputFile)));
     }
     if has_files && let Some(file) = large_result(pod).await {
@@ -217,8 +218,8 @@ pub(super) async fn save(
                     OpenContent::of(file).map(|open| Some(OpenContent { executable: false, ..open }))
                 }
                 Content::OutputFile => {
-                    let path = path.clone();
-                    with_rights_of(user, move || open_output(&dir, Path::new(&path), user, view)).await
+                    let (path, view) = (path.clone(), view.clone());
+                    with_rights_of(user, move || open_output(&dir, Path::new(&path), user, &view)).await
                 }
             };
             let Some(OpenContent { content, bytes, executable }) = opened.map_err(|error| failed(&error))? else {
@@ -323,21 +324,32 @@ impl OpenContent {
 }
 
 /// Which files of the machine a job sees.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 enum View {
     OfNode,
-    /// The job has [`PrivateMounts`], so the `/tmp` of the machine is not its own.
-    Private,
+    /// The job has [`PrivateMounts`], so it sees neither the `/tmp` of the machine nor other work directories than this one.
+    Private(PathBuf),
 }
 
 impl View {
-    fn shows(self, file: impl AsFd) -> bool {
-        self == Self::OfNode || !PrivateMounts::hides_file(file)
+    fn of(pod: &Pod, spec: &Spec) -> Self {
+        if pod.user.get().is_none() || !PrivateMounts::are_used_for(spec) {
+            return Self::OfNode;
+        }
+        let work_dir = pod.work_dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        Self::Private(work_dir.as_ref().map(|dir| dir.path().to_owned()).unwrap_or_default())
+    }
+
+    fn shows(&self, file: impl AsFd) -> bool {
+        match self {
+            Self::OfNode => true,
+            Self::Private(work_dir) => !PrivateMounts::hides_file(file, work_dir),
+        }
     }
 }
 
 /// Opens an output file. Returns `None` if the job does not see it, or is isolated and has not created it.
-fn open_output(dir: &Path, path: &Path, user: Option<Identity>, view: View) -> io::Result<Option<OpenContent>> {
+fn open_output(dir: &Path, path: &Path, user: Option<Identity>, view: &View) -> io::Result<Option<OpenContent>> {
     let file = open_below(dir, path)?;
     let owner = file.metadata()?.uid();
     let is_of_others = user.is_some_and(|user| user.is_isolated() && user.uid != owner);
@@ -348,7 +360,7 @@ fn open_output(dir: &Path, path: &Path, user: Option<Identity>, view: View) -> i
 ///
 /// # Errors
 /// There are too many files, the name of one is not UTF-8, or `stop` was cancelled.
-fn find_outputs(dir: &Path, view: View, patterns: &[String], stop: &CancellationToken) -> io::Result<Vec<String>> {
+fn find_outputs(dir: &Path, view: &View, patterns: &[String], stop: &CancellationToken) -> io::Result<Vec<String>> {
     let top = match open_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         opened => opened?,
@@ -386,7 +398,7 @@ fn find_outputs(dir: &Path, view: View, patterns: &[String], stop: &Cancellation
 
 /// Returns the names and types of the entries of a directory below `top`. Returns none if a link leads to the directory: a
 /// process of the job's owner may have put it there during the search.
-fn entries_below(top: &OwnedFd, below: &Path, view: View) -> impl Iterator<Item = (OsString, FileType)> {
+fn entries_below(top: &OwnedFd, below: &Path, view: &View) -> impl Iterator<Item = (OsString, FileType)> {
     let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
     let opened = rustix::fs::openat2(top, Path::new(".").join(below), flags, Mode::empty(), resolve);
     let mut dir =
@@ -451,7 +463,7 @@ mod tests {
 
     fn found(dir: &Path, patterns: &[&str]) -> Vec<String> {
         let patterns: Vec<String> = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
-        let mut found = find_outputs(dir, View::OfNode, &patterns, &CancellationToken::new()).unwrap();
+        let mut found = find_outputs(dir, &View::OfNode, &patterns, &CancellationToken::new()).unwrap();
         found.sort();
         found
     }
@@ -486,7 +498,7 @@ mod tests {
         symlink(other.path().join("secret"), dir.path().join("file")).unwrap();
         symlink(other.path(), dir.path().join("dir")).unwrap();
         assert!(found(dir.path(), &["**"]).is_empty());
-        assert_eq!(entries_below(&open_dir(dir.path()).unwrap(), Path::new("dir"), View::OfNode).count(), 0);
+        assert_eq!(entries_below(&open_dir(dir.path()).unwrap(), Path::new("dir"), &View::OfNode).count(), 0);
         assert!(open_below(dir.path(), Path::new("file")).is_err());
         assert!(open_below(dir.path(), Path::new("dir/secret")).is_err());
         assert!(open_below(Path::new("/"), Path::new("proc/version")).is_err());

@@ -85,10 +85,12 @@ impl PrivateMounts {
         is_confined(spec) && *CAN_CREATE_NAMESPACES
     }
 
-    /// Whether a job with these mounts does not see a file or directory that the node has opened.
-    pub(super) fn hides_file(file: impl AsFd) -> bool {
+    /// Whether the job with these mounts and `work_dir` does not see a file or directory that the node has opened.
+    pub(super) fn hides_file(file: impl AsFd, work_dir: &Path) -> bool {
+        let is_of_other_job =
+            |path: &Path| work_dir.parent().is_some_and(|all| path.starts_with(all)) && !path.starts_with(work_dir);
         let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()));
-        path.is_ok_and(|path| Self::hides_path(&path))
+        path.is_ok_and(|path| Self::hides_path(&path) || is_of_other_job(&path))
     }
 
     /// Covers all work directories, and mounts that of the job at its path again.
