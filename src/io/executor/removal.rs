@@ -98,7 +98,7 @@ pub(super) struct Removal {
 struct Level {
     /// The device and the inode.
     id: (u64, u64),
-    /// Where the reading of the directory continues.
+    /// The removal continues to read the directory at this offset.
     position: u64,
 }
 

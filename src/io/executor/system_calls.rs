@@ -112,7 +112,8 @@ const MISSING_IN_CONTAINERS: &str = "add_key request_key keyctl clone3 acct bpf 
     pivot_root process_madvise quotactl quotactl_fd set_mempolicy set_mempolicy_home_node setns statmount sysfs syslog \
     umount umount2 uselib userfaultfd ustat vm86 vm86old vmsplice";
 
-/// Returns the same rules as a seccomp profile for Docker, with those of [`MISSING_IN_CONTAINERS`].
+/// Returns the seccomp profile for Docker. It also refuses [`MISSING_IN_CONTAINERS`], but allows `prlimit`, because a
+/// container sees only its own processes.
 pub(super) fn container_profile() -> Value {
     let refuse = |names: &str, error: i32, arguments: &[Value]| {
         let names: Vec<&str> = names.split_whitespace().collect();

@@ -23,7 +23,7 @@ pub(super) const DIR: &str = "/run/flockwork-users";
 /// # Errors
 /// Another attempt has the user, or the lock file cannot be written.
 pub(super) fn lock(uid: u32, home: &Path) -> Result<Option<File>, TryLockError> {
-    // Another node isolates only containers, and cannot write to `DIR`.
+    // A node that does not run as root isolates only containers, and cannot write to `DIR`.
     let is_needed = is_one_of_few_users(uid) && rustix::process::geteuid().is_root();
     is_needed.then(|| lock_in(Path::new(DIR), uid, home)).transpose()
 }
