@@ -59,9 +59,14 @@ pub struct OwnGroups {
 impl OwnGroups {
     /// Reads the groups now. They can change, because a process can be moved.
     pub fn of_this_process() -> Self {
+        Self::of_process("self")
+    }
+
+    /// The same for the process with this name in `/proc`.
+    pub fn of_process(name: &str) -> Self {
         let root = Path::new("/");
-        let read = |path| fs::read_to_string(root.join(path)).unwrap_or_default();
-        let (memberships, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
+        let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
+        let (memberships, mounts) = (read(&format!("proc/{name}/cgroup")), read("proc/self/mountinfo"));
         let innermost = |controller| levels(root, &memberships, &mounts, controller).into_iter().next();
         Self {
             unified: innermost(None),

@@ -22,6 +22,7 @@ mod program;
 mod arrays;
 mod autoscaling;
 mod bad_input;
+mod blocking_jobs;
 mod checkpoints;
 mod clients;
 mod console;

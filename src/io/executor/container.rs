@@ -21,6 +21,7 @@
 use std::fs;
 use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -52,8 +53,9 @@ use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
 use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
 use super::work_dirs::WorkDir;
-use super::{Core, Pod, files, system_calls, with_permit};
+use super::{Core, Pod, files, pod_cgroups, system_calls, with_permit};
 use crate::io::crash_points::{self, CrashPoint};
+use crate::io::machine::OwnGroups;
 use crate::model::attempt::Exit;
 use crate::model::blob::Blob;
 use crate::model::spec::{Limit, OnPartition, Pull, Spec};
@@ -86,11 +88,6 @@ const MAX_REATTACH_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum number of received pieces of output that are written to the log together.
 const MAX_PIECES_PER_WRITE: usize = 16;
-
-/// Period over which CPU time is limited, in microseconds.
-const CPU_PERIOD_US: i64 = 100_000;
-/// Smallest quota for a period that the kernel accepts, in microseconds.
-const MIN_CPU_QUOTA_US: i64 = 1_000;
 
 /// The lowest weight that the kernel accepts for processor time. The default is 1,024.
 const LOWEST_CPU_SHARES: i64 = 2;
@@ -224,6 +221,8 @@ impl Container<'_> {
         pod.session.mark_started();
         pod.session.report_start();
         let spec = &start.submission.spec;
+        let watched_group = if must_stay_apart(spec) { self.unified_group().await } else { None };
+        let _watched = watched_group.map(|dir| self.core.monitor.watch(start.key.job, pod, dir));
         let AttachContainerResults { output, input } = attached;
         let mut outputs = store_output(output, pod);
         let mut writing_input =
@@ -282,6 +281,15 @@ impl Container<'_> {
             return end;
         }
         Cause::end(deadlines.cause(), exit)
+    }
+
+    /// Returns the directory of the container's control group of version 2, if this node sees one.
+    async fn unified_group(&self) -> Option<PathBuf> {
+        let found = call(self.client.inspect_container(&self.name, None::<InspectContainerOptions>)).await.ok()?;
+        let (id, process) = (found.id?, found.state?.pid?);
+        let groups = tokio::task::spawn_blocking(move || OwnGroups::of_process(&process.to_string())).await.ok()?;
+        // If the node runs in a container itself, the number means another process here.
+        groups.unified.filter(|group| group.to_string_lossy().contains(&id))
     }
 
     /// Returns when the container has ended.
@@ -518,8 +526,7 @@ fn limits(core: &Core, spec: &Spec) -> HostConfig {
     let of_others = if must_stay_apart(spec) { core.memory_of_others.bytes } else { 0 };
     let memory = [spec.memory.bytes, of_others].into_iter().filter(|bytes| *bytes > 0).min();
     let memory = memory.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
-    let millis = i64::from(spec.cpus.millis);
-    let quota = millis.saturating_mul(CPU_PERIOD_US / 1_000).max(MIN_CPU_QUOTA_US);
+    let cpu_quota = pod_cgroups::cpu_quota_us(spec);
     HostConfig {
         memory,
         // Limit for memory and swap together, so the container gets no swap.
@@ -527,8 +534,8 @@ fn limits(core: &Core, spec: &Spec) -> HostConfig {
         // The container's user may be root, for whom the ulimit has no effect. One more process for Docker's init.
         pids_limit: process_limit(spec, core.share_of_processes)
             .map(|most| i64::try_from(most).unwrap_or(i64::MAX - 1) + 1),
-        cpu_period: (millis > 0).then_some(CPU_PERIOD_US),
-        cpu_quota: (millis > 0).then_some(quota),
+        cpu_period: cpu_quota.and(Some(pod_cgroups::CPU_PERIOD_US)),
+        cpu_quota,
         ..HostConfig::default()
     }
 }

@@ -423,7 +423,8 @@ fn control_group(
         return Err(could_not_start(126, PROCESS_LIMIT_UNAVAILABLE.to_owned()));
     }
     let among_others = (identity.is_some() && identity::must_stay_apart(spec)).then_some(core.memory_of_others);
-    let bounds = CgroupLimits { cpus: spec.cpus, memory: spec.memory, processes, among_others };
+    let bounds =
+        CgroupLimits { cpu_quota_us: pod_cgroups::cpu_quota_us(spec), memory: spec.memory, processes, among_others };
     let is_needed = spec.cpus.millis > 0 || spec.memory.bytes > 0 || processes.is_some() || among_others.is_some();
     let Some(groups) = core.pod_cgroups.as_ref().filter(|_| is_needed) else { return Ok(None) };
     let wrong =

@@ -20,6 +20,7 @@
 //!   of a node share, if there is one (`node_cgroup`).
 //! - If a job requests CPU or memory and this node can make control groups, a control group enforces the limits
 //!   (`pod_cgroups`). No process can leave it.
+//! - A job of another person is paused or killed if it blocks the machine (`job_monitor`).
 //! - The same rules apply to containers, as long as Docker answers (`docker`).
 //!
 //! Files below the configured directory:
@@ -40,11 +41,13 @@ mod container;
 mod docker;
 mod environment;
 mod files;
+mod freezer;
 mod gpu_access;
 mod guard;
 mod guard_report;
 mod handler;
 mod identity;
+mod job_monitor;
 mod job_tasks;
 mod launch;
 mod leftovers;
@@ -65,11 +68,13 @@ mod process_group_table;
 mod removal;
 mod sequence;
 mod service_checks;
+mod socket_memory;
 mod socket_pairs;
 mod start_dir;
 mod starting;
 mod streams;
 mod system_calls;
+mod thread_waits;
 mod user_locks;
 mod work_dirs;
 
@@ -126,6 +131,7 @@ use docker::Docker;
 use guard::{Guard, GuardConfig, RENEWAL_INTERVAL};
 use guard_report::GuardReports;
 use identity::Identity;
+use job_monitor::JobMonitor;
 use leftovers::Leftovers;
 use log::AttemptLog;
 use memory::MemoryWatch;
@@ -246,6 +252,7 @@ struct Core {
     files: OnceLock<Arc<dyn FileStore>>,
     children: Arc<Children>,
     leftovers: Leftovers,
+    monitor: JobMonitor,
     output_threads: OutputThreads,
     /// The processes that existed before this executor, so that they belong to none of its pods.
     older_processes: HashSet<ListedProcess>,
@@ -415,6 +422,7 @@ impl Executor {
             files: OnceLock::new(),
             children,
             leftovers: Leftovers::default(),
+            monitor: JobMonitor::start()?,
             output_threads: OutputThreads::default(),
             older_processes: pod_marker::processes().collect(),
             share_of_processes,

@@ -20,6 +20,7 @@
 //! guard kills the remaining processes and removes the groups. If the guard was killed too, the next start of the node
 //! does this. Each start has its own directory, so the guard of an earlier start does not affect newer pods.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::OwnedFd;
@@ -31,20 +32,29 @@ use std::time::Duration;
 use rustix::process::{Pid, PidfdFlags, Signal};
 
 use super::cgroup_entry::CgroupEntry;
+use super::identity::must_stay_apart;
 use super::pod_marker::{self, NodeRunMarker};
 use crate::io::machine::OwnGroups;
 use crate::model::attempt::Usage;
 use crate::model::id::AttemptKey;
-use crate::model::resources::{Cpus, Memory};
+use crate::model::resources::Memory;
+use crate::model::spec::Spec;
 
 /// Period over which CPU time is limited, in microseconds.
-const CPU_PERIOD_US: u64 = 100_000;
-/// Smallest quota for a period that the kernel accepts, in microseconds.
-const MIN_CPU_QUOTA_US: u64 = 1_000;
+pub(super) const CPU_PERIOD_US: i64 = 100_000;
+
+/// The lowest limit of processor time that the kernel accepts, in thousandths of a processor.
+const MIN_CPU_MILLIS: u32 = 10;
+
+/// The same for a job that must stay apart. With less, thousands of threads would need many seconds to pause or to end.
+const MIN_CPU_MILLIS_APART: u32 = 100;
 
 /// How often the node tries to empty or remove a group, and the pause between two tries.
 const MAX_TRIES: u32 = 200;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// How many processes the node opens at a time to kill them.
+const MAX_OPEN_PROCESSES: usize = 64;
 
 /// The name of the group with the groups of other people's pods.
 const OTHER_PEOPLE_GROUP: &str = "others";
@@ -64,7 +74,8 @@ pub(super) struct PodCgroups {
 /// Limits for all processes of a group together. Zero or `None` means no limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CgroupLimits {
-    pub(super) cpus: Cpus,
+    /// See [`cpu_quota_us`].
+    pub(super) cpu_quota_us: Option<i64>,
     pub(super) memory: Memory,
     /// Maximum number of processes and threads.
     pub(super) processes: Option<u64>,
@@ -126,6 +137,12 @@ pub(super) struct CgroupEvents {
     pub(super) usage: Usage,
     /// Number of processes that the kernel killed because memory ran out.
     pub(super) memory_kills: u64,
+}
+
+/// The processor time that a job may use in each period, in microseconds. `None` if it has no limit.
+pub(super) fn cpu_quota_us(spec: &Spec) -> Option<i64> {
+    let least = if must_stay_apart(spec) { MIN_CPU_MILLIS_APART } else { MIN_CPU_MILLIS };
+    (spec.cpus.millis > 0).then(|| i64::from(spec.cpus.millis.max(least)) * CPU_PERIOD_US / 1_000)
 }
 
 /// Name of a pod's group.
@@ -266,7 +283,15 @@ impl PodCgroup {
         unique_dirs(&self.memory, &self.cpu, self.pids.as_ref(), self.unified.as_deref())
     }
 
-    fn limit(&self, CgroupLimits { cpus, memory, processes, .. }: CgroupLimits) -> io::Result<()> {
+    /// The directory in the hierarchy of version 2, if there is one.
+    pub(super) fn unified_dir(&self) -> Option<PathBuf> {
+        match &self.memory {
+            Hierarchy::V1(_) => self.unified.clone(),
+            Hierarchy::V2(dir) => Some(dir.clone()),
+        }
+    }
+
+    fn limit(&self, CgroupLimits { cpu_quota_us, memory, processes, .. }: CgroupLimits) -> io::Result<()> {
         if let (Some(processes), Some(pids)) = (processes, &self.pids) {
             // The file has the same name in both versions.
             fs::write(pids.path().join("pids.max"), processes.to_string())?;
@@ -278,8 +303,7 @@ impl PodCgroup {
                 let _ = fs::write(dir.join("memory.oom.group"), "1");
             }
         }
-        if cpus.millis > 0 {
-            let quota = (u64::from(cpus.millis) * CPU_PERIOD_US / 1_000).max(MIN_CPU_QUOTA_US);
+        if let Some(quota) = cpu_quota_us {
             match &self.cpu {
                 Hierarchy::V1(dir) => {
                     fs::write(dir.join("cpu.cfs_period_us"), CPU_PERIOD_US.to_string())?;
@@ -465,30 +489,41 @@ pub(super) fn kill_all_in(dir: &Path) {
             file.write_all(b"1")
         };
         if contains_this_process || kill_at_once().is_err() {
-            members.into_iter().for_each(|pid| kill_if_in(pid, dir));
+            kill_each_in(dir);
         }
         std::thread::sleep(RETRY_DELAY);
     }
 }
 
-/// Kills a process if it is still in the group. The pid may belong to another process by now. A pidfd refers to one
-/// process only, so the group is checked again after opening it.
-fn kill_if_in(pid: Pid, dir: &Path) {
-    if let Ok(process) = rustix::process::pidfd_open(pid, PidfdFlags::empty())
-        && members_of(dir).contains(&pid)
-    {
-        let _ = rustix::process::pidfd_send_signal(&process, Signal::KILL);
+/// Sends SIGKILL to the processes in a group and below it, except this one. Unlike `cgroup.kill`, this needs no lock that a job
+/// can hold, but it misses processes that are just being forked. Blocks.
+pub(super) fn kill_each_in(dir: &Path) {
+    let others: Vec<Pid> = members_of(dir).into_iter().filter(|pid| *pid != rustix::process::getpid()).collect();
+    for some in others.chunks(MAX_OPEN_PROCESSES) {
+        // A pid may belong to another process by now. A pidfd refers to one process only, so the group is read again.
+        let open = |pid: &Pid| Some((*pid, rustix::process::pidfd_open(*pid, PidfdFlags::empty()).ok()?));
+        let opened: Vec<_> = some.iter().filter_map(open).collect();
+        let members: HashSet<Pid> = members_of(dir).into_iter().collect();
+        for (_, process) in opened.iter().filter(|(pid, _)| members.contains(pid)) {
+            let _ = rustix::process::pidfd_send_signal(process, Signal::KILL);
+        }
     }
 }
 
+/// The processes in a group and below it.
 pub(super) fn members_of(dir: &Path) -> Vec<Pid> {
-    let listed = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-    let mut members: Vec<Pid> =
-        listed.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok().filter(|pid| *pid > 1)?)).collect();
-    for below in subdirectories(dir) {
-        members.extend(members_of(&below));
-    }
-    members
+    listed_in(dir, "cgroup.procs")
+}
+
+/// The threads in a group of version 2 and below it.
+pub(super) fn threads_of(dir: &Path) -> Vec<Pid> {
+    listed_in(dir, "cgroup.threads")
+}
+
+fn listed_in(dir: &Path, file: &str) -> Vec<Pid> {
+    let listed = fs::read_to_string(dir.join(file)).unwrap_or_default();
+    let here = listed.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok().filter(|pid| *pid > 1)?));
+    here.chain(subdirectories(dir).iter().flat_map(|below| listed_in(below, file))).collect()
 }
 
 fn subdirectories(dir: &Path) -> Vec<PathBuf> {
@@ -496,7 +531,8 @@ fn subdirectories(dir: &Path) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
 }
 
-fn entry_in(file: &Path, name: &str) -> Option<u64> {
+/// Reads a number from a file with lines of the form `NAME NUMBER`.
+pub(super) fn entry_in(file: &Path, name: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
@@ -525,7 +561,7 @@ mod tests {
         assert_eq!(groups.bases(), std::slice::from_ref(&base), "one hierarchy for everything");
         assert!(!groups.can_count_processes());
         let bounds =
-            CgroupLimits { cpus: Cpus { millis: 1_500 }, memory: Memory { bytes: 1 << 20 }, ..CgroupLimits::default() };
+            CgroupLimits { cpu_quota_us: Some(150_000), memory: Memory { bytes: 1 << 20 }, ..CgroupLimits::default() };
         groups.make("pod", bounds).unwrap();
         let written = |name| fs::read_to_string(base.join("pod").join(name)).unwrap();
         assert_eq!((written("cpu.max"), written("memory.max")), ("150000 100000".into(), "1048576".into()));

@@ -211,6 +211,9 @@ async fn finish_start<T>(pod: &Pod, start: impl Future<Output = T>) -> T {
 pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart, mut spawned: Spawned) -> PodEnd {
     let group = spawned.group;
     let spec = &start.submission.spec;
+    let watched_group = spawned.control.as_ref().filter(|_| identity::must_stay_apart(spec));
+    let _watched =
+        watched_group.and_then(PodCgroup::unified_dir).map(|dir| core.monitor.watch(start.key.job, pod, dir));
     let input = spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0);
     let (stdin, stdout, stderr) = (spawned.stdin, spawned.stdout, spawned.stderr);
     let mut outputs = std::pin::pin!(async {
