@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 
 use super::ApiConfig;
 use super::turns::Turns;
-use crate::io::executor::is_isolated_user;
+use crate::io::isolated_users::is_isolated_user;
 
 /// An isolated job gets this part of the connections of an address.
 const JOB_SHARE: usize = 16;

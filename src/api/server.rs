@@ -33,8 +33,8 @@ use super::errors::{ApiError, ErrorBody};
 use super::processor_turns::ProcessorTurns;
 use super::remotes::{Remotes, Share};
 use super::stream::TimeoutStream;
-use crate::io::executor::is_isolated_user;
 use crate::io::https::Https;
+use crate::io::isolated_users::{JobConnections, is_isolated_user};
 
 /// Largest size of the headers of a request.
 const MAX_HEADER_BYTES: usize = 64 << 10;
@@ -54,6 +54,12 @@ const RESERVED_SHARE: usize = 16;
 /// All isolated jobs together get this part of the connections.
 const JOBS_SHARE: usize = 4;
 
+/// The jobs of one person get this part of the connections for jobs.
+const PERSON_SHARE: usize = 2;
+
+/// Isolated users without a running attempt on this node together get this part of the connections for jobs.
+const UNKNOWN_JOBS_SHARE: usize = 16;
+
 /// The first byte of a TLS connection. No HTTP request begins with it.
 const FIRST_TLS_BYTE: u8 = 0x16;
 
@@ -70,7 +76,12 @@ pub(super) async fn run(
     let https = app.config().credentials.as_ref().map(|credentials| credentials.https(&names)).transpose()?;
     listeners.iter().try_for_each(|listener| SockRef::from(listener).listen(ACCEPT_QUEUE_LENGTH))?;
     let slots = Arc::new(Semaphore::new(app.config().max_connections));
-    let slots_of_jobs = Arc::new(Semaphore::new(app.config().max_connections.div_ceil(JOBS_SHARE)));
+    let max_of_jobs = app.config().max_connections.div_ceil(JOBS_SHARE);
+    let slots_of_jobs = Arc::new(Semaphore::new(max_of_jobs));
+    let slots_of_owners =
+        JobConnections::new(max_of_jobs.div_ceil(PERSON_SHARE), max_of_jobs.div_ceil(UNKNOWN_JOBS_SHARE));
+    let reserve_for_job =
+        |user| slots_of_owners.try_reserve(user).zip(Arc::clone(&slots_of_jobs).try_acquire_owned().ok());
     let own_user = rustix::process::geteuid().as_raw();
     let mut connections = JoinSet::new();
     loop {
@@ -96,8 +107,8 @@ pub(super) async fn run(
                 // The last connections are for the user of the node and root.
                 let is_full = !is_trusted && slots.available_permits() < app.config().max_connections / RESERVED_SHARE;
                 let slot_of_address = Arc::clone(&share.connections).try_acquire_owned();
-                let is_job = user.is_some_and(is_isolated_user);
-                let slot_of_jobs = is_job.then(|| Arc::clone(&slots_of_jobs).try_acquire_owned()).transpose();
+                let job = user.filter(|user| is_isolated_user(*user));
+                let slot_of_jobs = job.map(|user| reserve_for_job(user).ok_or(())).transpose();
                 let (Ok(slot_of_address), Ok(slot_of_jobs), false) = (slot_of_address, slot_of_jobs, is_full) else {
                     refuse(socket);
                     continue;

@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -54,8 +54,10 @@ use crate::model::request::Receipt;
 use crate::model::time::Timestamp;
 use crate::protocol::effect::{PodEvent, PodReport, Rejected};
 
+use super::isolated_users::{JobConnections, is_isolated_user};
 use super::pod_token::TokenKey;
 use super::polling::poll_with_turns;
+use super::semaphores::Semaphores;
 use super::socket_user::user_of_peer;
 
 /// Path of the pod API.
@@ -66,6 +68,9 @@ const MAX_CONNECTIONS: usize = 2_048;
 
 /// Maximum number of open connections of each other OS user. Further ones are closed. So a job cannot cut off the others.
 const MAX_CONNECTIONS_OF_USER: usize = 32;
+
+/// Maximum number of open connections of all isolated jobs of one person. So they cannot use up the descriptors of the node.
+const MAX_CONNECTIONS_OF_PERSON: usize = 512;
 
 /// Maximum time for the headers of a request, and for an idle connection.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -158,9 +163,10 @@ struct Shared {
     /// Free memory for bodies, in KiB.
     memory: Arc<Semaphore>,
     /// The part of `memory` that each person with a token can still use, by the name of the token.
-    shares: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    shares: Semaphores<String>,
     /// The connections that OS users can still open, except root and the user of the node.
-    users: Mutex<BTreeMap<u32, Weak<Semaphore>>>,
+    users: Semaphores<u32>,
+    owners: JobConnections,
     tracker: TaskTracker,
     runtime: Handle,
     closing: CancellationToken,
@@ -195,8 +201,9 @@ impl PodApi {
             pending: Mutex::default(),
             events,
             memory: Arc::new(Semaphore::new(MAX_TOTAL_BODY_KIB)),
-            shares: Mutex::default(),
-            users: Mutex::default(),
+            shares: Semaphores::default(),
+            users: Semaphores::default(),
+            owners: JobConnections::new(MAX_CONNECTIONS_OF_PERSON, MAX_CONNECTIONS_OF_USER),
             tracker: tracker.clone(),
             runtime: runtime.clone(),
             closing,
@@ -217,8 +224,7 @@ impl PodApi {
         let session = Arc::new(PodSession {
             key,
             shared: Arc::clone(&self.shared),
-            memory_share: submitted_by
-                .map(|name| semaphore_of(&self.shared.shares, name.to_owned(), MAX_BODY_KIB_OF_PERSON)),
+            memory_share: submitted_by.map(|name| self.shared.shares.get(name.to_owned(), MAX_BODY_KIB_OF_PERSON)),
             upload_slot: Arc::new(Semaphore::new(1)),
             revoked: CancellationToken::new(),
             activity: Mutex::new(PodActivity {
@@ -526,11 +532,15 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
         };
         match accepted {
             Ok((socket, _)) => {
-                let Some(slot) = slot_of_user(&shared, &socket, own_slot) else { continue };
-                let turn = (!Arc::ptr_eq(slot.semaphore(), &own_slots)).then(|| Arc::clone(&turn_of_others));
+                // Clients that have closed their end share one number, which no user has.
+                let user = user_of_peer(&socket).ok().flatten().unwrap_or(u32::MAX);
+                let is_own = user == 0 || user == rustix::process::geteuid().as_raw();
+                let slots = if is_own { own_slot.map(|slot| vec![slot]) } else { slots_of_user(&shared, user) };
+                let Some(slots) = slots else { continue };
+                let turn = (!is_own).then(|| Arc::clone(&turn_of_others));
                 let serving = Arc::clone(&shared);
                 shared.tracker.spawn(async move {
-                    let _slot = slot;
+                    let _slots = slots;
                     let take_turn = || async { turn.as_ref()?.acquire().await.ok() };
                     tokio::select! {
                         () = serving.closing.cancelled() => {}
@@ -550,30 +560,14 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-/// Reserves a connection for the OS user who has opened it. Returns `None` if the user has too many. `own` is the
-/// reservation for root and the user of the node.
-fn slot_of_user(
-    shared: &Shared,
-    socket: &TcpStream,
-    own: Option<OwnedSemaphorePermit>,
-) -> Option<OwnedSemaphorePermit> {
-    // Clients that have closed their end share one number, which no user has.
-    let user = user_of_peer(socket).ok().flatten().unwrap_or(u32::MAX);
-    if user == 0 || user == rustix::process::geteuid().as_raw() {
-        return own;
+/// Reserves a connection for an OS user other than root and that of the node. Returns `None` if the user, or the owner of its
+/// job, has too many.
+fn slots_of_user(shared: &Shared, user: u32) -> Option<Vec<OwnedSemaphorePermit>> {
+    let mut slots = vec![shared.users.get(user, MAX_CONNECTIONS_OF_USER).try_acquire_owned().ok()?];
+    if is_isolated_user(user) {
+        slots.push(shared.owners.try_reserve(user)?);
     }
-    semaphore_of(&shared.users, user, MAX_CONNECTIONS_OF_USER).try_acquire_owned().ok()
-}
-
-/// Returns the semaphore of `key`. It is created with this number of permits if nothing uses it yet.
-fn semaphore_of<K: Ord>(semaphores: &Mutex<BTreeMap<K, Weak<Semaphore>>>, key: K, permits: usize) -> Arc<Semaphore> {
-    let mut semaphores = lock(semaphores);
-    semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
-    semaphores.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-        let semaphore = Arc::new(Semaphore::new(permits));
-        semaphores.insert(key, Arc::downgrade(&semaphore));
-        semaphore
-    })
+    Some(slots)
 }
 
 async fn serve(shared: &Arc<Shared>, socket: TcpStream) {

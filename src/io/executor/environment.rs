@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
 
-use super::identity::is_isolated_user;
 use super::proc_files;
+use crate::io::isolated_users::is_isolated_user;
 
 /// How long the kernel may take to return one environment, and all slow ones of a user in one search.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

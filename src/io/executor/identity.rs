@@ -26,6 +26,7 @@ use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit, Signal};
 
 use super::socket_pairs::SocketPairs;
 use super::{proc_files, system_calls};
+use crate::io::isolated_users::{self, FEW_ISOLATED_USERS, ISOLATED_USERS};
 use crate::io::machine;
 use crate::model::resources::Memory;
 use crate::model::spec::{ISOLATED_USER, Limit, Spec};
@@ -37,22 +38,9 @@ pub(super) struct Identity {
     pub(super) gid: u32,
 }
 
-/// The user ids of isolated attempts: the first one, and their number. As many follow for [`Identity::kill_all_processes`].
-/// systemd lists this range as unused (<https://systemd.io/UIDS-GIDS>).
-const ISOLATED_USERS: (u32, u32) = (0x7000_0000, 1 << 27);
-
-/// The same for a container in which the first range does not exist. systemd uses this range for services with
-/// `DynamicUser=`.
-const FEW_ISOLATED_USERS: (u32, u32) = (61_184, 2_168);
-
-/// Returns whether an isolated attempt has this user id.
-pub fn is_isolated_user(uid: u32) -> bool {
-    Identity { uid, gid: uid }.is_isolated()
-}
-
 /// Whether the user is one of so few isolated users that two nodes of a machine can choose the same one.
 pub(super) fn is_one_of_few_users(uid: u32) -> bool {
-    Identity { uid, gid: uid }.isolated_range() == Some(FEW_ISOLATED_USERS)
+    isolated_users::range_of(uid) == Some(FEW_ISOLATED_USERS)
 }
 
 /// How often [`Identity::kill_all_processes`] tries to start the process that kills the others.
@@ -74,7 +62,7 @@ impl Account {
     /// invalid, because the node kills all processes of such a user at the end of an attempt.
     pub(super) fn of(user: &str) -> Result<Self, String> {
         let account = Self::look_up(user)?;
-        match account.identity.isolated_range() {
+        match isolated_users::range_of(account.identity.uid) {
             None => Ok(account),
             Some((first, count)) => Err(format!(
                 "`{user}` has one of the user ids {first} to {}, which isolated jobs get: use another user",
@@ -167,21 +155,14 @@ impl Identity {
     /// The user without any rights, who is called `nobody` on most systems.
     pub(super) const NOBODY: Self = Self { uid: 65_534, gid: 65_534 };
 
-    /// Returns the range of isolated users to which this one belongs: the first user id, and their number.
-    fn isolated_range(self) -> Option<(u32, u32)> {
-        [ISOLATED_USERS, FEW_ISOLATED_USERS]
-            .into_iter()
-            .find(|(first, count)| (*first..first + count).contains(&self.uid))
-    }
-
     /// Whether only one attempt has this user.
     pub(super) fn is_isolated(self) -> bool {
-        self.isolated_range().is_some()
+        isolated_users::is_isolated_user(self.uid)
     }
 
     /// Kills all processes of a user that only one attempt has. Blocks.
     pub(super) fn kill_all_processes(self) {
-        let Some((_, count)) = self.isolated_range() else { return };
+        let Some((_, count)) = isolated_users::range_of(self.uid) else { return };
         let (victim, killer) = (Uid::from_raw(self.uid), Uid::from_raw(self.uid + count));
         let in_child = move || {
             // The effective user decides whom this process may signal, and the two others who may signal it. So the job
@@ -465,8 +446,8 @@ fn end_first_without_memory(command: &mut Command) {
     }
 }
 
-/// Lets the process use only processor time that the node, administrators and their jobs leave. With many processes, a
-/// job could otherwise slow the node so much that other nodes think it is down. Only root could undo this.
+/// Gives the process the lowest priority, for nodes without control groups. With many processes, a job could otherwise slow
+/// the node so much that other nodes think it is down. Only root could undo this.
 fn run_after_others(command: &mut Command) {
     #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
     // SAFETY: `sched_setscheduler` is async-signal-safe, and the kernel only reads the parameter.

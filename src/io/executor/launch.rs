@@ -34,6 +34,7 @@ use super::streams::ThreadCount;
 use super::work_dirs::{WorkDir, paths_below};
 use super::{Core, GuardProgram, Pod, job_tasks, private_processes, streams, user_locks};
 use crate::io::crash_points::{self, CrashPoint};
+use crate::io::isolated_users::RunningUser;
 use crate::io::private;
 use crate::model::blob::Blob;
 use crate::model::spec::{Driver, ISOLATED_USER, Limit, OnPartition, Spec};
@@ -189,7 +190,9 @@ pub(super) fn account_of(core: &Core, pod: &Pod, spec: &Spec, work_dir: &WorkDir
             };
             let account = Account::isolated(core.origin.start, work_dir.number(), &home, take);
             let reason = cannot_lock.get().map_or("other attempts have all OS users of this machine", String::as_str);
-            account.map(Some).ok_or_else(|| node_cannot_start(reason))
+            let account = account.ok_or_else(|| node_cannot_start(reason))?;
+            pod.running_user.get_or_init(|| RunningUser::new(account.identity.uid, spec.submitted_by.clone()));
+            Ok(Some(account))
         }
         Some(user) => Account::of(user).map(Some).map_err(|why| could_not_start(126, why)),
     }

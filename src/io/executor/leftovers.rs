@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::identity::{Identity, is_isolated_user};
+use super::identity::Identity;
 use super::removal::Removal;
+use crate::io::isolated_users::is_isolated_user;
 
 /// Directories in which every user may create files.
 const OPEN_DIRS: [&str; 6] = ["/dev/shm", "/dev/mqueue", "/run/lock", "/tmp", "/var/crash", "/var/tmp"];

@@ -105,14 +105,14 @@ pub(crate) use docker::remove_containers_of;
 pub use files::{FileReader, FileStore, JobInputs};
 pub use guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};
-pub use identity::{MAX_PROCESSES_APART, is_isolated_user};
+pub use identity::MAX_PROCESSES_APART;
 pub use job_tasks::TASKS_ARGUMENT;
 
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::credentials::Credentials;
 use crate::io::inherited;
-use crate::io::machine::Machine;
-use crate::io::machine::OwnGroups;
+use crate::io::isolated_users::RunningUser;
+use crate::io::machine::{Machine, OwnGroups};
 use crate::io::pod_api::{PodApi, PodSession};
 use crate::io::private::{self, Access};
 use crate::io::store::BlobReader;
@@ -312,6 +312,8 @@ struct Pod {
     container_user: OnceLock<Identity>,
     /// Keeps other nodes of this machine from using the pod's isolated user. See [`user_locks`].
     user_lock: OnceLock<Option<fs::File>>,
+    /// Tells the servers of the node whose job has the pod's isolated user.
+    running_user: OnceLock<RunningUser>,
     /// The pod's process, if it runs as another user.
     starting: StartingProcess,
     /// The pod's access to the HTTP interface.
@@ -585,6 +587,7 @@ impl Pod {
             user: OnceLock::new(),
             container_user: OnceLock::new(),
             user_lock: OnceLock::new(),
+            running_user: OnceLock::new(),
             starting: StartingProcess::default(),
             api_token: OnceLock::new(),
             work_dir: Mutex::default(),

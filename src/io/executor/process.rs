@@ -37,6 +37,7 @@ use super::pod_cgroups::PodCgroup;
 use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
 use super::{Core, Pod, children, files, with_permit};
+use crate::io::isolated_users::is_isolated_user;
 use crate::model::attempt::Exit;
 use crate::model::blob::Blob;
 use crate::model::spec::{OnPartition, Spec};
@@ -306,7 +307,7 @@ async fn reap_further_children(core: &Arc<Core>, pod: &Arc<Pod>, user: Identity)
     let is_abandoned = move |uid: u32| {
         let runs_as_user =
             |other: &Arc<Pod>| !Arc::ptr_eq(other, &pod) && other.user.get().is_some_and(|u| u.uid == uid);
-        (uid == user.uid || identity::is_isolated_user(uid))
+        (uid == user.uid || is_isolated_user(uid))
             && uid != rustix::process::geteuid().as_raw()
             && !core.registry().pods.values().any(runs_as_user)
     };
