@@ -29,7 +29,8 @@ async fn assert_paused_and_resumed(cluster: &Cluster, mut spec: Value) {
         return eprintln!("skipped: this needs root, and control groups of version 2");
     }
     let sleep = long_sleep();
-    let script = format!("sleep {sleep} & for n in $(busybox seq 100 || seq 100); do (sleep 2; while :; do :; done) & done; wait");
+    let script =
+        format!("sleep {sleep} & for n in {}; do (sleep 2; while :; do :; done) & done; wait", "x ".repeat(100));
     (spec["command"], spec["user"], spec["cpus"]) = (json!(["sh", "-c", script]), json!("isolated"), json!(0.1));
     let id = cluster.submit(0, spec).await;
     wait_for_one(&sleep, seconds(30)).await;

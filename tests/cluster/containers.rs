@@ -264,3 +264,17 @@ async fn isolated_container_gets_the_rules_for_system_calls() {
     let options = docker.ask(&["inspect", "--format", "{{.HostConfig.SecurityOpt}}", id.trim()]).unwrap();
     assert!(options.contains("ptrace"), "{options}");
 }
+
+#[tokio::test]
+async fn volume_that_docker_cannot_delete_is_deleted() {
+    let Some(docker) = Docker::start() else { return };
+    docker.ask(&["import", "--change", "VOLUME /tmp", docker.path("image.tar").to_str().unwrap(), "volume:1"]).unwrap();
+    docker.limit_open_files(200);
+    let cluster = cluster_with(&docker, 1).await;
+    let script = format!("busybox mkdir -p /tmp/{}", "d/".repeat(500));
+    let id = cluster.submit(0, with(container_spec(&script), json!({"image": "volume:1", "user": "isolated"}))).await;
+    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+    wait_until_no_containers(&docker).await;
+    let mut volumes = std::fs::read_dir(docker.path("data/volumes")).unwrap().flatten();
+    assert!(volumes.all(|volume| !volume.path().is_dir()));
+}

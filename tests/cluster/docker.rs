@@ -4,13 +4,13 @@
 //! daemon can be started, the test is skipped and prints the reason.
 
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 
 use crate::processes;
@@ -91,6 +91,12 @@ impl Docker {
         format!("unix://{}", self.path("socket").display())
     }
 
+    /// Lowers the number of files that the daemon can open.
+    pub fn limit_open_files(&self, most: u64) {
+        let limit = Rlimit { current: Some(most), maximum: Some(most) };
+        rustix::process::prlimit(self.daemon.as_ref().map(Pid::from_child), Resource::Nofile, limit).unwrap();
+    }
+
     /// Returns the IDs of all containers that nodes have started, running or not.
     pub fn containers(&self) -> Vec<String> {
         let listed = self.ask(&["ps", "--all", "--quiet", "--filter", "label=flockwork.pod"]).unwrap();
@@ -145,7 +151,8 @@ impl Docker {
         }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    /// A path in the directory of the daemon. `image.tar` has the files of the image, and `data` those of the daemon.
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 }
@@ -178,6 +185,7 @@ fn make_root(root: &Path, busybox: &Path) -> std::io::Result<()> {
     for dir in ["bin", "etc", "tmp", "home"] {
         fs::create_dir_all(root.join(dir))?;
     }
+    fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777))?;
     fs::copy(busybox, root.join("bin/busybox"))?;
     fs::write(root.join("etc/passwd"), "root:x:0:0::/:/bin/sh\nguest:x:1234:1234::/home:/bin/sh\n")?;
     fs::write(root.join("etc/group"), "root:x:0:\nguest:x:1234:\n")?;

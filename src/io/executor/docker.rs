@@ -11,6 +11,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,7 +23,8 @@ use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
 use tokio::sync::Notify;
 
 use super::pod_marker::PodMarker;
-use super::{Core, Layout, directory_id, removal};
+use super::removal::Removal;
+use super::{Core, Layout, directory_id};
 
 /// Labels of a container. The last three are for people who list the daemon's containers.
 pub(super) const LABEL_OF_DIRECTORY: &str = "flockwork.directory";
@@ -38,6 +40,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for one answer of the daemon. A higher value tolerates a daemon under load. A lower value shortens the
 /// wait if the daemon hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the node deletes files of a container at a time. Its job occupies a slot during the first try.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error of Docker can contain a path of any length.
 const MAX_LOGGED_CHARS: usize = 300;
@@ -130,22 +135,16 @@ impl Docker {
 
     /// Kills and removes a container. Returns whether it is removed. If not, the next check tries again.
     pub(super) async fn remove(&self, client: &bollard::Docker, container: &str) -> bool {
-        // After a failed removal, Docker no longer names these directories.
-        let dirs = written_dirs(client, container).await;
         let options = RemoveContainerOptions { force: true, v: true, link: false };
-        match call(client.remove_container(container, Some(options))).await {
+        let removed = match delete_written_files(client, container).await {
+            Ok(()) => call(client.remove_container(container, Some(options))).await,
+            Err(error) => Err(error.into()),
+        };
+        match removed {
             Ok(()) => true,
             Err(error) if status_of(&error) == Some(404) => true,
             Err(error) => {
-                let text = error_text(&error);
-                // Docker cannot delete directories that are nested deeper than its limit of open files.
-                if text.contains("too many open files") || text.contains("file name too long") {
-                    let empty_all = move || dirs.iter().try_for_each(|dir| removal::empty(dir));
-                    let emptying = std::thread::Builder::new().name("container-files".to_owned()).spawn(empty_all);
-                    // The next removal shows whether this has helped.
-                    drop(emptying);
-                }
-                let error: String = text.chars().take(MAX_LOGGED_CHARS).collect();
+                let error: String = error_text(&error).chars().take(MAX_LOGGED_CHARS).collect();
                 tracing::warn!(container, error, "cannot remove a container, will retry");
                 self.request_check();
                 false
@@ -154,13 +153,31 @@ impl Docker {
     }
 }
 
-/// Returns the directories of the machine that hold the files of a container: its top layer, and the volumes of its image.
-async fn written_dirs(client: &bollard::Docker, container: &str) -> Vec<PathBuf> {
-    let Ok(found) = call(client.inspect_container(container, None)).await else { return Vec::new() };
+/// Empties the top layer and the volumes of a container that runs as an isolated or named user, after ending it.
+///
+/// Docker cannot delete directories that are nested deeper than its limit of open files, and forgets them after its first try.
+///
+/// # Errors
+/// Files are left after [`DELETE_TIMEOUT`]. After other errors, such as a missing permission, Docker deletes the files.
+async fn delete_written_files(client: &bollard::Docker, container: &str) -> io::Result<()> {
+    let Ok(found) = call(client.inspect_container(container, None)).await else { return Ok(()) };
+    if found.host_config.and_then(|config| config.cap_drop).is_none_or(|dropped| dropped.is_empty()) {
+        return Ok(());
+    }
+    if found.state.and_then(|state| state.running) == Some(true) {
+        // If this fails, so does the removal.
+        let _ = call(client.kill_container(container, None)).await;
+    }
     let layer = found.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
     // A node gives a container no named volumes. So these belong to this container alone.
     let volumes = found.mounts.into_iter().flatten().filter(|mount| mount.driver.as_deref() == Some("local"));
-    layer.into_iter().chain(volumes.filter_map(|volume| volume.source)).map(PathBuf::from).collect()
+    let dirs: Vec<String> = layer.into_iter().chain(volumes.filter_map(|volume| volume.source)).collect();
+    let empty_all = move || {
+        let mut removal = Removal::within(DELETE_TIMEOUT);
+        let mut errors = dirs.iter().filter_map(|dir| removal.empty(Path::new(dir)).err());
+        errors.find(|error| error.kind() == io::ErrorKind::TimedOut).map_or(Ok(()), Err)
+    };
+    tokio::task::spawn_blocking(empty_all).await?
 }
 
 /// Checks the daemon, and removes containers of pods that no longer run, from this or an earlier start of the node.

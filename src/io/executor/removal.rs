@@ -49,7 +49,7 @@ impl Retries {
                     }
                     std::thread::sleep(RETRY_DELAY);
                     dirs.extend(all.try_iter());
-                    dirs.retain(|dir| remove(dir).is_err_and(|error| may_pass(&error)));
+                    dirs.retain(|dir| remove(dir).is_err_and(|error| is_temporary(&error)));
                 }
             };
             if let Err(error) = std::thread::Builder::new().name("removal".to_owned()).spawn(retry) {
@@ -63,7 +63,7 @@ impl Retries {
 }
 
 /// Whether a removal can succeed later.
-pub(super) fn may_pass(error: &io::Error) -> bool {
+pub(super) fn is_temporary(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
 }
 
@@ -73,14 +73,6 @@ pub(super) fn may_pass(error: &io::Error) -> bool {
 /// The directory does not exist, or something in it cannot be deleted.
 pub(super) fn remove(dir: &Path) -> io::Result<()> {
     Removal::unlimited().remove(dir)
-}
-
-/// Deletes everything in a directory, but not the directory. Blocks.
-///
-/// # Errors
-/// See [`remove`].
-pub(super) fn empty(dir: &Path) -> io::Result<()> {
-    Removal::unlimited().empty(dir)
 }
 
 /// Deletes directories, and counts their files.
@@ -343,7 +335,7 @@ mod tests {
                     let _ = fs::rename(inside, &moved).and_then(|()| fs::rename(&moved, inside));
                 }
             });
-            assert!(!remove(&dir).is_err_and(|error| !may_pass(&error)));
+            assert!(!remove(&dir).is_err_and(|error| !is_temporary(&error)));
         });
         let retries = Retries::default();
         fs::create_dir_all(&inner[0]).unwrap();

@@ -250,7 +250,7 @@ impl WorkDirPool {
             return Ok(removed);
         }
         match removal.remove(&work_dir.path) {
-            Err(error) if removal::may_pass(&error) => {
+            Err(error) if removal::is_temporary(&error) => {
                 tracing::info!(dir = %work_dir.path.display(), %error, "a work directory will be removed later");
                 self.retries.add(work_dir.path);
                 Ok(removed)
