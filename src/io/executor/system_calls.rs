@@ -7,7 +7,9 @@
 //! | tracing the exit of a process | Two processes that do so for each other can never be killed. |
 //! | asking for the sockets of the machine, see sock_diag(7) | Before Linux 6.9, all such questions share a lock. The node asks for each client. |
 //! | `prlimit` for another process | A job could make a process of the same user write its memory to a core file. |
-//! | io_uring, and `socketcall` to create a socket | The filter cannot read what these calls do. |
+//! | creating a subvolume of Btrfs or bcachefs | A job can make it read-only, and then the node cannot delete it. |
+//! | `SO_LINGER`, which is ignored | A job can leave such a socket to the kernel, which then frees no lost files until the machine restarts. |
+//! | `clone3`, io_uring, and `socketcall` for sockets and their options | The filter cannot read what these calls do. |
 //!
 //! Docker allows tracing and sock_diag by default, and its profile cannot be extended. So containers get a profile of their own.
 
@@ -15,128 +17,121 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, sock_filter};
+use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W, ENOSYS, EPERM, sock_filter};
 use serde_json::{Value, json};
 
-/// The numbers of the calls in one instruction set.
-struct Calls {
-    /// The `AUDIT_ARCH_*` of the instruction set.
-    arch: u32,
-    /// `request_key` and `keyctl` have the next two numbers.
-    add_key: u32,
-    clone: u32,
-    prlimit: u32,
-    ptrace: u32,
-    socket: u32,
-    /// Only some instruction sets have this call.
-    socketcall: Option<u32>,
-    unshare: u32,
-}
+/// The `AUDIT_ARCH_*` of x86_64, i386, aarch64 and arm. A 64-bit program can also make the calls of its 32-bit set.
+const INSTRUCTION_SETS: [u32; 4] = [0xc000_003e, 0x4000_0003, 0xc000_00b7, 0x4000_0028];
 
-/// x86_64, i386, aarch64 and arm. A 64-bit program can also make the calls of its 32-bit set.
-const INSTRUCTION_SETS: [Calls; 4] = [
-    Calls {
-        arch: 0xc000_003e,
-        add_key: 248,
-        clone: 56,
-        prlimit: 302,
-        ptrace: 101,
-        socket: 41,
-        socketcall: None,
-        unshare: 272,
-    },
-    Calls {
-        arch: 0x4000_0003,
-        add_key: 286,
-        clone: 120,
-        prlimit: 340,
-        ptrace: 26,
-        socket: 359,
-        socketcall: Some(102),
-        unshare: 310,
-    },
-    Calls {
-        arch: 0xc000_00b7,
-        add_key: 217,
-        clone: 220,
-        prlimit: 261,
-        ptrace: 117,
-        socket: 198,
-        socketcall: None,
-        unshare: 97,
-    },
-    Calls {
-        arch: 0x4000_0028,
-        add_key: 309,
-        clone: 120,
-        prlimit: 369,
-        ptrace: 26,
-        socket: 281,
-        socketcall: None,
-        unshare: 337,
-    },
-];
+/// A system call: its name, and its number in each of the [`INSTRUCTION_SETS`].
+#[derive(Debug, Clone, Copy)]
+struct Call(&'static str, [u32; 4]);
 
-/// A filter cannot read the flags of this call. If it seems to be missing, programs use `clone`.
-const CLONE3: u32 = 435;
+/// The number of a call that an instruction set does not have.
+const MISSING: u32 = u32::MAX;
 
-/// Programs use other calls if this one seems to be missing.
-const IO_URING_SETUP: u32 = 425;
+const ADD_KEY: Call = Call("add_key", [248, 286, 217, 309]);
+const CLONE: Call = Call("clone", [56, 120, 220, 120]);
+const CLONE3: Call = Call("clone3", [435; 4]);
+const IO_URING_SETUP: Call = Call("io_uring_setup", [425; 4]);
+const IOCTL: Call = Call("ioctl", [16, 54, 29, 54]);
+const KEYCTL: Call = Call("keyctl", [250, 288, 219, 311]);
+const PRLIMIT: Call = Call("prlimit64", [302, 340, 261, 369]);
+const PTRACE: Call = Call("ptrace", [101, 26, 117, 26]);
+const REQUEST_KEY: Call = Call("request_key", [249, 287, 218, 310]);
+const SETSOCKOPT: Call = Call("setsockopt", [54, 366, 208, 294]);
+const SOCKET: Call = Call("socket", [41, 359, 198, 281]);
+const SOCKETCALL: Call = Call("socketcall", [MISSING, 102, MISSING, MISSING]);
+const UNSHARE: Call = Call("unshare", [272, 310, 97, 337]);
 
-/// As a flag, this matches each argument except 0.
-const ANY_BIT: i32 = !0;
+/// The first arguments of `socketcall` that create a socket, and set one of its options.
+const SYS_SOCKET: i32 = 1;
+const SYS_SETSOCKOPT: i32 = 14;
 
-/// The first argument of `socketcall` that creates a socket.
-const SYS_SOCKET: u32 = 1;
-
-/// The x32 interface has a number of its own for `ptrace`.
-const X32_PTRACE: u32 = 521;
+/// With this error, a call does nothing and reports success.
+const IGNORED: i32 = 0;
 
 /// The requests of `ptrace` that take options: `PTRACE_OLDSETOPTIONS`, `PTRACE_SETOPTIONS` and `PTRACE_SEIZE`.
-const REQUESTS_WITH_OPTIONS: [u32; 3] = [21, 0x4200, 0x4206];
+const REQUESTS_WITH_OPTIONS: [i32; 3] = [21, 0x4200, 0x4206];
 
-/// The bit that marks the calls of the x32 interface.
+/// The types and numbers of the requests of `ioctl` that create a subvolume or a snapshot: four of Btrfs, one of bcachefs.
+const SUBVOLUME_REQUESTS: [u32; 5] = [0x9401, 0x940e, 0x9417, 0x9418, 0xbc10];
+
+/// The bit that marks the calls of the x32 interface, which hardly any program uses.
 const X32_BIT: u32 = 0x4000_0000;
 
-/// Places in `struct seccomp_data`.
+/// Places in `struct seccomp_data`. Each argument has eight bytes, of which the lower ones come first.
 const NUMBER_OFFSET: u32 = 0;
 const ARCH_OFFSET: u32 = 4;
-const FIRST_ARGUMENT_OFFSET: u32 = 16;
-const THIRD_ARGUMENT_OFFSET: u32 = 32;
-const FOURTH_ARGUMENT_OFFSET: u32 = 40;
+const ARGUMENTS_OFFSET: u32 = 16;
+
+/// Holds if the bits of `mask` in an argument have this value. The first argument has the index 0.
+#[derive(Debug, Clone, Copy)]
+struct Condition {
+    index: u32,
+    mask: u32,
+    value: u32,
+}
+
+fn equals(index: u32, value: i32) -> Condition {
+    Condition { index, mask: u32::MAX, value: value.cast_unsigned() }
+}
+
+fn has_flag(index: u32, flag: i32) -> Condition {
+    Condition { index, mask: flag.cast_unsigned(), value: flag.cast_unsigned() }
+}
+
+/// The result of a call if all conditions hold.
+#[derive(Debug)]
+struct Rule {
+    call: Call,
+    conditions: Vec<Condition>,
+    /// `None` allows the call.
+    error: Option<i32>,
+}
+
+fn refuse(call: Call, conditions: &[Condition], error: i32) -> Rule {
+    Rule { call, conditions: conditions.to_vec(), error: Some(error) }
+}
+
+/// Returns the rules for processes and containers. After `ENOSYS`, programs use other calls.
+fn common_rules() -> Vec<Rule> {
+    let missing = [ADD_KEY, REQUEST_KEY, KEYCTL, CLONE3, IO_URING_SETUP].map(|call| refuse(call, &[], ENOSYS));
+    let user_namespace = [CLONE, UNSHARE].map(|call| refuse(call, &[has_flag(0, libc::CLONE_NEWUSER)], EPERM));
+    let traced_exit = REQUESTS_WITH_OPTIONS
+        .map(|request| refuse(PTRACE, &[equals(0, request), has_flag(3, libc::PTRACE_O_TRACEEXIT)], EPERM));
+    let sockets = [
+        refuse(SOCKET, &[equals(0, libc::AF_NETLINK), equals(2, libc::NETLINK_SOCK_DIAG)], EPERM),
+        refuse(SETSOCKOPT, &[equals(1, libc::SOL_SOCKET), equals(2, libc::SO_LINGER)], IGNORED),
+        refuse(SOCKETCALL, &[equals(0, SYS_SOCKET)], ENOSYS),
+        refuse(SOCKETCALL, &[equals(0, SYS_SETSOCKOPT)], ENOSYS),
+    ];
+    let subvolume =
+        SUBVOLUME_REQUESTS.map(|value| refuse(IOCTL, &[Condition { index: 1, mask: 0xffff, value }], EPERM));
+    missing.into_iter().chain(user_namespace).chain(traced_exit).chain(sockets).chain(subvolume).collect()
+}
 
 /// Further calls that containers may not make. Docker forbids them by default, and some work without capabilities.
-const MISSING_IN_CONTAINERS: &str = "add_key request_key keyctl clone3 acct bpf fanotify_init fsconfig fsmount fsopen \
-    fspick get_mempolicy io_uring_enter io_uring_register io_uring_setup ioperm iopl kcmp listmount lookup_dcookie mbind \
-    migrate_pages mount mount_setattr move_mount move_pages open_by_handle_at open_tree perf_event_open pidfd_getfd \
-    pivot_root process_madvise quotactl quotactl_fd set_mempolicy set_mempolicy_home_node setns statmount sysfs syslog \
-    umount umount2 uselib userfaultfd ustat vm86 vm86old vmsplice";
+const MISSING_IN_CONTAINERS: &str = "acct bpf fanotify_init fsconfig fsmount fsopen fspick get_mempolicy io_uring_enter \
+    io_uring_register ioperm iopl kcmp listmount lookup_dcookie mbind migrate_pages mount mount_setattr move_mount \
+    move_pages open_by_handle_at open_tree perf_event_open pidfd_getfd pivot_root process_madvise quotactl quotactl_fd \
+    set_mempolicy set_mempolicy_home_node setns statmount sysfs syslog umount umount2 uselib userfaultfd ustat vm86 \
+    vm86old vmsplice";
 
-/// Returns the seccomp profile for Docker. It also refuses [`MISSING_IN_CONTAINERS`], but allows `prlimit`, because a
-/// container sees only its own processes.
+/// Returns the seccomp profile for Docker. It also refuses [`MISSING_IN_CONTAINERS`] and two kinds of sockets, as Docker does.
+/// It allows `prlimit`, because a container sees only its own processes.
 pub(super) fn container_profile() -> Value {
-    let refuse = |names: &str, error: i32, arguments: &[Value]| {
+    let entry = |names: &str, conditions: &[Condition], error: i32| {
+        let argument = |Condition { index, mask, value }: &Condition| json!({"index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value});
         let names: Vec<&str> = names.split_whitespace().collect();
+        let arguments: Vec<Value> = conditions.iter().map(argument).collect();
         json!({"names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": error, "args": arguments})
     };
-    let bits = |index: u8, mask: u32, value: u32| json!({"index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value});
-    let has_flag = |index, flag: i32| bits(index, flag.cast_unsigned(), flag.cast_unsigned());
-    let first_is = |value| bits(0, u32::MAX, value);
-    let mut rules = vec![
-        refuse(MISSING_IN_CONTAINERS, libc::ENOSYS, &[]),
-        refuse("clone unshare", libc::EPERM, &[has_flag(0, libc::CLONE_NEWUSER)]),
-        refuse("socket", libc::EPERM, &[first_is(libc::AF_VSOCK.cast_unsigned())]),
-        refuse(
-            "socket",
-            libc::EPERM,
-            &[first_is(libc::AF_NETLINK.cast_unsigned()), bits(2, u32::MAX, libc::NETLINK_SOCK_DIAG.cast_unsigned())],
-        ),
-        refuse("socketcall", libc::ENOSYS, &[first_is(SYS_SOCKET)]),
-        refuse("socket", libc::EPERM, &[first_is(libc::AF_ALG.cast_unsigned())]),
-    ];
-    let traces_exit =
-        |request| refuse("ptrace", libc::EPERM, &[first_is(request), has_flag(3, libc::PTRACE_O_TRACEEXIT)]);
-    rules.extend(REQUESTS_WITH_OPTIONS.map(traces_exit));
+    let sockets = [libc::AF_VSOCK, libc::AF_ALG].map(|family| refuse(SOCKET, &[equals(0, family)], EPERM));
+    let mut rules = vec![entry(MISSING_IN_CONTAINERS, &[], ENOSYS)];
+    for Rule { call: Call(name, _), conditions, error } in common_rules().into_iter().chain(sockets) {
+        rules.extend(error.map(|error| entry(name, &conditions, error)));
+    }
     let instruction_sets = json!([
         {"architecture": "SCMP_ARCH_X86_64", "subArchitectures": ["SCMP_ARCH_X86"]},
         {"architecture": "SCMP_ARCH_AARCH64", "subArchitectures": ["SCMP_ARCH_ARM"]},
@@ -165,44 +160,40 @@ pub(super) fn restrict(command: &mut Command) {
     }
 }
 
-/// Returns the program for [`restrict`], see seccomp(2). A jump names how many instructions it skips if its test holds, and if not.
+/// Returns the program for [`restrict`], see seccomp(2). The first rule that matches decides.
 fn filter() -> Vec<sock_filter> {
-    let step = |code: u32, k| sock_filter { code: code as u16, jt: 0, jf: 0, k };
-    let load = |offset| step(BPF_LD | BPF_W | BPF_ABS, offset);
-    let jump = |test: u32, k, jt, jf| sock_filter { jt, jf, ..step(BPF_JMP | test, k) };
-    let fail = |error: i32| step(BPF_RET, libc::SECCOMP_RET_ERRNO | error.cast_unsigned());
-    let number = [load(NUMBER_OFFSET), step(BPF_ALU | BPF_AND, !X32_BIT)];
-    // These instructions run `rule` if the loaded word is one of `values`.
-    let if_any = |values: &[u32], rule: &[sock_filter]| -> Vec<sock_filter> {
-        let test = |(at, value): (usize, &u32)| {
-            let later = values.len() - 1 - at;
-            jump(BPF_JEQ, *value, later as u8, if later == 0 { rule.len() as u8 } else { 0 })
+    let own_limits = Rule { call: PRLIMIT, conditions: vec![equals(0, 0)], error: None };
+    let rules: Vec<Rule> = common_rules().into_iter().chain([own_limits, refuse(PRLIMIT, &[], EPERM)]).collect();
+    let mut program = if_equal(NUMBER_OFFSET, X32_BIT, X32_BIT, vec![result(Some(ENOSYS))]);
+    for (set, arch) in INSTRUCTION_SETS.into_iter().enumerate() {
+        let check = |Rule { call: Call(_, numbers), conditions, error }: &Rule| {
+            let if_holds = |then, Condition { index, mask, value }: &Condition| {
+                if_equal(ARGUMENTS_OFFSET + 8 * index, *mask, *value, then)
+            };
+            if_equal(NUMBER_OFFSET, u32::MAX, numbers[set], conditions.iter().fold(vec![result(*error)], if_holds))
         };
-        values.iter().enumerate().map(test).chain(rule.iter().copied()).collect()
-    };
-    let refuse_flag =
-        |argument, flag: i32| [load(argument), jump(BPF_JSET, flag.cast_unsigned(), 0, 1), fail(libc::EPERM)];
-    let if_argument =
-        |offset, values: &[u32], rule: &[sock_filter]| [vec![load(offset)], if_any(values, rule)].concat();
-    let traces_exit = refuse_flag(FOURTH_ARGUMENT_OFFSET, libc::PTRACE_O_TRACEEXIT);
-    let traces_exit = if_argument(FIRST_ARGUMENT_OFFSET, &REQUESTS_WITH_OPTIONS, &traces_exit);
-    let lists_sockets =
-        if_argument(THIRD_ARGUMENT_OFFSET, &[libc::NETLINK_SOCK_DIAG.cast_unsigned()], &[fail(libc::EPERM)]);
-    let lists_sockets = if_argument(FIRST_ARGUMENT_OFFSET, &[libc::AF_NETLINK.cast_unsigned()], &lists_sockets);
-    let creates_socket = if_argument(FIRST_ARGUMENT_OFFSET, &[SYS_SOCKET], &[fail(libc::ENOSYS)]);
-    let check = |Calls { arch, add_key, clone, prlimit, ptrace, socket, socketcall, unshare }| {
-        let rules = [
-            if_any(&[add_key, add_key + 1, add_key + 2, CLONE3, IO_URING_SETUP], &[fail(libc::ENOSYS)]),
-            if_any(&[clone, unshare], &refuse_flag(FIRST_ARGUMENT_OFFSET, libc::CLONE_NEWUSER)),
-            if_any(&[ptrace, X32_PTRACE], &traces_exit),
-            if_any(&[prlimit], &refuse_flag(FIRST_ARGUMENT_OFFSET, ANY_BIT)),
-            if_any(&[socket], &lists_sockets),
-            socketcall.map(|call| if_any(&[call], &creates_socket)).unwrap_or_default(),
-        ];
-        let rules: Vec<_> = rules.into_iter().flat_map(|rule| number.into_iter().chain(rule)).collect();
-        [load(ARCH_OFFSET)].into_iter().chain(if_any(&[arch], &rules))
-    };
-    INSTRUCTION_SETS.into_iter().flat_map(check).chain([step(BPF_RET, libc::SECCOMP_RET_ALLOW)]).collect()
+        program.extend(if_equal(ARCH_OFFSET, u32::MAX, arch, rules.iter().flat_map(check).collect()));
+    }
+    program.push(result(None));
+    program
+}
+
+fn instruction(code: u32, k: u32) -> sock_filter {
+    sock_filter { code: code as u16, jt: 0, jf: 0, k }
+}
+
+/// The instruction that refuses the call with `error`, or allows it.
+fn result(error: Option<i32>) -> sock_filter {
+    instruction(BPF_RET, error.map_or(libc::SECCOMP_RET_ALLOW, |error| libc::SECCOMP_RET_ERRNO | error.cast_unsigned()))
+}
+
+/// Returns instructions that run `then` if the bits of `mask` in the word at `offset` have this value. `then` must have at most 255
+/// instructions.
+fn if_equal(offset: u32, mask: u32, value: u32, then: Vec<sock_filter>) -> Vec<sock_filter> {
+    debug_assert!(then.len() <= u8::MAX.into());
+    let masked = (mask != u32::MAX).then(|| instruction(BPF_ALU | BPF_AND, mask));
+    let skip = sock_filter { jf: then.len() as u8, ..instruction(BPF_JMP | BPF_JEQ, value) };
+    [instruction(BPF_LD | BPF_W | BPF_ABS, offset)].into_iter().chain(masked).chain([skip]).chain(then).collect()
 }
 
 #[cfg(test)]
@@ -211,10 +202,14 @@ mod tests {
 
     /// Returns whether the filter answers a call whose other arguments are invalid.
     fn is_refused(call: libc::c_long, first_argument: i32) -> bool {
-        is_refused_with(call, first_argument, -1)
+        is_refused_with(call, [first_argument, -1, -1])
     }
 
-    fn is_refused_with(call: libc::c_long, first_argument: i32, third_argument: i32) -> bool {
+    fn is_refused_with(call: libc::c_long, arguments: [i32; 3]) -> bool {
+        matches!(error_of(call, arguments), Some(ENOSYS | EPERM))
+    }
+
+    fn error_of(call: libc::c_long, [first, second, third]: [i32; 3]) -> Option<i32> {
         let mut command = Command::new("true");
         #[expect(unsafe_code, reason = "the test makes its calls between fork and exec")]
         // SAFETY: the calls are async-signal-safe, and fail at their invalid arguments without changing anything.
@@ -222,11 +217,11 @@ mod tests {
             command.pre_exec(|| Ok(rustix::thread::set_no_new_privs(true)?));
             restrict(&mut command);
             command.pre_exec(move || {
-                libc::syscall(call, first_argument, -1_isize, third_argument, -1_isize, -1_isize);
-                Err(io::Error::last_os_error())
+                let result = libc::syscall(call, first, second as isize, third, -1_isize, -1_isize);
+                if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
             });
         }
-        matches!(command.status().unwrap_err().raw_os_error(), Some(libc::ENOSYS | libc::EPERM))
+        command.status().err()?.raw_os_error()
     }
 
     #[test]
@@ -238,12 +233,15 @@ mod tests {
         }
         assert!(!is_refused(libc::SYS_waitid, -1) && !is_refused(libc::SYS_ioprio_set, -1));
         assert!(is_refused(libc::SYS_prlimit64, 1) && !is_refused(libc::SYS_prlimit64, 0));
-        let refuses_socket = |family, protocol| is_refused_with(libc::SYS_socket, family, protocol);
+        let refuses_socket = |family, protocol| is_refused_with(libc::SYS_socket, [family, -1, protocol]);
         assert!(refuses_socket(libc::AF_NETLINK, libc::NETLINK_SOCK_DIAG));
         assert!(
             !refuses_socket(libc::AF_NETLINK, libc::NETLINK_ROUTE)
                 && !refuses_socket(libc::AF_INET, libc::NETLINK_SOCK_DIAG)
         );
+        // The requests are `BTRFS_IOC_SUBVOL_CREATE` and `FICLONE`.
+        let refuses_request = |request| is_refused_with(libc::SYS_ioctl, [-1, request, -1]);
+        assert!(refuses_request(0x5000_940e) && !refuses_request(0x4004_9409));
         // The fourth argument has all options. The requests are `PTRACE_SEIZE` and `PTRACE_CONT`.
         assert!(is_refused(libc::SYS_ptrace, 0x4206) && !is_refused(libc::SYS_ptrace, 7));
         // The kernel rejects a thread without its signal handlers, and `CLONE_PTRACE` for `unshare`.
@@ -251,5 +249,11 @@ mod tests {
         for call in [libc::SYS_clone, libc::SYS_unshare] {
             assert!(is_refused(call, invalid | libc::CLONE_NEWUSER) && !is_refused(call, invalid), "{call}");
         }
+    }
+
+    #[test]
+    fn linger_option_is_ignored() {
+        let error_of_option = |option| error_of(libc::SYS_setsockopt, [-1, libc::SOL_SOCKET, option]);
+        assert_eq!([libc::SO_LINGER, libc::SO_KEEPALIVE].map(error_of_option), [None, Some(libc::EBADF)]);
     }
 }
