@@ -89,8 +89,9 @@ const MAX_REATTACH_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of received pieces of output that are written to the log together.
 const MAX_PIECES_PER_WRITE: usize = 16;
 
-/// The lowest weight that the kernel accepts for processor time. The default is 1,024.
-const LOWEST_CPU_SHARES: i64 = 2;
+/// The weight for the processor time of a job that must stay apart. The default is 1,024. With a much lower one, the container
+/// would stand still while the node is busy.
+const CPU_SHARES_APART: i64 = 128;
 
 type Pieces = Pin<Box<dyn Stream<Item = Result<LogOutput, Error>> + Send>>;
 
@@ -502,7 +503,7 @@ fn container_request<'a>(
             cap_drop: (must_stay_apart(spec) && !is_root).then(|| vec!["ALL".to_owned()]),
             // See `identity::end_first_without_memory`.
             oom_score_adj: must_stay_apart(spec).then_some(500),
-            cpu_shares: must_stay_apart(spec).then_some(LOWEST_CPU_SHARES),
+            cpu_shares: must_stay_apart(spec).then_some(CPU_SHARES_APART),
             // The node reads the output and keeps it in its own log.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
             ulimits: Some(spec.limits.iter().map(|(limit, value)| ulimit(*limit, *value)).collect()),

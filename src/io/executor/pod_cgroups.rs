@@ -5,8 +5,8 @@
 //!
 //! - Making a control group takes time, so a pod gets one only if its job needs it: the job requests CPU or memory, or
 //!   it runs as root and limits its number of processes. For root, `setrlimit` has no effect on that number.
-//! - Jobs of other people always get one, below the common group [`OTHER_PEOPLE_GROUP`]. It limits their memory together, and gets only the
-//!   processor time that the jobs of administrators leave.
+//! - Jobs of other people always get one, below the common group [`OTHER_PEOPLE_GROUP`]. It limits their memory
+//!   together, and gets less processor time than the node and the jobs of administrators.
 //! - Not every machine allows a node to make control groups. Then CPU and memory are reserved but not enforced, and the
 //!   node logs this when it starts.
 //! - The groups are made below the node's own group, so that the limits of the node also apply to its pods.
@@ -58,6 +58,10 @@ const MAX_OPEN_PROCESSES: usize = 64;
 
 /// The name of the group with the groups of other people's pods.
 const OTHER_PEOPLE_GROUP: &str = "others";
+
+/// That group has this part of the default weight for processor time. With the lowest weight, one person could stop the jobs
+/// of all others by keeping the node busy.
+const OTHER_PEOPLE_WEIGHT_DIVISOR: u32 = 4;
 
 /// Makes the control groups of a node's pods.
 #[derive(Debug)]
@@ -206,8 +210,10 @@ impl PodCgroups {
         };
         self.open()?;
         others.open()?;
-        // Linux before 5.15 does not have this file.
-        let _ = fs::write(others.cpu.path().join("cpu.idle"), "1");
+        match &others.cpu {
+            Hierarchy::V1(dir) => fs::write(dir.join("cpu.shares"), (1_024 / OTHER_PEOPLE_WEIGHT_DIVISOR).to_string())?,
+            Hierarchy::V2(dir) => fs::write(dir.join("cpu.weight"), (100 / OTHER_PEOPLE_WEIGHT_DIVISOR).to_string())?,
+        }
         if memory.bytes > 0 {
             others.memory.limit_memory(memory)?;
         }
@@ -572,6 +578,7 @@ mod tests {
         let limits =
             ["others/memory.max", "others/pod/memory.max"].map(|file| fs::read_to_string(base.join(file)).unwrap());
         assert_eq!(limits, ["1073741824", "1048576"]);
+        assert_eq!(fs::read_to_string(base.join("others/cpu.weight")).unwrap(), "25");
     }
 
     #[test]
