@@ -1,4 +1,4 @@
-//! Pauses or kills the jobs of other people if they block the machine through locks or memory of the kernel.
+//! Pauses or kills the jobs of other people if they block the machine through locks of the kernel.
 //!
 //! A thread can lose its processor while it holds a lock, such as that of a directory or of a file system's journal. If its
 //! job has thousands of busy threads, its next turn comes seconds later, and all other users of the lock wait so long. This
@@ -8,7 +8,6 @@
 //! |---|---|
 //! | A thread of the job *starves*, and a thread outside of such jobs is blocked. | It pauses the job briefly. |
 //! | The kernel does not even carry out the pause. | It kills the job whose thread has starved longest. |
-//! | The kernel's memory for TCP is nearly used up. | It kills the job that has most of it (`socket_memory`). |
 //!
 //! A thread starves if it is runnable, but gets hardly any processor time between two samples. In a paused job, the busy threads
 //! stop first, so the holder of the lock runs at once. The blocked thread may only wait for a slow disk. The monitor cannot
@@ -27,7 +26,7 @@ use rustix::process::Pid;
 
 use super::freezer::Freezer;
 use super::thread_waits::{self, ThreadState, ThreadWaits};
-use super::{Pod, pod_cgroups, socket_memory};
+use super::{Pod, pod_cgroups};
 use crate::model::id::ObjectId;
 
 /// The time between two samples. Others wait for a lock up to three times as long. A sample reads a file for each thread.
@@ -40,7 +39,6 @@ const QUIET_SAMPLES: u8 = 2;
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const BLOCKED_MACHINE: &str = "the node killed the job, because it blocked the machine: it had too many busy threads";
-const USED_TCP_MEMORY: &str = "the node killed the job, because its connections used up the kernel's memory for TCP";
 
 /// The handle of the monitor. Its threads end when this is dropped.
 #[derive(Debug)]
@@ -73,14 +71,6 @@ impl JobMonitor {
         // The thread runs as long as the sender exists.
         let _ = self.new_jobs.send(Arc::downgrade(&job));
         job
-    }
-}
-
-impl WatchedJob {
-    fn kill(&self, reason: &str) {
-        tracing::warn!(job = %self.id, "{reason}");
-        self.pod.note(reason.to_owned());
-        pod_cgroups::kill_each_in(&self.group);
     }
 }
 
@@ -145,7 +135,6 @@ impl Sampler {
                 let is_machine_blocked = self.sample();
                 self.pause_and_resume(is_machine_blocked);
                 self.kill_if_pause_hangs();
-                self.kill_if_tcp_memory_is_full();
             }
         }
     }
@@ -193,19 +182,9 @@ impl Sampler {
         let starving = self.jobs.iter().filter(|sampled| sampled.longest_wait >= Some(PAUSE_TIMEOUT));
         if let Some(job) = starving.max_by_key(|sampled| sampled.longest_wait).and_then(|longest| longest.job.upgrade())
         {
-            job.kill(BLOCKED_MACHINE);
-        }
-    }
-
-    fn kill_if_tcp_memory_is_full(&self) {
-        let Some(total) = socket_memory::used_if_nearly_full() else { return };
-        let with_bytes = |job: Arc<WatchedJob>| {
-            let bytes = socket_memory::used_by(&job.group);
-            (job, bytes)
-        };
-        let jobs = self.jobs.iter().filter_map(|sampled| sampled.job.upgrade()).map(with_bytes).collect();
-        if let Some(job) = socket_memory::largest_user(jobs, total) {
-            job.kill(USED_TCP_MEMORY);
+            tracing::warn!(job = %job.id, "{BLOCKED_MACHINE}");
+            job.pod.note(BLOCKED_MACHINE.to_owned());
+            pod_cgroups::kill_each_in(&job.group);
         }
     }
 }

@@ -68,7 +68,6 @@ mod process_group_table;
 mod removal;
 mod sequence;
 mod service_checks;
-mod socket_memory;
 mod socket_pairs;
 mod start_dir;
 mod starting;

@@ -538,7 +538,7 @@ fn subdirectories(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Reads a number from a file with lines of the form `NAME NUMBER`.
-pub(super) fn entry_in(file: &Path, name: &str) -> Option<u64> {
+fn entry_in(file: &Path, name: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
