@@ -18,10 +18,10 @@
 //! - Containers can continue while the daemon does not answer. The node asks again for a while. Then it gives up the
 //!   pod, and kills its processes by their marker if it has the permission.
 
+use std::convert::Infallible;
 use std::fs;
 use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -48,6 +48,7 @@ use super::launch::{
     AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, could_not_start, job_variables, node_cannot_start,
 };
 use super::log::AttemptLog;
+use super::open_cgroup::OpenCgroup;
 use super::pod_access;
 use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
@@ -222,8 +223,11 @@ impl Container<'_> {
         pod.session.mark_started();
         pod.session.report_start();
         let spec = &start.submission.spec;
-        let watched_group = if must_stay_apart(spec) { self.unified_group().await } else { None };
-        let _watched = watched_group.map(|dir| self.core.monitor.watch(start.key.job, pod, dir));
+        let mut watching = std::pin::pin!(async {
+            let group = if must_stay_apart(spec) { self.open_cgroup().await } else { None };
+            let _watched = group.map(|group| self.core.monitor.watch(start.key.job, pod, group));
+            std::future::pending::<Infallible>().await
+        });
         let AttachContainerResults { output, input } = attached;
         let mut outputs = store_output(output, pod);
         let mut writing_input =
@@ -243,6 +247,7 @@ impl Container<'_> {
                 }
                 // A process outside of the container can trace its processes, and so keep them from ending.
                 () = &mut given_up, if is_killed => break Ended::Unknown,
+                never = &mut watching => match never {},
                 () = &mut outputs, if is_open => is_open = false,
                 () = &mut writing_input, if !is_fed => is_fed = true,
                 () = tokio::time::sleep(pause), if !is_open => {
@@ -284,13 +289,16 @@ impl Container<'_> {
         Cause::end(deadlines.cause(), exit)
     }
 
-    /// Returns the directory of the container's control group of version 2, if this node sees one.
-    async fn unified_group(&self) -> Option<PathBuf> {
+    /// Opens the container's control group of version 2, if this node sees one.
+    async fn open_cgroup(&self) -> Option<OpenCgroup> {
         let found = call(self.client.inspect_container(&self.name, None::<InspectContainerOptions>)).await.ok()?;
         let (id, process) = (found.id?, found.state?.pid?);
-        let groups = tokio::task::spawn_blocking(move || OwnGroups::of_process(&process.to_string())).await.ok()?;
-        // If the node runs in a container itself, the number means another process here.
-        groups.unified.filter(|group| group.to_string_lossy().contains(&id))
+        let open = move || {
+            let dir = OwnGroups::of_process(&process.to_string()).unified?;
+            // If the node runs in a container itself, the number means another process here.
+            dir.to_string_lossy().contains(&id).then(|| OpenCgroup::open(&dir).ok())?
+        };
+        tokio::task::spawn_blocking(open).await.ok()?
     }
 
     /// Returns when the container has ended.

@@ -3,15 +3,16 @@
 //! The kernel needs its lock for all control groups to do so, and a job can delay the holder of that lock. The caller
 //! must be able to end such a job.
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::{io, thread};
+
+use super::open_cgroup::OpenCgroup;
 
 /// Carries out requests in their order. The thread ends when this is dropped.
 #[derive(Debug)]
 pub(super) struct Freezer {
-    requests: mpsc::Sender<(PathBuf, bool)>,
+    requests: mpsc::Sender<(Arc<OpenCgroup>, bool)>,
     /// When the thread began its current request.
     busy_since: Arc<Mutex<Option<Instant>>>,
 }
@@ -20,23 +21,22 @@ impl Freezer {
     /// # Errors
     /// No thread can be started.
     pub(super) fn start() -> io::Result<Self> {
-        let (requests, received) = mpsc::channel::<(PathBuf, bool)>();
+        let (requests, received) = mpsc::channel::<(Arc<OpenCgroup>, bool)>();
         let busy_since = Arc::new(Mutex::new(None));
         let shared = Arc::clone(&busy_since);
         let set_busy_since = move |time| *shared.lock().unwrap_or_else(PoisonError::into_inner) = time;
         thread::Builder::new().name("freezer".to_owned()).spawn(move || {
             for (group, is_paused) in received {
                 set_busy_since(Some(Instant::now()));
-                // This fails if the job has ended, and before Linux 5.2.
-                let _ = fs::write(group.join("cgroup.freeze"), if is_paused { "1" } else { "0" });
+                group.set_paused(is_paused);
                 set_busy_since(None);
             }
         })?;
         Ok(Self { requests, busy_since })
     }
 
-    /// Each thread of a paused group stops when it leaves the kernel, so it holds no lock then. It can still be killed.
-    pub(super) fn set_paused(&self, group: PathBuf, is_paused: bool) {
+    /// Requests [`OpenCgroup::set_paused`], and returns at once.
+    pub(super) fn set_paused(&self, group: Arc<OpenCgroup>, is_paused: bool) {
         // The thread runs as long as the sender exists.
         let _ = self.requests.send((group, is_paused));
     }

@@ -18,15 +18,15 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::path::PathBuf;
 use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
 
+use super::Pod;
 use super::freezer::Freezer;
+use super::open_cgroup::OpenCgroup;
 use super::thread_waits::{self, ThreadState, ThreadWaits};
-use super::{Pod, pod_cgroups};
 use crate::model::id::ObjectId;
 
 /// The time between two samples. Others wait for a lock up to three times as long. A sample reads a file for each thread.
@@ -51,7 +51,7 @@ pub(super) struct JobMonitor {
 pub(super) struct WatchedJob {
     id: ObjectId,
     pod: Arc<Pod>,
-    group: PathBuf,
+    group: Arc<OpenCgroup>,
 }
 
 impl JobMonitor {
@@ -64,10 +64,10 @@ impl JobMonitor {
         Ok(Self { new_jobs })
     }
 
-    /// Watches a pod. `group` is its control group of version 2.
+    /// Watches a pod. `group` must contain all of its processes.
     #[must_use]
-    pub(super) fn watch(&self, id: ObjectId, pod: &Arc<Pod>, group: PathBuf) -> Arc<WatchedJob> {
-        let job = Arc::new(WatchedJob { id, pod: Arc::clone(pod), group });
+    pub(super) fn watch(&self, id: ObjectId, pod: &Arc<Pod>, group: OpenCgroup) -> Arc<WatchedJob> {
+        let job = Arc::new(WatchedJob { id, pod: Arc::clone(pod), group: Arc::new(group) });
         // The thread runs as long as the sender exists.
         let _ = self.new_jobs.send(Arc::downgrade(&job));
         job
@@ -143,7 +143,7 @@ impl Sampler {
     fn sample(&mut self) -> bool {
         let mut of_starving_jobs = HashSet::<Pid>::new();
         for sampled in &mut self.jobs {
-            let threads = sampled.job.upgrade().map(|job| pod_cgroups::threads_of(&job.group)).unwrap_or_default();
+            let threads = sampled.job.upgrade().map(|job| job.group.threads()).unwrap_or_default();
             let runnable = thread_waits::sample(threads.iter().copied(), ThreadState::Runnable);
             sampled.longest_wait = sampled.runnable.handle_sample(runnable, Instant::now());
             if has_waited(sampled.longest_wait) {
@@ -165,11 +165,12 @@ impl Sampler {
             sampled.pause = sampled.pause.next(sampled.longest_wait, is_machine_blocked);
             let is_paused = sampled.pause != Pause::Off;
             let Some(job) = sampled.job.upgrade().filter(|_| is_paused != was_paused) else { continue };
-            self.freezer.set_paused(job.group.clone(), is_paused);
-            if !std::mem::replace(&mut sampled.was_logged, true) {
+            self.freezer.set_paused(Arc::clone(&job.group), is_paused);
+            // The log may have to wait for the same lock as others, until the job is paused.
+            if !is_paused && !std::mem::replace(&mut sampled.was_logged, true) {
                 tracing::warn!(
                     job = %job.id,
-                    "pausing a job briefly whenever others wait for the kernel: its threads get too little processor time"
+                    "paused a job while others waited for the kernel, because its threads starve; further pauses are not logged"
                 );
             }
         }
@@ -182,9 +183,9 @@ impl Sampler {
         let starving = self.jobs.iter().filter(|sampled| sampled.longest_wait >= Some(PAUSE_TIMEOUT));
         if let Some(job) = starving.max_by_key(|sampled| sampled.longest_wait).and_then(|longest| longest.job.upgrade())
         {
-            tracing::warn!(job = %job.id, "{BLOCKED_MACHINE}");
             job.pod.note(BLOCKED_MACHINE.to_owned());
-            pod_cgroups::kill_each_in(&job.group);
+            job.group.kill();
+            tracing::warn!(job = %job.id, "{BLOCKED_MACHINE}");
         }
     }
 }

@@ -23,6 +23,7 @@ use rustix::process::Pid;
 use super::cgroup_entry::CgroupEntry;
 use super::gpu_access::GpuVariables;
 use super::identity::{self, Account, Identity};
+use super::open_cgroup::OpenCgroup;
 use super::planted_paths::OtherUsers;
 use super::pod_access;
 use super::pod_cgroups::{self, CgroupLimits, PodCgroup, PodCgroups};
@@ -271,6 +272,8 @@ impl Launch<'_> {
             control.map(PodCgroup::end);
             return Err(cannot(error).into());
         }
+        let watched_dir = control.as_ref().filter(|_| identity::must_stay_apart(spec)).and_then(PodCgroup::unified_dir);
+        let watched = watched_dir.and_then(|dir| OpenCgroup::open(dir).ok());
         let leased = spec.on_partition == OnPartition::Pause;
         crash_points::pass(CrashPoint::Launch);
         if leased && core.was_frozen(pod) {
@@ -313,7 +316,9 @@ impl Launch<'_> {
             // The node was frozen before the guard knew the pod.
             kill(group);
         }
-        Ok(Spawned::new(group, stdin, outputs, control))
+        let mut spawned = Spawned::new(group, stdin, outputs, control);
+        spawned.watched = watched;
+        Ok(spawned)
     }
 
     /// Adds the steps that give the process its user, its view of the machine, its working directory and its limits.

@@ -55,6 +55,7 @@ mod log;
 mod log_tail_upload;
 mod memory;
 mod node_cgroup;
+mod open_cgroup;
 mod planted_paths;
 mod pod_access;
 mod pod_cgroups;

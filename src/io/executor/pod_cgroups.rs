@@ -290,10 +290,10 @@ impl PodCgroup {
     }
 
     /// The directory in the hierarchy of version 2, if there is one.
-    pub(super) fn unified_dir(&self) -> Option<PathBuf> {
+    pub(super) fn unified_dir(&self) -> Option<&Path> {
         match &self.memory {
-            Hierarchy::V1(_) => self.unified.clone(),
-            Hierarchy::V2(dir) => Some(dir.clone()),
+            Hierarchy::V1(_) => self.unified.as_deref(),
+            Hierarchy::V2(dir) => Some(dir),
         }
     }
 
@@ -495,22 +495,21 @@ pub(super) fn kill_all_in(dir: &Path) {
             file.write_all(b"1")
         };
         if contains_this_process || kill_at_once().is_err() {
-            kill_each_in(dir);
+            kill_listed(|| members_of(dir));
         }
         std::thread::sleep(RETRY_DELAY);
     }
 }
 
-/// Sends SIGKILL to the processes in a group and below it, except this one. Unlike `cgroup.kill`, this needs no lock that a job
-/// can hold, but it misses processes that are just being forked. Blocks.
-pub(super) fn kill_each_in(dir: &Path) {
-    let others: Vec<Pid> = members_of(dir).into_iter().filter(|pid| *pid != rustix::process::getpid()).collect();
+/// Sends SIGKILL to the processes that `list` returns, except this one. It misses processes that are just being forked.
+pub(super) fn kill_listed(list: impl Fn() -> Vec<Pid>) {
+    let others: Vec<Pid> = list().into_iter().filter(|pid| *pid != rustix::process::getpid()).collect();
     for some in others.chunks(MAX_OPEN_PROCESSES) {
-        // A pid may belong to another process by now. A pidfd refers to one process only, so the group is read again.
+        // A pid may belong to another process by now. A pidfd refers to one process only, so the list is read again.
         let open = |pid: &Pid| Some((*pid, rustix::process::pidfd_open(*pid, PidfdFlags::empty()).ok()?));
         let opened: Vec<_> = some.iter().filter_map(open).collect();
-        let members: HashSet<Pid> = members_of(dir).into_iter().collect();
-        for (_, process) in opened.iter().filter(|(pid, _)| members.contains(pid)) {
+        let still_listed: HashSet<Pid> = list().into_iter().collect();
+        for (_, process) in opened.iter().filter(|(pid, _)| still_listed.contains(pid)) {
             let _ = rustix::process::pidfd_send_signal(process, Signal::KILL);
         }
     }
@@ -518,18 +517,14 @@ pub(super) fn kill_each_in(dir: &Path) {
 
 /// The processes in a group and below it.
 pub(super) fn members_of(dir: &Path) -> Vec<Pid> {
-    listed_in(dir, "cgroup.procs")
+    let mut members = parse_ids(&fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default());
+    members.extend(subdirectories(dir).iter().flat_map(|below| members_of(below)));
+    members
 }
 
-/// The threads in a group of version 2 and below it.
-pub(super) fn threads_of(dir: &Path) -> Vec<Pid> {
-    listed_in(dir, "cgroup.threads")
-}
-
-fn listed_in(dir: &Path, file: &str) -> Vec<Pid> {
-    let listed = fs::read_to_string(dir.join(file)).unwrap_or_default();
-    let here = listed.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok().filter(|pid| *pid > 1)?));
-    here.chain(subdirectories(dir).iter().flat_map(|below| listed_in(below, file))).collect()
+/// Reads a list of processes or threads. Leaves out init, and those of other namespaces, which are listed as 0.
+pub(super) fn parse_ids(listed: &str) -> Vec<Pid> {
+    listed.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok().filter(|pid| *pid > 1)?)).collect()
 }
 
 fn subdirectories(dir: &Path) -> Vec<PathBuf> {

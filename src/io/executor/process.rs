@@ -30,9 +30,10 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::sync::oneshot;
 
-use super::identity::{self, Identity};
+use super::identity::Identity;
 use super::launch::{node_cannot_start, spawn};
 use super::log::AttemptLog;
+use super::open_cgroup::OpenCgroup;
 use super::pod_cgroups::PodCgroup;
 use super::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use super::pod_marker::{self, PodMarker};
@@ -96,6 +97,8 @@ pub(super) struct Spawned {
     stdout: Output,
     stderr: Output,
     control: Option<PodCgroup>,
+    /// The files of the control group, if the monitor must watch the pod.
+    pub(super) watched: Option<OpenCgroup>,
     /// Whether the leader has ended, and the rest of its group was killed.
     pub(super) has_exited: bool,
 }
@@ -104,7 +107,7 @@ impl Spawned {
     /// `outputs` are the node's ends of standard output and standard error.
     pub(super) fn new(group: Pid, stdin: Option<OwnedFd>, outputs: [OwnedFd; 2], control: Option<PodCgroup>) -> Self {
         let [stdout, stderr] = outputs.map(Output::Open);
-        Self { group, stdin, stdout, stderr, control, has_exited: false }
+        Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false }
     }
 
     /// Waits up to `timeout` for the end of the process, and then kills the rest of its group. Blocks.
@@ -212,9 +215,7 @@ async fn finish_start<T>(pod: &Pod, start: impl Future<Output = T>) -> T {
 pub(super) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart, mut spawned: Spawned) -> PodEnd {
     let group = spawned.group;
     let spec = &start.submission.spec;
-    let watched_group = spawned.control.as_ref().filter(|_| identity::must_stay_apart(spec));
-    let _watched =
-        watched_group.and_then(PodCgroup::unified_dir).map(|dir| core.monitor.watch(start.key.job, pod, dir));
+    let _watched = spawned.watched.take().map(|group| core.monitor.watch(start.key.job, pod, group));
     let input = spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0);
     let (stdin, stdout, stderr) = (spawned.stdin, spawned.stdout, spawned.stderr);
     let mut outputs = std::pin::pin!(async {
