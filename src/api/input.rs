@@ -268,6 +268,9 @@ pub(super) struct ReadBody {
     _of_token: Option<Arc<Share>>,
 }
 
+/// A client without a role reaches only routes that take no body. It must not use up the memory for those of others.
+const MAX_BODY_BYTES_OF_STRANGER: usize = 64;
+
 /// Reads a body to its end. Returns an error if the body is too large or too slow, or if all bodies together are too
 /// large.
 pub(super) async fn read_body(app: &App, request: &Parts, body: Body) -> Result<ReadBody, ApiError> {
@@ -280,7 +283,7 @@ pub(super) async fn read_body(app: &App, request: &Parts, body: Body) -> Result<
     let mut frames = body.into_data_stream();
     let mut bytes = Vec::new();
     let share = request.extensions.get::<Arc<Share>>();
-    let of_token = app.token_share();
+    let (of_token, is_stranger) = (app.token_share(), Requester::current().role().is_none());
     let shares = share.into_iter().chain(&of_token).map(|share| &share.body_bytes);
     let limits: Vec<_> = [&app.0.body_bytes].into_iter().chain(shares).collect();
     let mut counted: Vec<OwnedSemaphorePermit> = Vec::new();
@@ -292,6 +295,9 @@ pub(super) async fn read_body(app: &App, request: &Parts, body: Body) -> Result<
         let frame = frame.map_err(|error| ApiError::malformed(format!("the request body ended too early: {error}")))?;
         if bytes.len() + frame.len() > MAX_BODY_BYTES {
             return Err(body_too_large());
+        }
+        if is_stranger && bytes.len() + frame.len() > MAX_BODY_BYTES_OF_STRANGER {
+            return Err(ApiError::malformed("this route takes no body"));
         }
         for (at, limit) in limits.iter().enumerate() {
             // The cast is safe: a frame is at most as large as the body.

@@ -40,6 +40,7 @@ mod jobs;
 mod logs;
 mod merges;
 mod nodes;
+mod open_connections;
 mod openapi;
 mod processor_turns;
 mod queues;
@@ -123,7 +124,7 @@ pub struct ApiConfig {
     pub credentials: Option<Arc<Credentials>>,
     /// Highest number of open connections. Further clients wait until a connection is free. The default is 2048. The
     /// value must exceed `max_long_requests`. Otherwise long requests can take all connections. The last sixteenth is for
-    /// the user of the node and root: others get 429.
+    /// the user of the node and root. Others then get 429, or take the place of an address that has more connections.
     pub max_connections: usize,
     /// Highest number of connections from one remote address. The node answers 429 to further ones. The default is 256.
     /// On this machine, each OS user counts like an address, but the user of the node and root have no limit. An isolated

@@ -21,7 +21,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
@@ -30,6 +30,7 @@ use tracing::{debug, warn};
 use super::App;
 use super::access::{Client, Connection};
 use super::errors::{ApiError, ErrorBody};
+use super::open_connections::OpenConnections;
 use super::processor_turns::ProcessorTurns;
 use super::remotes::{Remotes, Share};
 use super::stream::TimeoutStream;
@@ -83,7 +84,7 @@ pub(super) async fn run(
     let reserve_for_job =
         |user| slots_of_owners.try_reserve(user).zip(Arc::clone(&slots_of_jobs).try_acquire_owned().ok());
     let own_user = rustix::process::geteuid().as_raw();
-    let mut connections = JoinSet::new();
+    let (mut connections, mut limited) = (JoinSet::new(), OpenConnections::default());
     loop {
         let slot = tokio::select! {
             () = stop.cancelled() => break,
@@ -92,7 +93,10 @@ pub(super) async fn run(
         let accepted = loop {
             tokio::select! {
                 () = stop.cancelled() => break None,
-                Some(ended) = connections.join_next() => note_panic(&app, ended),
+                Some(ended) = connections.join_next_with_id() => {
+                    limited.remove(ended.as_ref().map_or_else(JoinError::id, |(id, ())| *id));
+                    note_panic(&app, ended.map(drop));
+                }
                 (accepted, _, _) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))) => break Some(accepted),
             }
         };
@@ -109,7 +113,8 @@ pub(super) async fn run(
                 let slot_of_address = Arc::clone(&share.connections).try_acquire_owned();
                 let job = user.filter(|user| is_isolated_user(*user));
                 let slot_of_jobs = job.map(|user| reserve_for_job(user).ok_or(())).transpose();
-                let (Ok(slot_of_address), Ok(slot_of_jobs), false) = (slot_of_address, slot_of_jobs, is_full) else {
+                let own_slots = slot_of_address.ok().zip(slot_of_jobs.ok());
+                let Some(own_slots) = own_slots.filter(|_| !is_full || limited.make_room_for(&share)) else {
                     refuse(socket);
                     continue;
                 };
@@ -121,10 +126,14 @@ pub(super) async fn run(
                     header_timeout: app.config().header_timeout,
                     stop: stop.clone(),
                 };
-                connections.spawn(async move {
-                    turns.run(server.serve(socket, client, share)).await;
-                    drop((slot, slot_of_address, slot_of_jobs));
+                let serving = server.serve(socket, client, Arc::clone(&share));
+                let task = connections.spawn(async move {
+                    turns.run(serving).await;
+                    drop((slot, own_slots));
                 });
+                if !is_trusted {
+                    limited.add(share, task);
+                }
             }
             Some(Err(error)) => {
                 warn!(%error, "cannot accept a connection of a client; trying again");
@@ -151,7 +160,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn note_panic(app: &App, ended: Result<(), tokio::task::JoinError>) {
+fn note_panic(app: &App, ended: Result<(), JoinError>) {
     if ended.is_err_and(|error| error.is_panic()) {
         app.counts().count_panic();
     }

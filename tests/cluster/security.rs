@@ -979,3 +979,11 @@ async fn start_in_a_control_group_reports_the_program_and_leaves_no_process() {
         threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok()).collect();
     assert_eq!(children.split_whitespace().count(), 1, "only the guard is left: {children}");
 }
+
+#[tokio::test]
+async fn client_without_a_token_gets_no_memory_for_a_body() {
+    let cluster = Cluster::of(1).await;
+    let unfinished = get("/debug/convergence").replace("close", r"close\r\ncontent-length: 9999") + &" ".repeat(99);
+    let Some(answer) = request_of_other_user(&cluster, &unfinished) else { return };
+    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+}

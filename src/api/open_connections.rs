@@ -1,0 +1,58 @@
+//! Makes room for a new client when the node has no free connection, by closing one of the address that has most.
+//!
+//! Otherwise a few addresses could together keep out all others, also an administrator who wants to revoke their token.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::task::{AbortHandle, Id};
+
+use super::remotes::Share;
+
+/// The tasks of all connections that have limits, by their id.
+#[derive(Debug, Default)]
+pub(super) struct OpenConnections(BTreeMap<Id, (Arc<Share>, AbortHandle)>);
+
+impl OpenConnections {
+    /// `share` is that of the client's address or OS user.
+    pub(super) fn add(&mut self, share: Arc<Share>, task: AbortHandle) {
+        self.0.insert(task.id(), (share, task));
+    }
+
+    pub(super) fn remove(&mut self, task: Id) {
+        self.0.remove(&task);
+    }
+
+    /// Closes a connection of the address with most connections, if it has at least two more than `share`. Returns whether it
+    /// has closed one.
+    pub(super) fn make_room_for(&mut self, share: &Arc<Share>) -> bool {
+        let mut tasks: BTreeMap<*const Share, Vec<Id>> = BTreeMap::new();
+        for (id, (share, _)) in &self.0 {
+            tasks.entry(Arc::as_ptr(share)).or_default().push(*id);
+        }
+        let own = tasks.get(&Arc::as_ptr(share)).map_or(0, Vec::len);
+        let most = tasks.into_values().max_by_key(Vec::len).filter(|most| most.len() >= own + 2);
+        let closed = most.and_then(|most| self.0.remove(most.first()?));
+        closed.inspect(|(_, task)| task.abort()).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::JoinSet;
+
+    use super::super::remotes::Remotes;
+    use super::*;
+
+    #[tokio::test]
+    async fn address_with_most_connections_loses_one() {
+        let (mut open, mut tasks) = (OpenConnections::default(), JoinSet::<()>::new());
+        let [eve, bob, ana] = [(); 3].map(|()| Remotes::unlimited());
+        for share in [&eve, &eve, &eve, &bob] {
+            open.add(Arc::clone(share), tasks.spawn(std::future::pending()));
+        }
+        assert!(!open.make_room_for(&eve) && open.make_room_for(&bob));
+        assert!(tasks.join_next().await.unwrap().unwrap_err().is_cancelled());
+        assert!(!open.make_room_for(&bob) && open.make_room_for(&ana) && !open.make_room_for(&ana));
+    }
+}
