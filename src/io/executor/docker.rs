@@ -11,7 +11,6 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,8 +21,8 @@ use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
 use tokio::sync::Notify;
 
+use super::container_files::ContainerFiles;
 use super::pod_marker::PodMarker;
-use super::removal::Removal;
 use super::{Core, Layout, directory_id};
 
 /// Labels of a container. The last three are for people who list the daemon's containers.
@@ -41,9 +40,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// wait if the daemon hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the node deletes files of a container at a time. Its job occupies a slot during the first try.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// An error of Docker can contain a path of any length.
 const MAX_LOGGED_CHARS: usize = 300;
 
@@ -55,12 +51,19 @@ pub(super) struct Docker {
     /// Whether the daemon may have leftover containers.
     may_have_leftovers: AtomicBool,
     check_now: Notify,
+    files: ContainerFiles,
 }
 
 impl Docker {
     /// A connection to the daemon at `socket`, which is not checked yet. Without a socket, there is no daemon.
     pub(super) fn at(socket: Option<PathBuf>) -> Self {
-        Self { socket, client: Mutex::default(), may_have_leftovers: AtomicBool::new(true), check_now: Notify::new() }
+        Self {
+            socket,
+            client: Mutex::default(),
+            may_have_leftovers: AtomicBool::new(true),
+            check_now: Notify::new(),
+            files: ContainerFiles::default(),
+        }
     }
 
     /// The client for the daemon, if the daemon answered the last check.
@@ -136,11 +139,11 @@ impl Docker {
     /// Kills and removes a container. Returns whether it is removed. If not, the next check tries again.
     pub(super) async fn remove(&self, client: &bollard::Docker, container: &str) -> bool {
         let options = RemoveContainerOptions { force: true, v: true, link: false };
-        let removed = match delete_written_files(client, container).await {
-            Ok(()) => call(client.remove_container(container, Some(options))).await,
-            Err(error) => Err(error.into()),
-        };
-        match removed {
+        if !self.files.delete(client, container).await {
+            self.may_have_leftovers.store(true, Ordering::Relaxed);
+            return false;
+        }
+        match call(client.remove_container(container, Some(options))).await {
             Ok(()) => true,
             Err(error) if status_of(&error) == Some(404) => true,
             Err(error) => {
@@ -151,33 +154,6 @@ impl Docker {
             }
         }
     }
-}
-
-/// Empties the top layer and the volumes of a container that runs as an isolated or named user, after ending it.
-///
-/// Docker cannot delete directories that are nested deeper than its limit of open files, and forgets them after its first try.
-///
-/// # Errors
-/// Files are left after [`DELETE_TIMEOUT`]. After other errors, such as a missing permission, Docker deletes the files.
-async fn delete_written_files(client: &bollard::Docker, container: &str) -> io::Result<()> {
-    let Ok(found) = call(client.inspect_container(container, None)).await else { return Ok(()) };
-    if found.host_config.and_then(|config| config.cap_drop).is_none_or(|dropped| dropped.is_empty()) {
-        return Ok(());
-    }
-    if found.state.and_then(|state| state.running) == Some(true) {
-        // If this fails, so does the removal.
-        let _ = call(client.kill_container(container, None)).await;
-    }
-    let layer = found.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
-    // A node gives a container no named volumes. So these belong to this container alone.
-    let volumes = found.mounts.into_iter().flatten().filter(|mount| mount.driver.as_deref() == Some("local"));
-    let dirs: Vec<String> = layer.into_iter().chain(volumes.filter_map(|volume| volume.source)).collect();
-    let empty_all = move || {
-        let mut removal = Removal::within(DELETE_TIMEOUT);
-        let mut errors = dirs.iter().filter_map(|dir| removal.empty(Path::new(dir)).err());
-        errors.find(|error| error.kind() == io::ErrorKind::TimedOut).map_or(Ok(()), Err)
-    };
-    tokio::task::spawn_blocking(empty_all).await?
 }
 
 /// Checks the daemon, and removes containers of pods that no longer run, from this or an earlier start of the node.

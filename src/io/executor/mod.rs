@@ -38,6 +38,7 @@ mod children;
 mod cleanup;
 mod conclusion;
 mod container;
+mod container_files;
 mod docker;
 mod environment;
 mod files;

@@ -95,7 +95,8 @@ struct Level {
 }
 
 impl Removal {
-    fn unlimited() -> Self {
+    /// A removal that deletes everything, however long that takes.
+    pub(super) fn unlimited() -> Self {
         Self { is_allowed: |_| true, deadline: None, files: 0, directories: 0 }
     }
 
