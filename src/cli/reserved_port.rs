@@ -5,14 +5,10 @@
 //! which passes the bytes on.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::ops::Range;
 use std::path::PathBuf;
 
-use tokio::net::{TcpSocket, TcpStream, UnixListener};
-
-/// The ports that `bindresvport(3)` uses.
-const RESERVED_PORTS: Range<u16> = 600..1_024;
+use flockwork::io::reserved_ports::connect_from_reserved_port;
+use tokio::net::UnixListener;
 
 /// Connects to `address`, which is `HOST:PORT`. Returns a Unix socket at which this process can use the connection once.
 ///
@@ -35,19 +31,4 @@ pub(super) async fn connect(address: &str) -> io::Result<PathBuf> {
         }
     });
     Ok(path)
-}
-
-async fn connect_from_reserved_port(address: SocketAddr) -> io::Result<TcpStream> {
-    for port in RESERVED_PORTS {
-        let (socket, own) = match address {
-            SocketAddr::V4(_) => (TcpSocket::new_v4()?, SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))),
-            SocketAddr::V6(_) => (TcpSocket::new_v6()?, SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))),
-        };
-        match socket.bind(own) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
-            Err(error) => return Err(error),
-            Ok(()) => return socket.connect(address).await,
-        }
-    }
-    Err(io::ErrorKind::AddrInUse.into())
 }

@@ -987,3 +987,20 @@ async fn client_without_a_token_gets_no_memory_for_a_body() {
     let Some(answer) = request_of_other_user(&cluster, &unfinished) else { return };
     assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
 }
+
+#[tokio::test]
+async fn node_of_root_calls_again_from_a_reserved_port_if_its_call_is_closed() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("skipped: only root can use reserved ports");
+    }
+    let busy_seed = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let seed = busy_seed.local_addr().unwrap();
+    let is_reserved = async || busy_seed.accept().await.unwrap().1.port() < 1_024;
+    let calls = tokio::time::timeout(seconds(30), async {
+        let first = is_reserved().await;
+        while !is_reserved().await {}
+        first
+    });
+    let (_cluster, is_first_reserved) = tokio::join!(Cluster::with(1, |_| format!("--seed {seed}")), calls);
+    assert_eq!(is_first_reserved, Ok(false));
+}

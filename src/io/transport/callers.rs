@@ -5,13 +5,17 @@
 //!
 //! All nodes of one machine share its loopback addresses, so these have no limit. Instead, other OS users of the machine
 //! than root and the node's own one share as many places as one address.
+//!
+//! A job has the address of its machine, and can take the places of that address at all other nodes. A node that runs as root
+//! then calls again from a reserved port. Such calls have places of their own.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::net::TcpStream;
 
+use crate::io::reserved_ports::RESERVED_PORTS;
 use crate::io::socket_user::user_of_peer;
 
 /// The origin of a connection.
@@ -19,14 +23,19 @@ use crate::io::socket_user::user_of_peer;
 pub(super) enum Caller {
     /// A machine, or a user of this machine who may have nodes of this cluster.
     Address(IpAddr),
+    /// Root on the machine with this address.
+    Root(IpAddr),
     /// Another OS user of this machine.
     OtherUser,
 }
 
 impl Caller {
-    /// Finds out who has opened `stream`, which comes from `ip`.
-    pub(super) fn of(stream: &TcpStream, ip: IpAddr) -> Self {
-        let ip = ip.to_canonical();
+    /// Finds out who has opened `stream`, which comes from `remote`.
+    pub(super) fn of(stream: &TcpStream, remote: SocketAddr) -> Self {
+        let ip = remote.ip().to_canonical();
+        if RESERVED_PORTS.contains(&remote.port()) {
+            return Self::Root(ip);
+        }
         let may_have_nodes = |user| user == 0 || user == rustix::process::geteuid().as_raw();
         // If the kernel does not tell the user, the node relies on the address alone.
         match ip.is_loopback().then(|| user_of_peer(stream)) {
@@ -37,7 +46,7 @@ impl Caller {
 
     fn is_limited(self) -> bool {
         match self {
-            Self::Address(ip) => !ip.is_loopback(),
+            Self::Address(ip) | Self::Root(ip) => !ip.is_loopback(),
             Self::OtherUser => true,
         }
     }
@@ -47,6 +56,8 @@ impl Caller {
 #[derive(Debug)]
 pub(super) struct Callers {
     max_per_caller: usize,
+    /// From this number of connections on, each caller gets only one. So a few callers cannot take all places.
+    crowded_at: usize,
     waiting: Mutex<BTreeMap<Caller, usize>>,
 }
 
@@ -58,9 +69,9 @@ pub(super) struct Place {
 }
 
 impl Callers {
-    /// Allows at most `max_per_caller` connections for each caller.
-    pub(super) fn new(max_per_caller: usize) -> Self {
-        Self { max_per_caller, waiting: Mutex::default() }
+    /// Allows at most `max_per_caller` connections for each caller. `max_in_all` is the number of all places.
+    pub(super) fn new(max_per_caller: usize, max_in_all: usize) -> Self {
+        Self { max_per_caller, crowded_at: max_in_all / 2, waiting: Mutex::default() }
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<Caller, usize>> {
@@ -71,7 +82,8 @@ impl Callers {
     pub(super) fn admit(self: &Arc<Self>, caller: Caller) -> Option<Place> {
         let mut waiting = self.waiting();
         let count = waiting.get(&caller).copied().unwrap_or(0);
-        if count >= self.max_per_caller && caller.is_limited() {
+        let most = if waiting.values().sum::<usize>() < self.crowded_at { self.max_per_caller } else { 1 };
+        if count >= most && caller.is_limited() {
             return None;
         }
         waiting.insert(caller, count + 1);
@@ -97,7 +109,7 @@ mod tests {
 
     #[test]
     fn each_caller_has_its_own_limit() {
-        let callers = Arc::new(Callers::new(2));
+        let callers = Arc::new(Callers::new(2, 64));
         let at = |text: &str| Caller::Address(text.parse().unwrap());
         let (one, other) = (at("10.0.0.1"), at("10.0.0.2"));
         let places = [callers.admit(one), callers.admit(one)];
@@ -111,5 +123,15 @@ mod tests {
         assert!(users[1].is_some() && users[2].is_none());
         drop((local, users));
         assert!(callers.waiting().is_empty());
+    }
+
+    #[test]
+    fn few_machines_cannot_take_all_places() {
+        let callers = Arc::new(Callers::new(8, 64));
+        let machine = |number| IpAddr::from([10, 0, 0, number]);
+        let calls = (0..8).flat_map(|number| [Caller::Address(machine(number)); 8]);
+        let places: Vec<_> = calls.filter_map(|caller| callers.admit(caller)).collect();
+        assert_eq!(places.len(), 4 * 8 + 4);
+        assert!(callers.admit(Caller::Root(machine(0))).is_some());
     }
 }

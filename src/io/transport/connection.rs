@@ -31,6 +31,7 @@ use super::greeted::GreetedAddresses;
 use crate::io::clock;
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
+use crate::io::reserved_ports::connect_from_reserved_port;
 use crate::io::tls::{Encrypted, ExportedKey, FIRST_TLS_BYTE};
 
 /// The longest greeting. This version sends about 150 bytes. Later versions may send more.
@@ -95,6 +96,14 @@ pub(super) enum HandshakeError {
 }
 
 impl HandshakeError {
+    /// Whether a job on this machine may have taken all ports, or all places of this address at the other node (`callers`).
+    fn may_be_caused_by_job(&self) -> bool {
+        use io::ErrorKind::{AddrNotAvailable, BrokenPipe, ConnectionReset};
+        matches!(self, Self::ClosedEarly)
+            || matches!(self, Self::Connect(error) | Self::Io(error)
+                if [AddrNotAvailable, BrokenPipe, ConnectionReset].contains(&error.kind()))
+    }
+
     /// Whether the other machine itself said that no process listens on the port.
     pub(super) fn is_connection_refused(&self) -> bool {
         matches!(self, Self::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused)
@@ -231,8 +240,25 @@ impl Handshake {
             tokio::time::sleep(self.connect_within).await;
             return Err(HandshakeError::Connect(io::ErrorKind::TimedOut.into()));
         }
-        let connecting = timeout(self.connect_within, TcpStream::connect(addr));
-        let connected = connecting.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        match self.call_over(TcpStream::connect(addr), expected, addr).await {
+            Err(first) if first.may_be_caused_by_job() && self.credentials.is_some() => {
+                let second = self.call_over(connect_from_reserved_port(addr), expected, addr).await;
+                // A firewall may refuse such ports, so a failed connection says nothing about the node.
+                second.map_err(|second| if matches!(second, HandshakeError::Connect(_)) { first } else { second })
+            }
+            called => called,
+        }
+    }
+
+    /// Does the handshake on the connection that `connecting` opens.
+    async fn call_over(
+        &self,
+        connecting: impl Future<Output = io::Result<TcpStream>>,
+        expected: Option<NodeId>,
+        addr: SocketAddr,
+    ) -> Result<HandshakeResult, HandshakeError> {
+        let connected =
+            timeout(self.connect_within, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = connected.map_err(HandshakeError::Connect)?;
         let greeting = async {
             let mut channel = self.open(stream, Side::Caller).await?;

@@ -97,7 +97,8 @@ pub struct TransportConfig {
     /// to be accepted.
     pub max_unknown: usize,
     /// The maximum number of such connections from one IP address. Default: 8. Further connections are closed. On this
-    /// machine, the limit holds for all OS users together, except root and the user of the node.
+    /// machine, the limit holds for all OS users together, except root and the user of the node. While half of
+    /// `max_unknown` are open, the limit is 1.
     pub max_unknown_per_address: usize,
     /// The maximum number of connected nodes, counted by the node ids in their `Hello`. Default: 4,096.
     pub max_peers: usize,
@@ -357,7 +358,7 @@ impl Transport {
         let (gossip, gossip_inbox) = mpsc::channel(MAX_QUEUED_GOSSIP);
         let shared = Arc::new(Shared {
             handshake: Handshake::new(&config),
-            callers: Arc::new(Callers::new(config.max_unknown_per_address)),
+            callers: Arc::new(Callers::new(config.max_unknown_per_address, config.max_unknown)),
             config,
             incoming,
             gossip,
@@ -481,7 +482,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
                 }
             }
         };
-        let Some(place) = shared.callers.admit(Caller::of(&stream, remote.ip())) else {
+        let Some(place) = shared.callers.admit(Caller::of(&stream, remote)) else {
             shared.note_refusal(&remote, &"too many connections from there have not sent a `Hello`");
             continue;
         };
