@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 
 /// A semaphore for each key that is in use.
 #[derive(Debug)]
-pub(super) struct Semaphores<Key>(Mutex<BTreeMap<Key, Weak<Semaphore>>>);
+pub(crate) struct Semaphores<Key>(Mutex<BTreeMap<Key, Weak<Semaphore>>>);
 
 impl<Key> Default for Semaphores<Key> {
     fn default() -> Self {
@@ -17,7 +17,7 @@ impl<Key> Default for Semaphores<Key> {
 
 impl<Key: Ord> Semaphores<Key> {
     /// Returns the semaphore of `key`. It is created with this number of permits if nothing uses it yet.
-    pub(super) fn get(&self, key: Key, permits: usize) -> Arc<Semaphore> {
+    pub(crate) fn get(&self, key: Key, permits: usize) -> Arc<Semaphore> {
         let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
         semaphores.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {

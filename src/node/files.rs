@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use super::handle::Handle;
 use crate::io::executor::{FileReader, FileStore, JobInputs};
 use crate::io::machine::DiskSpace;
+use crate::io::semaphores::Semaphores;
 use crate::model::blob::Blob;
 use crate::model::file::{FileContent, FileRef, MAX_INPUT_FILES, MAX_PIECES, PIECE_BYTES, check_path};
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
@@ -41,11 +42,15 @@ const MAX_PARALLEL_FILES: usize = 8;
 /// The number of records that are requested at the same time. Each can be a heavy one.
 const MAX_PARALLEL_LOOKUPS: usize = 32;
 
+/// The same for the inputs of all jobs of one person with a token. So the lookups of others wait behind few heavy ones.
+const MAX_PARALLEL_LOOKUPS_OF_PERSON: usize = 4;
+
 /// Stores and reads files. Cheap to clone. Clones share their limit of parallel requests.
 #[derive(Debug, Clone)]
 pub struct ClusterFiles {
     handle: Handle,
     lookups: Arc<Semaphore>,
+    lookups_of_people: Arc<Semaphores<String>>,
     /// Allows one page of tasks in memory at a time.
     task_list: Arc<Semaphore>,
 }
@@ -53,7 +58,18 @@ pub struct ClusterFiles {
 impl ClusterFiles {
     /// Uses the node behind `handle`.
     pub fn new(handle: Handle) -> Self {
-        Self { handle, lookups: Arc::new(Semaphore::new(MAX_PARALLEL_LOOKUPS)), task_list: Arc::new(Semaphore::new(1)) }
+        Self {
+            handle,
+            lookups: Arc::new(Semaphore::new(MAX_PARALLEL_LOOKUPS)),
+            lookups_of_people: Arc::default(),
+            task_list: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// Returns a clone that uses the limit of the job's owner for lookups.
+    fn for_job(&self, inputs: &JobInputs) -> Self {
+        let Some(person) = inputs.submitted_by.clone() else { return self.clone() };
+        Self { lookups: self.lookups_of_people.get(person, MAX_PARALLEL_LOOKUPS_OF_PERSON), ..self.clone() }
     }
 
     async fn look_up(&self, id: ObjectId) -> Result<JobSnapshot, RequestError> {
@@ -289,7 +305,7 @@ impl FileStore for ClusterFiles {
         name: String,
         inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
-        Box::pin(async move { self.write_input(file, &dir, &name, inputs).await })
+        Box::pin(async move { self.for_job(inputs).write_input(file, &dir, &name, inputs).await })
     }
 
     fn fetch_left<'a>(
@@ -298,7 +314,7 @@ impl FileStore for ClusterFiles {
         dir: PathBuf,
         inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
-        Box::pin(async move { self.write_left(job, &dir, inputs).await })
+        Box::pin(async move { self.for_job(inputs).write_left(job, &dir, inputs).await })
     }
 
     fn store(&self, content: FileReader) -> BoxFuture<'_, Result<FileRef, RequestError>> {

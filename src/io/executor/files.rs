@@ -88,6 +88,8 @@ pub trait FileStore: Debug + Send + Sync {
 /// Counts the input files of one job, with their directories, and follows the threads that create them.
 #[derive(Debug, Default)]
 pub struct JobInputs {
+    /// The field of the job's spec.
+    pub(crate) submitted_by: Option<String>,
     files: AtomicUsize,
     threads: TaskTracker,
     /// Allows one list of the files of an array in memory that is not counted yet.
@@ -141,7 +143,7 @@ pub(super) async fn fetch_inputs(core: &Arc<Core>, pod: &Pod, spec: &Spec) -> Re
     let work_dir = taken.map_err(|_| node_cannot_start("this node is shutting down"))??;
     let files = core.files.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
     let dir = work_dir.own();
-    let inputs = JobInputs::default();
+    let inputs = JobInputs { submitted_by: spec.submitted_by.clone(), ..JobInputs::default() };
     let stored =
         spec.files_in.iter().map(|(path, file)| (path, files.fetch(*file, dir.clone(), path.clone(), &inputs)));
     let left = spec.files_from.iter().map(|(path, job)| (path, files.fetch_left(*job, dir.join(path), &inputs)));
