@@ -55,3 +55,25 @@ fn ids_in(mut file: &File) -> Vec<Pid> {
     let _ = file.rewind().and_then(|()| file.read_to_string(&mut listed));
     pod_cgroups::parse_ids(&listed)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn processes_are_listed_and_killed_without_the_directory() {
+        let (dir, mut child) = (tempfile::tempdir().unwrap(), Command::new("sleep").arg("60").spawn().unwrap());
+        for file in ["cgroup.procs", "cgroup.threads", "cgroup.freeze"] {
+            fs::write(dir.path().join(file), format!("0\n{}\n", child.id())).unwrap();
+        }
+        let group = OpenCgroup::open(dir.path()).unwrap();
+        dir.close().unwrap();
+        assert_eq!([group.threads(), group.threads()], [[Pid::from_child(&child)]; 2]);
+        group.kill();
+        assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL));
+    }
+}

@@ -24,6 +24,7 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -460,8 +461,14 @@ fn move_into_leaf(group: &Path) -> io::Result<()> {
     fs::write(leaf.join("cgroup.procs"), me)
 }
 
+/// Creates a group, unless it exists. Other users can read its files, but not list them.
+///
+/// A job that lists a directory holds its lock for as long as it likes, and `mkdir` waits for that lock.
 pub(super) fn make(dir: &Path) -> io::Result<()> {
-    match fs::create_dir(dir) {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    match fs::DirBuilder::new().mode(0o711).create(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
@@ -540,6 +547,8 @@ fn entry_in(file: &Path, name: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]
@@ -565,6 +574,7 @@ mod tests {
             CgroupLimits { cpu_quota_us: Some(150_000), memory: Memory { bytes: 1 << 20 }, ..CgroupLimits::default() };
         groups.make("pod", bounds).unwrap();
         let written = |name| fs::read_to_string(base.join("pod").join(name)).unwrap();
+        assert_eq!(fs::metadata(base.join("pod")).unwrap().permissions().mode() & 0o066, 0);
         assert_eq!((written("cpu.max"), written("memory.max")), ("150000 100000".into(), "1048576".into()));
 
         fs::create_dir(base.join(OTHER_PEOPLE_GROUP)).unwrap();
