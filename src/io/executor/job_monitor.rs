@@ -11,7 +11,8 @@
 //!
 //! A thread starves if it is runnable, but gets hardly any processor time between two samples. In a paused job, the busy threads
 //! stop first, so the holder of the lock runs at once. The blocked thread may only wait for a slow disk. The monitor cannot
-//! tell, so it kills only if a pause is impossible.
+//! tell, so it kills only if a pause is impossible. It does not find a holder that is blocked itself: that looks like a wait
+//! for a slow file server.
 //!
 //! The monitor has threads of its own, because a job can also delay the creation of threads, and with it the runtime. It needs
 //! control groups of version 2.
