@@ -53,6 +53,7 @@ pub struct ClusterFiles {
     lookups_of_people: Arc<Semaphores<String>>,
     /// Allows one page of tasks in memory at a time.
     task_list: Arc<Semaphore>,
+    task_lists_of_people: Arc<Semaphores<String>>,
 }
 
 impl ClusterFiles {
@@ -62,14 +63,16 @@ impl ClusterFiles {
             handle,
             lookups: Arc::new(Semaphore::new(MAX_PARALLEL_LOOKUPS)),
             lookups_of_people: Arc::default(),
+            task_lists_of_people: Arc::default(),
             task_list: Arc::new(Semaphore::new(1)),
         }
     }
 
-    /// Returns a clone that uses the limit of the job's owner for lookups.
+    /// Returns a clone that uses the limits of the job's owner.
     fn for_job(&self, inputs: &JobInputs) -> Self {
-        let Some(person) = inputs.submitted_by.clone() else { return self.clone() };
-        Self { lookups: self.lookups_of_people.get(person, MAX_PARALLEL_LOOKUPS_OF_PERSON), ..self.clone() }
+        let Some(person) = &inputs.submitted_by else { return self.clone() };
+        let lookups = self.lookups_of_people.get(person.clone(), MAX_PARALLEL_LOOKUPS_OF_PERSON);
+        Self { lookups, task_list: self.task_lists_of_people.get(person.clone(), 1), ..self.clone() }
     }
 
     async fn look_up(&self, id: ObjectId) -> Result<JobSnapshot, RequestError> {
