@@ -33,13 +33,12 @@ impl Caller {
     /// Finds out who has opened `stream`, which comes from `remote`.
     pub(super) fn of(stream: &TcpStream, remote: SocketAddr) -> Self {
         let ip = remote.ip().to_canonical();
-        if RESERVED_PORTS.contains(&remote.port()) {
-            return Self::Root(ip);
-        }
         let may_have_nodes = |user| user == 0 || user == rustix::process::geteuid().as_raw();
         // If the kernel does not tell the user, the node relies on the address alone.
         match ip.is_loopback().then(|| user_of_peer(stream)) {
             Some(Ok(user)) if !user.is_some_and(may_have_nodes) => Self::OtherUser,
+            // The user counts first, because every user may use these ports in some containers.
+            _ if RESERVED_PORTS.contains(&remote.port()) => Self::Root(ip),
             _ => Self::Address(ip),
         }
     }
