@@ -1,4 +1,4 @@
-//! Makes room for a new client when the node has no free connection, by closing one of the address that has most.
+//! Frees a connection for a new client, at the cost of the address with the most connections.
 //!
 //! Otherwise a few addresses could together keep out all others, also an administrator who wants to revoke their token.
 

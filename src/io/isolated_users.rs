@@ -1,4 +1,4 @@
-//! Knows the OS users of isolated jobs and their owners, so that the servers of a node can limit connections by person.
+//! Limits the connections of isolated jobs for each person, by tracking the owner of each isolated OS user.
 //!
 //! Each attempt has a new user. A socket keeps the user who created it, and a job can pass sockets to another job. So with
 //! limits for each OS user alone, one person could hold any number of connections.
@@ -10,8 +10,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::semaphores::Semaphores;
 
-/// The user ids of isolated attempts: the first one, and their number. As many follow for the processes that kill theirs.
-/// systemd lists this range as unused (<https://systemd.io/UIDS-GIDS>).
+/// The user ids of isolated attempts: the first one, and their number. As many ids follow for the helpers that kill
+/// the processes of an attempt. systemd lists this range as unused (<https://systemd.io/UIDS-GIDS>).
 pub(crate) const ISOLATED_USERS: (u32, u32) = (0x7000_0000, 1 << 27);
 
 /// The same for a container in which the first range does not exist. systemd uses this range for services with
@@ -31,7 +31,7 @@ pub(crate) fn is_isolated_user(uid: u32) -> bool {
     range_of(uid).is_some()
 }
 
-/// Whose job has an isolated user.
+/// The owner of the job that has an isolated user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Owner {
     /// The name of a token, or `None` for jobs without one.

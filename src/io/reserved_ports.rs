@@ -1,6 +1,6 @@
 //! Opens connections from the ports below 1024, which only root can use.
 //!
-//! So no job of another person can take these ports, or pretend to be a node with them.
+//! So no job of another person can take these ports, unless the machine lowers `net.ipv4.ip_unprivileged_port_start`.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

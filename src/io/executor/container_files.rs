@@ -1,7 +1,7 @@
 //! Deletes the files that the container of another person has written, before Docker removes the container.
 //!
-//! Docker cannot delete directories that are nested deeper than its limit of open files. After its first try it forgets them, so
-//! the disk would stay full.
+//! Docker cannot delete directories that are nested deeper than its limit of open files. After its first try Docker forgets
+//! them, so the disk would stay full.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -22,7 +22,7 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct ContainerFiles {
     /// The ids of their containers.
     unfinished: Arc<Mutex<BTreeSet<String>>>,
-    /// Lets them use one processor together.
+    /// Lets one of these deletions run at a time.
     turn: Arc<Mutex<()>>,
 }
 

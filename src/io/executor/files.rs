@@ -88,7 +88,7 @@ pub trait FileStore: Debug + Send + Sync {
 /// Counts the input files of one job, with their directories, and follows the threads that create them.
 #[derive(Debug, Default)]
 pub struct JobInputs {
-    /// The field of the job's spec.
+    /// The name of the token with which the job was submitted.
     pub(crate) submitted_by: Option<String>,
     files: AtomicUsize,
     threads: TaskTracker,

@@ -18,6 +18,8 @@ pub(super) struct Freezer {
 }
 
 impl Freezer {
+    /// Starts the thread that carries out the requests.
+    ///
     /// # Errors
     /// No thread can be started.
     pub(super) fn start() -> io::Result<Self> {

@@ -11,8 +11,8 @@
 //!
 //! A thread starves if it is runnable, but gets hardly any processor time between two samples. In a paused job, the busy threads
 //! stop first, so the holder of the lock runs at once. The blocked thread may only wait for a slow disk. The monitor cannot
-//! tell, so it kills only if a pause is impossible. It does not find a holder that is blocked itself: that looks like a wait
-//! for a slow file server.
+//! tell, so it kills only if a pause is impossible. The monitor misses a holder that is blocked itself, because such a thread
+//! looks like one that waits for a slow file server.
 //!
 //! The monitor has threads of its own, because a job can also delay the creation of threads, and with it the runtime. It needs
 //! control groups of version 2.
@@ -30,7 +30,7 @@ use super::open_cgroup::OpenCgroup;
 use super::thread_waits::{self, ThreadState, ThreadWaits};
 use crate::model::id::ObjectId;
 
-/// The time between two samples. Others wait for a lock up to three times as long. A sample reads a file for each thread.
+/// The time between two samples. The monitor needs three samples to pause a job. A sample reads a file for each thread.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// For how many samples a paused job must have had no runnable thread before it continues. Others get their locks in this time.
@@ -56,6 +56,8 @@ pub(super) struct WatchedJob {
 }
 
 impl JobMonitor {
+    /// Starts the threads of the monitor. They sleep while no job is watched.
+    ///
     /// # Errors
     /// No thread can be started.
     pub(super) fn start() -> io::Result<Self> {

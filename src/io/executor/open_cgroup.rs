@@ -20,7 +20,7 @@ pub(super) struct OpenCgroup {
 }
 
 impl OpenCgroup {
-    /// Blocks.
+    /// Opens the files of the group in `dir`. Blocks.
     ///
     /// # Errors
     /// The group does not exist, this node may not change it, or Linux is older than 5.2.

@@ -60,8 +60,8 @@ const MAX_OPEN_PROCESSES: usize = 64;
 /// The name of the group with the groups of other people's pods.
 const OTHER_PEOPLE_GROUP: &str = "others";
 
-/// That group has this part of the default weight for processor time. With the lowest weight, one person could stop the jobs
-/// of all others by keeping the node busy.
+/// The group [`OTHER_PEOPLE_GROUP`] has this part of the default weight for processor time. With the lowest weight, one
+/// person could stop the jobs of all others by keeping the node busy.
 const OTHER_PEOPLE_WEIGHT_DIVISOR: u32 = 4;
 
 /// Makes the control groups of a node's pods.
@@ -79,7 +79,7 @@ pub(super) struct PodCgroups {
 /// Limits for all processes of a group together. Zero or `None` means no limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CgroupLimits {
-    /// See [`cpu_quota_us`].
+    /// The processor time for each period, in microseconds.
     pub(super) cpu_quota_us: Option<i64>,
     pub(super) memory: Memory,
     /// Maximum number of processes and threads.

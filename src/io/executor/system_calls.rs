@@ -8,7 +8,7 @@
 //! | asking for the sockets of the machine, see sock_diag(7) | Before Linux 6.9, all such questions share a lock. The node asks for each client. |
 //! | `prlimit` for another process | A job could make a process of the same user write its memory to a core file. |
 //! | creating a subvolume of Btrfs or bcachefs | A job can make it read-only, and then the node cannot delete it. |
-//! | `SO_LINGER`, which is ignored | A job can leave such a socket to the kernel, which then frees no lost files until the machine restarts. |
+//! | `SO_LINGER`, which is ignored | Such a socket can block the kernel's garbage collector for files until the machine restarts. |
 //! | `clone3`, io_uring, and `socketcall` for sockets and their options | The filter cannot read what these calls do. |
 //!
 //! Docker allows tracing and sock_diag by default, and its profile cannot be extended. So containers get a profile of their own.

@@ -1,6 +1,6 @@
 //! Measures how long threads have waited for a processor, or inside the kernel, from repeated samples of `/proc`.
 //!
-//! The files `status` and `schedstat` are used, because reading `stat` takes a lock that a job can hold.
+//! This module reads `status` and `schedstat`, because reading `stat` takes a lock that a job can hold.
 
 use std::collections::HashMap;
 use std::fs;
@@ -13,7 +13,7 @@ use super::proc_files;
 /// A thread counts as waiting until it has got this much processor time. One time slice is usually shorter.
 const MIN_PROGRESS: Duration = Duration::from_millis(5);
 
-/// What a thread waits for, see proc_pid_status(5).
+/// The state of a thread, see proc_pid_status(5).
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ThreadState {
     /// The thread runs, or waits for a processor.
