@@ -957,11 +957,13 @@ async fn revocation_cancels_jobs_while_the_disk_does_not_answer() {
     // The node cannot open a pipe before it has a reader.
     let next_roster = cluster.node(0).data_dir().join(format!("roster.{}.new", cluster.pid(0)));
     assert!(Command::new("mkfifo").arg(&next_roster).status().unwrap().success());
-    let revoking = tokio::spawn(send_request(cluster.request(0, Method::DELETE, "/v1/tokens/eve")));
+    let revoking = tokio::spawn(cluster.request(0, Method::DELETE, "/v1/tokens/eve").send());
     assert_eq!(cluster.ended(0, &id).await["state"], "cancelled");
     assert!(!revoking.is_finished());
     std::fs::read(&next_roster).unwrap();
-    revoking.await.unwrap();
+    // The write to the pipe fails. It is that of the request, or that of the node's task for the roster.
+    let status = revoking.await.unwrap().unwrap().status().as_u16();
+    assert!(matches!(status, 204 | 507), "{status}");
 }
 
 #[tokio::test]
