@@ -211,3 +211,41 @@ fn fingerprint_of(
     }
     Fingerprint(u64::from_be_bytes(hasher.finalize().as_bytes()[..8].try_into().expect("8 of 32 bytes")))
 }
+
+/// The fixed values are those of all releases. The ring depends on the hash function of `hashring`, and on the bytes that
+/// the standard library's `Hash` writes. If either changes, old and new nodes choose different owners. Do not change the
+/// values then: make `build_ring` compute the old positions.
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::member::NodeInfo;
+    use crate::model::time::Moment;
+
+    /// The ids and weights of five nodes.
+    const NODES: [(u32, u16); 5] = [(1, 1), (0x0d3f_fc68, 1), (0x7306_68ba, 2), (0x994c_55c6, 1), (u32::MAX, 4)];
+
+    fn placement() -> Placement {
+        let member = |(node, weight)| {
+            let info = NodeInfo { weight, ..NodeInfo::sample(node) };
+            (info.node, Member { info, state: MemberState::Alive, since: Moment::START })
+        };
+        Placement::new(&NODES.into_iter().map(member).collect(), 1_024, 3)
+    }
+
+    #[test]
+    fn partitions_have_the_replicas_of_earlier_releases() {
+        let placement = placement();
+        for (partition, places) in [(0, [4, 2, 0]), (1, [1, 4, 2]), (5, [2, 0, 4]), (6, [2, 3, 1]), (1_023, [4, 3, 2])]
+        {
+            let expected = places.map(|place| NodeId(NODES[place].0));
+            assert_eq!(placement.preference_list(Partition(partition)), expected, "partition {partition} has moved");
+        }
+        assert_eq!(placement.fingerprint(), Fingerprint(0x47ea_a39b_2932_466c), "one of all partitions has moved");
+    }
+
+    #[test]
+    fn jobs_have_the_partitions_of_earlier_releases() {
+        let partition = |id| placement().partition_of(ObjectId(id)).0;
+        assert_eq!([0, 0xe655_bae3_56ac_d2cd_1c3f_ea14_9795_5a94, u128::MAX].map(partition), [0, 921, 1_023]);
+    }
+}
