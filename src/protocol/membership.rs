@@ -346,6 +346,9 @@ impl Membership {
             if let Some(accused) = suspected {
                 self.refute(*accused);
             }
+            if !by_link && self.view.contains_key(&probe.from) {
+                self.duplicates.handle_ping_of_member(probe.from);
+            }
             self.send_ack(probe.from, from_addr, *seq, by_link);
             self.probe_if_suspected(now, probe.from);
         } else {

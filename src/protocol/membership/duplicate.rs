@@ -10,11 +10,13 @@
 //! | none of them | the later start |
 //!
 //! - Both processes reach the same result, because they ask the same members.
+//! - A member pings the process that it follows, and reports the generation of that process. Two starts within one second
+//!   have the same generation. Then the member follows the process that got its ping.
 //! - A process that answers neither directly nor to a member has ended. Most such processes are earlier starts of this
 //!   node at another address, which gossip still mentions.
 //! - A process that has started does not join before this is decided.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -50,11 +52,20 @@ pub(super) struct Duplicates {
     own: ProcessStart,
     others: BTreeMap<ProcessStart, Process>,
     /// The start that each asked member follows, and the round in which the member answered.
-    followed: BTreeMap<NodeId, (Generation, u32)>,
+    followed: BTreeMap<NodeId, (Followed, u32)>,
+    /// The members that have pinged this process in this round.
+    pinged_by: BTreeSet<NodeId>,
     round: u32,
     asked_at: Option<Moment>,
     /// The number of the last question to the members.
     seq: u64,
+}
+
+/// The process that a member follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Followed {
+    Own,
+    Other(Generation),
 }
 
 #[derive(Debug, Default)]
@@ -92,7 +103,8 @@ pub(super) enum Role {
 
 impl Duplicates {
     pub(super) fn new(own: ProcessStart) -> Self {
-        Self { own, others: BTreeMap::new(), followed: BTreeMap::new(), round: 0, asked_at: None, seq: 0 }
+        let (others, followed, pinged_by) = Default::default();
+        Self { own, others, followed, pinged_by, round: 0, asked_at: None, seq: 0 }
     }
 
     /// Adds a process that is known from gossip or from its own packet. Returns whether the process was unknown.
@@ -129,14 +141,23 @@ impl Duplicates {
         }
     }
 
+    /// Notes that a member has sent a ping to the address of this process.
+    pub(super) fn handle_ping_of_member(&mut self, member: NodeId) {
+        if self.asked_at.is_some() {
+            self.pinged_by.insert(member);
+        }
+    }
+
     /// Handles the report of `member` that the process it follows has answered with this generation.
     pub(super) fn handle_followed(&mut self, member: NodeId, seq: u64, generation: Generation) {
-        if seq == self.seq {
-            self.followed.insert(member, (generation, self.round));
+        let is_current = seq == self.seq;
+        // The pings of earlier rounds are forgotten, so a late report with this generation proves no other process.
+        let is_own = generation == self.own.0 && (!is_current || self.pinged_by.contains(&member));
+        if is_current {
+            let followed = if is_own { Followed::Own } else { Followed::Other(generation) };
+            self.followed.insert(member, (followed, self.round));
         }
-        if generation != self.own.0
-            && let Some((_, process)) = self.others.iter_mut().find(|(start, _)| start.0 == generation)
-        {
+        if !is_own && let Some((_, process)) = self.others.iter_mut().find(|(start, _)| start.0 == generation) {
             (process.answered, process.silences) = (true, 0);
         }
     }
@@ -160,6 +181,7 @@ impl Duplicates {
     ) -> Vec<(SocketAddr, u64)> {
         (self.asked_at, self.seq) = (Some(now), seq);
         self.round += 1;
+        self.pinged_by.clear();
         let round = self.round;
         self.followed.retain(|_, (_, answered_in)| *answered_in + MIN_ROUNDS >= round);
         let mut questions = Vec::new();
@@ -178,9 +200,9 @@ impl Duplicates {
         let active = || self.others.iter().filter(|(_, process)| !process.has_ended());
         let running = || active().filter(|(_, process)| process.is_running());
         let Some(rounds) = active().map(|(_, process)| process.rounds).min() else { return Role::Alone };
-        let follows_own = self.followed.values().any(|(generation, _)| *generation == self.own.0);
-        let followed =
-            running().find(|(start, _)| self.followed.values().any(|(generation, _)| *generation == start.0));
+        let is_followed = |process: Followed| self.followed.values().any(|(followed, _)| *followed == process);
+        let follows_own = is_followed(Followed::Own);
+        let followed = running().find(|(start, _)| is_followed(Followed::Other(start.0)));
         let Some((other, _)) = followed.or_else(|| running().next()) else { return Role::Undecided(None) };
         let min_rounds = if follows_own || followed.is_some() { MIN_ROUNDS } else { MAX_ROUNDS };
         let own_stops = match (follows_own, followed.is_some()) {

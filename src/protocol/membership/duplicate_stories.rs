@@ -109,6 +109,25 @@ fn copy_started_while_the_original_was_down_becomes_the_member() {
 }
 
 #[test]
+fn copy_with_the_generation_of_the_serving_node_stops() {
+    for_each_seed("copy_with_the_generation_of_the_serving_node_stops", 20, |seed| {
+        let mut world = World::running(seed, 5);
+        world.crash(1);
+        let twin = copy_of(&mut world, 1);
+        world.hosts[1].set_generation(500);
+        // The process that serves has the lower address, or the higher one.
+        let (first, second) = if seed % 2 == 0 { (1, twin) } else { (twin, 1) };
+        world.start(first);
+        ensure(run_and_stop(&mut world, secs(10)).is_empty(), "the first process must not stop")?;
+        world.start(second);
+        let stopped = run_and_stop(&mut world, secs(12));
+        ensure(stopped == [second], &format!("n{second} stops, and not {stopped:?}"))?;
+        check_serves(&mut world, first)?;
+        check_followed(&mut world, &[0, 2, 3, 4], first)
+    });
+}
+
+#[test]
 fn one_of_two_copies_that_start_together_stops() {
     for_each_seed("one_of_two_copies_that_start_together_stops", 30, |seed| {
         let mut world = World::running(seed, 5);
