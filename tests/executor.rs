@@ -5,6 +5,9 @@
     reason = "tests panic on unexpected values, and may read the clock"
 )]
 
+#[path = "common/skip.rs"]
+mod skip;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -27,6 +30,8 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
+
+use self::skip::skip;
 
 /// A test that waits longer than this has failed.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -306,7 +311,7 @@ async fn job_runs_as_the_user_of_the_spec() {
     let (end, ..) = test.run(of("surely-nobody-here", "id")).await;
     assert_could_not_start(&end, 126, "there is no user");
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped the rest: only root can start processes as another user");
+        skip("in part, because only root can start processes as another user");
         return;
     }
     let script = "id -u; id -g; id -G; echo mine > file && cat file; echo 42 > $FLOCKWORK_RESULT_FILE";

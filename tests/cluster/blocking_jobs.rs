@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::docker::{Docker, IMAGE};
 use crate::processes::{long_sleep, sleepers, wait_for_one};
+use crate::skip::skip;
 use crate::{eventually, seconds};
 
 /// C source of a program that stays blocked in the kernel until its input ends, like one that waits for a lock.
@@ -26,7 +27,7 @@ async fn assert_paused_and_resumed(cluster: &Cluster, mut spec: Value) {
     let (_, nodes) = cluster.get(0, "/v1/nodes").await;
     let can_pause = rustix::process::geteuid().is_root() && OwnGroups::of_this_process().unified.is_some();
     if !can_pause || nodes["nodes"][0]["labels"]["limits"] != "enforced" {
-        return eprintln!("skipped: this needs root, and control groups of version 2");
+        return skip("this needs root, and control groups of version 2");
     }
     let sleep = long_sleep();
     let script =

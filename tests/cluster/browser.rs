@@ -4,7 +4,6 @@
 //! - [`Browser::check_messages`] fails if the page has caused an exception, an error message, or a violation of the
 //!   content security policy.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
 use crate::docker::find;
+use crate::skip::skip;
 use crate::{eventually, seconds};
 
 /// Longest time for one request to the browser.
@@ -58,10 +58,7 @@ impl Browser {
     /// Starts Chromium. Returns `None` and prints so if it is not installed.
     pub async fn start() -> Option<Self> {
         if find("chromium").is_none() {
-            // Unlike `eprintln!`, this is also printed if the test succeeds.
-            let mut uncaptured = std::io::stderr();
-            writeln!(uncaptured, "skipped: no test of the web console without Chromium: apt-get install chromium")
-                .unwrap();
+            skip("Chromium is not installed: apt-get install chromium");
             return None;
         }
         let profile = TempDir::new().unwrap();

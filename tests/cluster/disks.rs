@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, send_request, text};
 use crate::processes::{long_sleep, wait_for_one};
+use crate::skip::skip;
 use crate::{eventually, seconds};
 
 /// C source of a library that makes `fsync` and `fdatasync` fail while the file `$FAIL_SYNC_WHILE` exists.
@@ -44,7 +45,7 @@ impl TinyDisk {
         let disk = Self::under(&cluster.node(node).data_dir(), size);
         match disk {
             Some(_) => cluster.restart(&[node]).await,
-            None => eprintln!("skipped: only root can mount a small disk"),
+            None => skip("only root can mount a small disk"),
         }
         disk
     }

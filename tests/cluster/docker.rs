@@ -14,6 +14,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, kill_process_
 use tempfile::TempDir;
 
 use crate::processes;
+use crate::skip::skip;
 
 /// The image that each daemon has. It contains only busybox.
 pub const IMAGE: &str = "box:1";
@@ -33,7 +34,7 @@ impl Docker {
         match Self::try_start() {
             Ok(docker) => Some(docker),
             Err(why) => {
-                eprintln!("skipped: cannot start a Docker daemon: {why}");
+                skip(format!("cannot start a Docker daemon: {why}"));
                 None
             }
         }

@@ -12,6 +12,7 @@ use tokio::process::Command;
 use crate::cluster::{Cluster, last_attempt};
 use crate::processes::signal;
 use crate::program::{CommandResult, Running, program};
+use crate::skip::skip;
 use crate::{eventually, seconds};
 
 const FLOCKWORK: &str = env!("CARGO_BIN_EXE_flockwork");
@@ -63,7 +64,7 @@ fn write_script(path: &Path, text: &str) {
 fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        eprintln!("skipped in part: only a node that runs as root can run jobs of other users");
+        skip("in part, because only a node that runs as root can run jobs of other users");
     }
     is_root
 }
@@ -161,7 +162,7 @@ async fn job_has_no_terminal_even_if_its_node_has_one() {
     let begin = |command: &str| format!("exec script --quiet --command \"{command}\" /dev/null");
     let tried = Command::new("sh").args(["-c", &begin(": < /dev/tty && echo has one")]).output().await.unwrap();
     if !String::from_utf8_lossy(&tried.stdout).contains("has one") {
-        eprintln!("skipped: there is no program `script` that makes a terminal: {tried:?}");
+        skip(format!("there is no program `script` that makes a terminal: {tried:?}"));
         return;
     }
     let node = SingleNode::start(&begin("$0 $* 2> /dev/null; true")).await;
@@ -178,7 +179,7 @@ async fn node_files_are_private_and_jobs_of_other_users_work() {
     let start = "umask 077; mkdir -p data/pods; chmod 755 data data/pods; umask 000; exec \"$0\" \"$@\"";
     let node = SingleNode::start(start).await;
     node.run(&["--", "echo", "private"]).await.success();
-    let passage = if is_root() { 0o711 } else { 0o700 };
+    let passage = if rustix::process::geteuid().is_root() { 0o711 } else { 0o700 };
     let data = node.dir.path().join("data");
     let mut seen = 0;
     let mut paths: Vec<PathBuf> = vec![data.clone()];
@@ -218,7 +219,7 @@ async fn node_as_process_1_reaps_orphaned_processes() {
     let unshare = "unshare --pid --fork --mount-proc --kill-child";
     let tried = Command::new("sh").args(["-c", &format!("{unshare} true")]).output().await.unwrap();
     if !tried.status.success() {
-        eprintln!("skipped: this test cannot make a process namespace: {}", String::from_utf8_lossy(&tried.stderr));
+        skip(format!("this test cannot make a process namespace: {}", String::from_utf8_lossy(&tried.stderr)));
         return;
     }
     let node = SingleNode::start(&format!("exec {unshare} \"$0\" \"$@\"")).await;

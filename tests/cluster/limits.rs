@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::processes::{long_sleep, sleepers, wait_for_one, wait_until_gone};
+use crate::skip::skip;
 use crate::{eventually, seconds};
 
 /// Starts a cluster of one node. If the node cannot enforce limits, it prints the reason and returns `None`.
@@ -20,7 +21,7 @@ async fn cluster_with_limits() -> Option<Cluster> {
         .lines()
         .find(|line| line.contains("cannot make control groups"))
         .unwrap_or_else(|| panic!("no reason in the log: {log}"));
-    eprintln!("skipped: this node cannot make control groups: {why}");
+    skip(format!("this node cannot make control groups: {why}"));
     None
 }
 
@@ -49,7 +50,7 @@ async fn memory_limit_applies_to_all_processes_of_a_job_together() {
 #[tokio::test]
 async fn process_limit_for_root_is_enforced_or_reported_as_ineffective() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: this test needs root; for other users the kernel enforces the limit");
+        skip("this test needs root; for other users the kernel enforces the limit");
         return;
     }
     let is_strict = cluster_with_limits().await.is_some();
@@ -75,7 +76,7 @@ async fn cpu_limit_is_enforced() {
     let job = cluster.ended(0, &id).await;
     let used = &job["attempts"][0]["usage"]["cpu_ms"];
     if *used == Value::Null {
-        eprintln!("skipped: this machine does not count the CPU time of cgroups");
+        skip("this machine does not count the CPU time of cgroups");
         return;
     }
     let used = used.as_u64().unwrap();

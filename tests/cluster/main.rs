@@ -18,6 +18,8 @@ mod cluster;
 mod docker;
 mod processes;
 mod program;
+#[path = "../common/skip.rs"]
+mod skip;
 
 mod arrays;
 mod autoscaling;

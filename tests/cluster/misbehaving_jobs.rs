@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::cluster::Cluster;
 use crate::processes::{long_sleep, sleepers, wait_until_gone};
 use crate::seconds;
+use crate::skip::skip;
 
 /// A cluster of one node, with a job, the neighbour, that prints the time every 100 ms.
 struct NodeWithNeighbour {
@@ -48,7 +49,7 @@ impl NodeWithNeighbour {
 #[tokio::test]
 async fn fork_bomb_is_stopped_by_its_process_limit() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can run the fork bomb as a user without other processes");
+        skip("only root can run the fork bomb as a user without other processes");
         return;
     }
     let node = NodeWithNeighbour::start().await;
@@ -122,7 +123,7 @@ async fn address_space_limit_is_enforced() {
 #[tokio::test]
 async fn jobs_that_lock_their_output_do_not_block_the_node() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can run jobs as other users");
+        skip("only root can run jobs as other users");
         return;
     }
     let node = NodeWithNeighbour::start().await;

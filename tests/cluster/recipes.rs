@@ -4,6 +4,7 @@ use std::path::Path;
 
 use crate::cluster::Cluster;
 use crate::program::{Running, program_at};
+use crate::skip::skip;
 use crate::slurm::Site;
 
 #[tokio::test]
@@ -30,7 +31,7 @@ async fn slurm_array_and_its_summary_run_unchanged() {
 #[tokio::test]
 async fn makefile_builds_its_pages_on_all_nodes() {
     if std::process::Command::new("make").arg("--version").output().is_err() {
-        eprintln!("skipped: make is not installed");
+        skip("make is not installed");
         return;
     }
     let cluster = Cluster::of(2).await;

@@ -20,6 +20,7 @@ use tokio::net::TcpStream;
 
 use crate::cluster::{Cluster, last_attempt, send_request, text};
 use crate::disks::TinyDisk;
+use crate::skip::skip;
 use crate::{eventually, seconds};
 
 /// Exit codes of `flockwork node`: the arguments are invalid, or the cluster refuses the node.
@@ -32,7 +33,7 @@ const OTHER_USER: u32 = 65_534;
 /// Sends a request as another OS user, and returns the answer. Returns `None` if only root could do so.
 fn request_of_other_user(cluster: &Cluster, request: &str) -> Option<String> {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can send requests as another OS user");
+        skip("only root can send requests as another OS user");
         return None;
     }
     let (host, port) = cluster.node(0).http_addr().rsplit_once(':').unwrap();
@@ -209,7 +210,7 @@ async fn people_can_change_only_their_own_jobs() {
 #[tokio::test]
 async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can run jobs as other OS users");
+        skip("only root can run jobs as other OS users");
         return;
     }
     let cluster = Cluster::of(1).await;
@@ -299,7 +300,7 @@ async fn last_free_disk_space_is_for_administrators() {
 async fn other_os_users_cannot_keep_a_node_apart() {
     let mut cluster = Cluster::of(2).await;
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can open connections as another OS user");
+        skip("only root can open connections as another OS user");
         return;
     }
     cluster.kill(1).await;
@@ -513,7 +514,7 @@ async fn both_sides_of_a_network_partition_can_revoke_nodes_and_create_tokens() 
 async fn input_and_output_of_jobs_are_encrypted_on_the_network() {
     let every_protocol = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
     let Ok(network) = Socket::new(Domain::PACKET, Type::RAW, Some(every_protocol)) else {
-        eprintln!("skipped: only root can read the packets of the machine");
+        skip("only root can read the packets of the machine");
         return;
     };
     let cluster = Cluster::of(2).await;
@@ -628,7 +629,7 @@ async fn person_with_too_many_unfinished_jobs_is_refused_and_others_are_not() {
 async fn processes_that_a_job_gives_to_its_node_are_reaped() {
     let python = Path::new("/usr/bin/python3");
     if !rustix::process::geteuid().is_root() || !python.exists() {
-        return eprintln!("skipped: this test needs root and {}", python.display());
+        return skip(format!("this test needs root and {}", python.display()));
     }
     let cluster = Cluster::of(1).await;
     let (call, flags) = (libc::SYS_clone, libc::CLONE_PARENT | libc::SIGCHLD);
@@ -714,7 +715,7 @@ fn public_dir() -> tempfile::TempDir {
 #[tokio::test]
 async fn jobs_use_no_programs_that_the_job_of_another_person_has_planted() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can run jobs as other OS users");
+        skip("only root can run jobs as other OS users");
         return;
     }
     let cluster = Cluster::of(1).await;
@@ -743,7 +744,7 @@ async fn jobs_use_no_programs_that_the_job_of_another_person_has_planted() {
 #[tokio::test]
 async fn no_other_program_can_answer_for_localhost_and_get_the_rights_of_the_user() {
     if std::net::TcpListener::bind("[::1]:0").is_err() {
-        eprintln!("skipped: this machine has no IPv6");
+        skip("this machine has no IPv6");
         return;
     }
     let mut cluster = Cluster::of(1).await;
@@ -788,7 +789,7 @@ async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
 #[tokio::test]
 async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_processes() {
     if !Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|ran| ran.status.success()) {
-        eprintln!("skipped: this user may not create namespaces");
+        skip("this user may not create namespaces");
         return;
     }
     let cluster = Cluster::of(1).await;
@@ -852,7 +853,7 @@ async fn node_works_for_administrators_while_a_job_fills_its_disk() {
 #[tokio::test]
 async fn job_cannot_read_other_processes_of_its_os_user() {
     if !rustix::process::geteuid().is_root() || !has_landlock() {
-        eprintln!("skipped: this needs root, and Linux 5.19 with Landlock");
+        skip("this needs root, and Linux 5.19 with Landlock");
         return;
     }
     let cluster = Cluster::of(1).await;
@@ -932,7 +933,7 @@ fn root_reaches_its_node_when_no_port_is_free() {
         command
     };
     if !in_own_network().args(["ip", "link"]).output().is_ok_and(|ran| ran.status.success()) {
-        return eprintln!("skipped: this needs `ip`, and the right to create namespaces");
+        return skip("this needs `ip`, and the right to create namespaces");
     }
     let home = tempfile::tempdir().unwrap();
     // The node has the only port that the kernel may give to clients.
@@ -993,7 +994,7 @@ async fn client_without_a_token_gets_no_memory_for_a_body() {
 #[tokio::test]
 async fn node_of_root_calls_again_from_a_reserved_port_if_its_call_is_closed() {
     if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: only root can use reserved ports");
+        return skip("only root can use reserved ports");
     }
     let busy_seed = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let seed = busy_seed.local_addr().unwrap();

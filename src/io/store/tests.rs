@@ -1,5 +1,8 @@
 //! Tests the store with killed processes, damaged files, full disks and directories that are in use.
 
+#[path = "../../../tests/common/skip.rs"]
+mod skip;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -11,6 +14,7 @@ use std::sync::mpsc::{Receiver, channel};
 use rusqlite::Connection;
 use tempfile::TempDir;
 
+use self::skip::skip;
 use super::*;
 use crate::model::blob::Blob;
 use crate::model::features::FEATURE_LEVEL;
@@ -477,7 +481,7 @@ impl Drop for TinyDisk {
 #[test]
 fn commits_fail_on_a_full_disk_and_succeed_when_space_is_free() {
     let Some(disk) = TinyDisk::mount("5m") else {
-        eprintln!("skipped: only root can mount a file system");
+        skip("only root can mount a file system");
         return;
     };
     let dir = disk.0.path();
