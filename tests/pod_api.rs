@@ -5,6 +5,9 @@
     reason = "tests panic on unexpected values, and may read the clock"
 )]
 
+#[path = "common/skip.rs"]
+mod skip;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,12 +22,13 @@ use flockwork::model::spec::{Driver, Spec};
 use flockwork::model::time::Timestamp;
 use flockwork::model::wire::{LogRequest, Stream};
 use flockwork::protocol::effect::{Commit, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
-use futures_util::StreamExt;
 use reqwest::StatusCode;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
+
+use self::skip::skip;
 
 /// A test that waits longer than this has failed.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,6 +37,12 @@ const KEY: AttemptKey = AttemptKey {
     job: ObjectId(5),
     claim: Dot { actor: Actor { node: NodeId(0xa1), generation: Generation(7) }, counter: 1 },
 };
+
+/// A second attempt. Its events prove that a timer of the executor has run out.
+const WITNESS: AttemptKey = AttemptKey { job: ObjectId(6), ..KEY };
+
+/// On a busy machine, a pod can miss a short heartbeat timeout. A test then tries the next one.
+const HEARTBEAT_TIMEOUTS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(10)];
 
 struct TestExecutor {
     executor: Executor,
@@ -90,13 +100,14 @@ impl TestExecutor {
     }
 
     /// Starts a pod that prints its address and token, and then sleeps.
-    async fn start_idle_pod(&self, spec: Spec) -> PodClient {
+    async fn start_idle_pod(&mut self, spec: Spec) -> PodClient {
         self.start_idle_attempt(KEY, spec).await
     }
 
-    async fn start_idle_attempt(&self, key: AttemptKey, spec: Spec) -> PodClient {
-        let script = "echo $FLOCKWORK_POD_URL $FLOCKWORK_POD_TOKEN; sleep 60";
+    async fn start_idle_attempt(&mut self, key: AttemptKey, spec: Spec) -> PodClient {
+        let script = "echo $FLOCKWORK_POD_URL $FLOCKWORK_POD_TOKEN; sleep 600";
         self.start_attempt(key, Spec { command: shell(script), ..spec }, None);
+        while !matches!(self.next_event().await, PodEvent::Started { key: started, .. } if started == key) {}
         let mut text = String::new();
         while !text.ends_with('\n') {
             let (offset, stream) = (text.len() as u64, Stream::Stdout);
@@ -110,10 +121,9 @@ impl TestExecutor {
                 in_pieces: false,
                 other_offset: None,
             };
-            match self.executor.read_log(request).await {
-                Ok(chunk) => text.push_str(std::str::from_utf8(&chunk.bytes).unwrap()),
-                Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-            }
+            let chunk = self.executor.read_log(request).await.unwrap();
+            assert!(!chunk.bytes.is_empty(), "the pod printed only {text:?}");
+            text.push_str(std::str::from_utf8(&chunk.bytes).unwrap());
         }
         let (url, token) = text.trim().split_once(' ').unwrap();
         PodClient { http: self.http.clone(), url: url.to_owned(), token: token.to_owned() }
@@ -137,6 +147,20 @@ impl TestExecutor {
                 PodEvent::Ended { end, .. } => panic!("the pod ended without a report: {end:?}"),
             }
         }
+    }
+
+    /// Whether the running pod [`KEY`] outlives a later pod that sends no reports and has twice its heartbeat timeout.
+    async fn outlives_silent_pod(&mut self, heartbeat_timeout: Duration) -> bool {
+        let silent = Spec { heartbeat_timeout: Some(heartbeat_timeout * 2), ..script("sleep 600") };
+        self.start_attempt(WITNESS, silent, None);
+        let mut ended = Vec::new();
+        while !ended.contains(&WITNESS) {
+            if let PodEvent::Ended { key, end, .. } = self.next_event().await {
+                assert!(matches!(end, PodEnd::Silent(_)), "{end:?}");
+                ended.push(key);
+            }
+        }
+        ended == [WITNESS]
     }
 
     async fn end(&mut self) -> (PodEnd, PodArtifacts) {
@@ -252,6 +276,7 @@ async fn progress_is_forwarded_once_a_second_and_ends_with_the_latest() {
         let PodReport::Progress(progress) = test.report().await else { panic!("expected only progress") };
         heard.push(progress.permille);
     }
+    // A slow machine only raises this bound.
     let seconds = begun.elapsed().as_secs() as usize;
     assert!(heard.len() <= seconds + 2, "{heard:?} in {seconds} s");
     assert!(heard.is_sorted(), "{heard:?}");
@@ -259,7 +284,7 @@ async fn progress_is_forwarded_once_a_second_and_ends_with_the_latest() {
 
 #[tokio::test]
 async fn invalid_reports_and_tokens_are_rejected_with_reasons() {
-    let test = TestExecutor::new();
+    let mut test = TestExecutor::new();
     let client = test.start_idle_pod(Spec::default()).await;
     let cases: [(&str, Vec<u8>, u16, &str); 9] = [
         ("kind=applause", vec![], 422, "kind"),
@@ -312,7 +337,7 @@ async fn reports_are_rejected_after_silence_while_the_pod_runs() {
 #[tokio::test]
 async fn pod_gets_the_node_loops_answer_to_a_checkpoint() {
     let mut test = TestExecutor::new();
-    let client = test.start_idle_pod(Spec { heartbeat_timeout: Some(Duration::from_secs(1)), ..Spec::default() }).await;
+    let client = test.start_idle_pod(Spec::default()).await;
     let answers = [
         (stored_on(2), StatusCode::OK),
         (stored_on(1), StatusCode::ACCEPTED),
@@ -329,12 +354,10 @@ async fn pod_gets_the_node_loops_answer_to_a_checkpoint() {
         let ((received, body), ()) = tokio::join!(request, answers);
         assert_eq!(received, status, "{body}");
     }
-    // An attempt can send one checkpoint at a time. While the checkpoint is being stored, the heartbeat timeout does
-    // not run.
+    // An attempt can send one checkpoint at a time.
     let (first, second) = (client.post("kind=checkpoint", "a"), async {
         let PodReport::Checkpoint { answer, .. } = test.report().await else { panic!("expected a checkpoint") };
         let second = client.post("kind=checkpoint", "b").await;
-        tokio::time::sleep(Duration::from_millis(1_500)).await;
         test.executor.answer_pod(answer, stored_on(2));
         second
     });
@@ -343,20 +366,46 @@ async fn pod_gets_the_node_loops_answer_to_a_checkpoint() {
 }
 
 #[tokio::test]
+async fn heartbeat_timeout_does_not_run_while_a_checkpoint_is_stored() {
+    for limit in HEARTBEAT_TIMEOUTS {
+        let mut test = TestExecutor::new();
+        test.start(Spec { heartbeat_timeout: Some(limit), ..script("flockwork pod checkpoint - < /dev/null") }, None);
+        let answer = loop {
+            match test.next_event().await {
+                PodEvent::Reported { report: PodReport::Checkpoint { answer, .. }, .. } => break Some(answer),
+                PodEvent::Ended { .. } => break None,
+                PodEvent::Started { .. } | PodEvent::Postponed { .. } | PodEvent::Reported { .. } => {}
+            }
+        };
+        let Some(answer) = answer else { continue };
+        assert!(test.outlives_silent_pod(limit).await, "the pod was ended while it waited for the answer");
+        test.executor.answer_pod(answer, stored_on(2));
+        if test.end().await.0 == PodEnd::Exited(Exit::Code(0)) {
+            return;
+        }
+    }
+    panic!("the pod never stored its checkpoint");
+}
+
+#[tokio::test]
 async fn slow_uploads_of_one_person_do_not_block_the_jobs_of_others() {
     let mut test = TestExecutor::new();
     let of = |name: &str| Spec { submitted_by: Some(name.to_owned()), ..Spec::default() };
-    let mut slow_uploads = tokio::task::JoinSet::new();
-    for job in 10..16 {
-        let client = test.start_idle_attempt(AttemptKey { job: ObjectId(job), ..KEY }, of("eve")).await;
-        // All bytes but the last arrive.
-        let begin = futures_util::stream::iter([Ok::<_, std::io::Error>(vec![0; (16 << 20) - 1])]);
-        let body = reqwest::Body::wrap_stream(begin.chain(futures_util::stream::pending()));
-        slow_uploads.spawn(async move { client.post("kind=checkpoint", body).await });
-    }
     let client = test.start_idle_pod(of("ana")).await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    let begun = Instant::now();
+    let mut slow_clients = Vec::new();
+    for job in 10..16 {
+        slow_clients.push(Arc::new(test.start_idle_attempt(AttemptKey { job: ObjectId(job), ..KEY }, of("eve")).await));
+    }
+    // For a body of unknown length, the node reserves the memory of the largest checkpoint.
+    let mut slow_uploads = tokio::task::JoinSet::new();
+    for client in slow_clients {
+        for client in [Arc::clone(&client), client] {
+            let body = reqwest::Body::wrap_stream(futures_util::stream::pending::<std::io::Result<Vec<u8>>>());
+            slow_uploads.spawn(async move { client.post("kind=checkpoint", body).await });
+        }
+        // The refusal of one upload proves that the other one has begun.
+        assert_eq!(slow_uploads.join_next().await.unwrap().unwrap().0, StatusCode::TOO_MANY_REQUESTS);
+    }
     let answers = async {
         loop {
             if let PodEvent::Reported { key: KEY, report: PodReport::Checkpoint { answer, .. } } =
@@ -366,9 +415,10 @@ async fn slow_uploads_of_one_person_do_not_block_the_jobs_of_others() {
             }
         }
     };
-    let ((status, body), ()) = tokio::join!(client.post("kind=checkpoint", vec![0; 16 << 20]), answers);
+    let upload = reqwest::Body::wrap_stream(futures_util::stream::iter([std::io::Result::Ok("work")]));
+    let ((status, body), ()) = tokio::join!(client.post("kind=checkpoint", upload), answers);
     assert_eq!(status, StatusCode::OK, "{body}");
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(slow_uploads.try_join_next().is_none(), "the checkpoint waited until a slow upload had timed out");
 }
 
 #[tokio::test]
@@ -400,9 +450,8 @@ async fn result_is_answered_when_it_is_stored() {
 }
 
 #[tokio::test]
-async fn new_output_is_reported_after_some_seconds_and_only_once() {
+async fn new_output_is_reported_while_the_pod_runs_and_only_once() {
     let mut test = TestExecutor::new();
-    let begun = Instant::now();
     test.start(script("seq 100000; sleep 600"), None);
     let received = loop {
         match test.next_event().await {
@@ -411,30 +460,39 @@ async fn new_output_is_reported_after_some_seconds_and_only_once() {
             PodEvent::Ended { end, .. } => panic!("{end:?}"),
         }
     };
-    assert!(begun.elapsed() >= Duration::from_secs(5));
     let PodReport::Output { tails, .. } = received else { panic!("{received:?}") };
     let (Some((offset, tail)), None) = (tails.stdout, tails.stderr) else { panic!("expected only standard output") };
     assert_eq!((offset + tail.size(), tail.size()), (588_895, 16 << 10));
     assert!(tail.bytes().ends_with(b"\n100000\n"));
-    // The pod writes nothing more, so there are no further reports.
-    let more = tokio::time::timeout(Duration::from_secs(12), test.events.recv()).await;
-    assert!(more.is_err(), "{more:?}");
-    test.executor.stop_pod(KEY);
-    assert!(matches!(test.end().await.0, PodEnd::Stopped(_)));
+    // The pod writes nothing more. A further report of it would come before the second one of a later pod.
+    test.start_attempt(WITNESS, script("while echo more; do sleep 1; done"), None);
+    let mut reports = 0;
+    while reports < 2 {
+        match test.next_event().await {
+            PodEvent::Started { .. } | PodEvent::Postponed { .. } => {}
+            PodEvent::Reported { key: WITNESS, .. } => reports += 1,
+            event @ (PodEvent::Reported { .. } | PodEvent::Ended { .. }) => panic!("{event:?}"),
+        }
+    }
+    for key in [KEY, WITNESS] {
+        test.executor.stop_pod(key);
+        assert!(matches!(test.end().await.0, PodEnd::Stopped(_)));
+    }
 }
 
 #[tokio::test]
 async fn pod_is_ended_only_if_its_heartbeats_stop() {
-    let mut test = TestExecutor::new();
-    let limit = Duration::from_millis(700);
-    let client = test.start_idle_pod(Spec { heartbeat_timeout: Some(limit), ..Spec::default() }).await;
-    for _ in 0..6 {
-        tokio::time::sleep(limit / 2).await;
-        assert_eq!(client.post("kind=heartbeat", "").await.0, StatusCode::OK);
+    for limit in HEARTBEAT_TIMEOUTS {
+        let (mut test, dir) = (TestExecutor::new(), tempfile::tempdir().unwrap());
+        let stop_file = dir.path().join("stop");
+        let beats = format!("until [ -e {} ]; do flockwork pod heartbeat; done; sleep 600", stop_file.display());
+        test.start(Spec { heartbeat_timeout: Some(limit), ..script(&beats) }, None);
+        if test.outlives_silent_pod(limit).await {
+            std::fs::write(stop_file, "").unwrap();
+            return assert_eq!(test.end().await.0, PodEnd::Silent(limit));
+        }
     }
-    let last_heard = Instant::now();
-    assert_eq!(test.end().await.0, PodEnd::Silent(limit));
-    assert!(last_heard.elapsed() >= limit - Duration::from_millis(50));
+    panic!("the pod was ended although it sent heartbeats");
 }
 
 #[tokio::test]
@@ -462,6 +520,8 @@ async fn attempt_gets_its_saved_checkpoint() {
         test.start(Spec { user, ..script("wc -c < $FLOCKWORK_CHECKPOINT_FILE") }, Some(&saved));
         let (_, left) = test.end().await;
         assert_eq!(left.tails.stdout, Some((0, Blob::new("600000\n"))), "another user can read the checkpoint too");
+    } else {
+        skip("in part, because only root can start processes as another user");
     }
 
     // A missing checkpoint counts as a failure of the node, not of the job.

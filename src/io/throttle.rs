@@ -21,7 +21,10 @@ impl Throttle {
 
     /// Returns the number of lines omitted since the last written one, or `None` if no line may be written now.
     pub(super) fn admit(&self) -> Option<u64> {
-        let now = Instant::now();
+        self.admit_at(Instant::now())
+    }
+
+    fn admit_at(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.0.is_some_and(|last| now.duration_since(last) < self.every) {
             state.1 += 1;
@@ -44,11 +47,8 @@ mod tests {
 
     #[test]
     fn second_line_waits_and_reports_the_omitted_ones() {
-        let throttle = Throttle::new(Duration::from_millis(20));
-        assert_eq!(throttle.admit(), Some(0));
-        assert_eq!((throttle.admit(), throttle.admit()), (None, None));
-        let deadline = Instant::now() + Duration::from_secs(5);
-        let next = std::iter::repeat_with(|| throttle.admit()).find(|line| line.is_some() || Instant::now() > deadline);
-        assert!(next.flatten().is_some_and(|left_out| left_out >= 2));
+        let (throttle, begun) = (Throttle::default(), Instant::now());
+        let admitted = [0, 1, 9, 10, 19, 40].map(|seconds| throttle.admit_at(begun + Duration::from_secs(seconds)));
+        assert_eq!(admitted, [Some(0), None, None, Some(2), None, Some(1)]);
     }
 }

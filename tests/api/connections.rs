@@ -1,6 +1,6 @@
 //! Tests the limits for connections, bodies and streams, and what happens to clients when the node stops.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flockwork::api::ApiConfig;
 use serde_json::json;
@@ -8,6 +8,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::fake::{SOON, World, world, world_with};
+
+/// A timeout of the server that no test reaches.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// A timeout of the server for which a test waits.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 async fn connect(world: &World) -> TcpStream {
     TcpStream::connect(world.addr).await.unwrap()
@@ -59,25 +65,33 @@ async fn chunked_body_is_refused_when_it_becomes_too_large() {
 }
 
 #[tokio::test]
-async fn connections_of_slow_clients_are_closed() {
-    let short = Duration::from_millis(200);
-    let world = world_with(ApiConfig { header_timeout: short, body_timeout: short, ..ApiConfig::default() }).await;
-    let mut silent = connect(&world).await;
-    let mut halfway = connect(&world).await;
-    halfway.write_all(b"GET /livez HTTP/1.1\r\nhost: local").await.unwrap();
-    let mut bodiless = connect(&world).await;
-    bodiless
+async fn connections_without_complete_headers_are_closed() {
+    let world = world_with(ApiConfig { header_timeout: SHORT_TIMEOUT, ..ApiConfig::default() }).await;
+    for sent in ["", "GET /livez HTTP/1.1\r\nhost: local"] {
+        let mut stream = connect(&world).await;
+        // On a busy machine, the server may have closed the connection already. Then writing or reading fails.
+        let _ = stream.write_all(sent.as_bytes()).await;
+        let mut answer = String::new();
+        let closed = tokio::time::timeout(SOON, stream.read_to_string(&mut answer)).await;
+        assert!(closed.is_ok(), "the server must close the connection after {sent:?}");
+    }
+    let served = async { while world.client.get(world.url("/livez")).send().await.is_err() {} };
+    tokio::time::timeout(SOON, served).await.expect("the server must still answer");
+}
+
+#[tokio::test]
+async fn request_without_its_complete_body_is_answered_and_closed() {
+    let world =
+        world_with(ApiConfig { header_timeout: HOUR, body_timeout: SHORT_TIMEOUT, ..ApiConfig::default() }).await;
+    let mut stream = connect(&world).await;
+    stream
         .write_all(b"POST /v1/jobs HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 9\r\n\r\n{")
         .await
         .unwrap();
-    for (stream, expected) in [(&mut silent, ""), (&mut halfway, ""), (&mut bodiless, "HTTP/1.1 408")] {
-        let mut answer = String::new();
-        tokio::time::timeout(SOON, stream.read_to_string(&mut answer))
-            .await
-            .expect("the server must close the connection")
-            .unwrap();
-        assert!(answer.starts_with(expected), "{answer}");
-    }
+    let mut answer = String::new();
+    let closed = tokio::time::timeout(SOON, stream.read_to_string(&mut answer)).await;
+    closed.expect("the server must close the connection").unwrap();
+    assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
     assert_eq!(world.get("/livez").await.0, 200);
 }
 
@@ -100,16 +114,14 @@ async fn number_of_streams_is_limited_and_ended_streams_free_their_slots() {
     assert_eq!(world.get(&wait).await.0, 429);
     assert_eq!(world.get("/v1/jobs").await.0, 200, "short requests have a separate limit");
     drop(open);
-    let deadline = Instant::now() + SOON;
-    while world.get(&wait).await.0 != 200 {
-        assert!(Instant::now() < deadline, "the slot of the ended stream is still in use");
-        tokio::task::yield_now().await;
-    }
+    let freed = async { while world.get(&wait).await.0 != 200 {} };
+    tokio::time::timeout(SOON, freed).await.expect("the ended stream must free its slot");
 }
 
 #[tokio::test]
 async fn streams_and_waits_end_when_the_node_stops() {
-    let world = world().await;
+    // If a connection used up the grace period, the server would not stop within this test.
+    let world = world_with(ApiConfig { shutdown_grace: HOUR, header_timeout: HOUR, ..ApiConfig::default() }).await;
     let id = world.submitted(json!({"command": ["true"]})).await;
     let lines = world
         .client
@@ -125,13 +137,11 @@ async fn streams_and_waits_end_when_the_node_stops() {
     let metrics = world.url("/metrics");
     tokio::task::yield_now().await;
 
-    let began = Instant::now();
     world.stop.cancel();
     assert!(events.text().await.unwrap().starts_with(": listening"), "the stream must end properly");
     let last = lines.text().await.unwrap();
     assert!(last.contains("\"unavailable\""), "the last line must say that output is missing: {last}");
     tokio::time::timeout(SOON, world.served).await.expect("the server must stop").unwrap().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(4), "no connection may use up the grace period");
     drop(idle);
     assert!(world.client.get(metrics).send().await.is_err(), "the server must accept no connections");
     // If the server had accepted the wait, it answered 503.
