@@ -14,6 +14,8 @@ use super::report::{LogTails, Progress, ResultRef};
 use super::time::Timestamp;
 use super::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
+pub use super::deprecated::attempt::*;
+
 /// The phase of an attempt.
 ///
 /// - `claimed`: a node was chosen to run the attempt.

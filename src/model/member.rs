@@ -15,6 +15,8 @@ use super::spec::Driver;
 use super::time::{Moment, Timestamp};
 use super::wire::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS, at_most};
 
+pub use super::deprecated::member::*;
+
 /// The version of the wire format between nodes.
 pub const WIRE_VERSION: u16 = 1;
 

@@ -8,6 +8,7 @@ pub mod attempt;
 pub mod blob;
 pub mod config;
 pub mod dependency;
+mod deprecated;
 pub mod features;
 pub mod file;
 pub mod gpu;
@@ -31,3 +32,6 @@ pub mod time;
 pub mod trace;
 pub mod unknown;
 pub mod wire;
+
+#[expect(deprecated, reason = "exports the old name")]
+pub use self::deprecated::record;

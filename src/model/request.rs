@@ -20,6 +20,8 @@ use super::wire::{
     MAX_EVENTS, MAX_LIST_RECORDS, MAX_NODES, MAX_SUBMIT_JOBS, TYPICAL_RECORD_BYTES, at_most, read_untrusted,
 };
 
+pub use super::deprecated::request::*;
+
 /// A job that a client submits, before it has an id.
 #[derive(Debug, Clone, PartialEq)]
 pub struct JobDraft {
