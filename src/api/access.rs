@@ -222,7 +222,7 @@ pub(super) async fn take_slot(State(app): State<App>, request: Request, next: Ne
     let admitted = async {
         let body = input::read_body(&app, &parts, body).await?;
         // A job can redirect a program of the node's user to this route. The body was then meant for another server.
-        if refuses_body && !matches!(body.bytes.trim_ascii(), b"" | b"{}") {
+        if refuses_body && !matches!(body.bytes.trim_ascii(), b"" | b"{}" | b"null") {
             return Err(ApiError::malformed("this route takes no body").with_hint("send its parameters in the query"));
         }
         let of_stranger =

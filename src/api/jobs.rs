@@ -80,6 +80,7 @@ enum Fields {
 #[derive(Default)]
 struct WrittenJobs {
     json: Vec<u8>,
+    /// The number of jobs that were written, or left out because of their name.
     count: usize,
 }
 
@@ -91,6 +92,7 @@ struct WrittenJobs {
     params(
         ("state" = Option<JobState>, Query, description = "Only jobs in this state"),
         ("name" = Option<String>, Query, description = "Only jobs whose name matches this pattern: `*` stands for any text, `?` for one character"),
+        ("exact" = Option<bool>, Query, description = "`true`: `name` is the exact name, so `*` and `?` are no wildcards"),
         ("node" = Option<String>, Query, description = "Only jobs whose latest attempt is on this node (id or name)"),
         ("overlapped" = Option<bool>, Query, description = "Only jobs with attempts that ran, or may have run, at the same time, also tasks of arrays"),
         ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest"),
@@ -132,6 +134,11 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         queue: query.take("queue", |text| Ok(text.to_owned()))?,
         dependent: query.take_flag("dependent")?,
     };
+    // Each name matches itself as a pattern. So the nodes search for the pattern, and this one leaves out other names.
+    let exact_name: Option<Arc<str>> = match (query.take_flag("exact")?, &filter.name) {
+        (true, None) => return Err(ApiError::invalid("exact", "needs the parameter `name`")),
+        (is_exact, name) => name.as_deref().filter(|_| is_exact).map(Arc::from),
+    };
     let fields = query.take("fields", |text| match text {
         "short" => Ok(Fields::Short),
         "row" => Ok(Fields::Row),
@@ -163,7 +170,8 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             && jobs.json.len() < MAX_LIST_BYTES / 2
             && Instant::now() < until;
         let following = OptionFuture::from(part.next().filter(|_| goes_on).map(|after| read(Some(after), left)));
-        let (following, written) = tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All)));
+        let (following, written) =
+            tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All), exact_name.as_ref()));
         let WrittenJobs { json, count } = written?;
         jobs.json.extend(json);
         jobs.count += count;
@@ -188,10 +196,12 @@ async fn write_page(
     page: &Arc<JobPage<EncodedJob>>,
     snapshot: &Arc<Snapshot>,
     fields: Fields,
+    exact_name: Option<&Arc<str>>,
 ) -> Result<WrittenJobs, ApiError> {
     let write = async |range: Range<usize>| {
         let (page, snapshot, requester) = (Arc::clone(page), Arc::clone(snapshot), Requester::current());
-        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields));
+        let name = exact_name.cloned();
+        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, name.as_deref()));
         tokio::task::spawn_blocking(writing).await.map_err(cannot_write)?
     };
     let count = page.records.len();
@@ -206,11 +216,20 @@ async fn write_page(
     Ok(first)
 }
 
-/// Writes jobs until they exceed [`MAX_LIST_BYTES`].
-fn write_jobs(records: &[EncodedJob], snapshot: &Snapshot, fields: Fields) -> Result<WrittenJobs, ApiError> {
+/// Writes jobs until they exceed [`MAX_LIST_BYTES`]. With `exact_name`, leaves out jobs with another name.
+fn write_jobs(
+    records: &[EncodedJob],
+    snapshot: &Snapshot,
+    fields: Fields,
+    exact_name: Option<&str>,
+) -> Result<WrittenJobs, ApiError> {
     let mut written = WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0 };
     while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
         let record = record.decode()?;
+        written.count += 1;
+        if exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name)) {
+            continue;
+        }
         let view = match fields {
             Fields::Row => ListedJobView::Short(Box::new(ShortJobView::without_reason(&record, snapshot))),
             Fields::Short => ListedJobView::Short(Box::new(ShortJobView::new(&record, snapshot))),
@@ -218,7 +237,6 @@ fn write_jobs(records: &[EncodedJob], snapshot: &Snapshot, fields: Fields) -> Re
         };
         serde_json::to_writer(&mut written.json, &view).map_err(cannot_write)?;
         written.json.push(b',');
-        written.count += 1;
     }
     Ok(written)
 }

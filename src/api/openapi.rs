@@ -5,13 +5,14 @@
 //! - the way in which clients send their token
 //! - the errors that any request can cause
 //! - a description for each answer that has none
+//! - the schema names of version 0.1.0, which generated clients use for their types
 
 use std::collections::BTreeMap;
 
 use utoipa::openapi::path::{Operation, ParameterIn};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
-use utoipa::openapi::{ContentBuilder, OpenApi, Ref, RefOr, Response, ResponseBuilder, Schema};
+use utoipa::openapi::{ContentBuilder, Deprecated, OpenApi, Ref, RefOr, Response, ResponseBuilder, Schema};
 
 /// Status, name of the answer in the document, and description.
 type CommonError = (&'static str, &'static str, &'static str);
@@ -39,9 +40,19 @@ const ERRORS_WITH_BODY: [CommonError; 3] = [
     ("415", "UnsupportedMediaType", "The body is not JSON, or `Content-Type` is missing or wrong."),
 ];
 
-/// Adds common errors and missing descriptions to `document`.
+/// The names of schemas in version 0.1.0, and their current names.
+const RENAMED_SCHEMAS: [(&str, &str); 5] = [
+    ("ClusterView", "ClusterSettingsView"),
+    ("Disk", "DiskFault"),
+    ("DoubtView", "SuspicionVoteView"),
+    ("Plan", "FaultPlan"),
+    ("RanBeside", "OverlappingAttemptView"),
+];
+
+/// Adds common errors, missing descriptions and old schema names to `document`.
 pub(super) fn complete(document: &mut OpenApi) {
     let components = document.components.get_or_insert_default();
+    add_old_names(&mut components.schemas);
     let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
         "A token of `flockwork token create`. Each operation names the role that it needs: `read`, `submit` or `admin`. \
          Each role includes those before it. Basic authentication works too, with the token as the password. The OS user \
@@ -72,6 +83,17 @@ pub(super) fn complete(document: &mut OpenApi) {
             {
                 response.description = description_of_body(response, &components.schemas).unwrap_or_default();
             }
+        }
+    }
+}
+
+/// Adds a deprecated copy of each renamed schema. For a reference, generators of clients would create no type.
+fn add_old_names(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
+    for (old, new) in RENAMED_SCHEMAS {
+        if let Some(RefOr::T(Schema::Object(mut copy))) = schemas.get(new).cloned() {
+            copy.description = Some(format!("The old name of `{new}`."));
+            copy.deprecated = Some(Deprecated::True);
+            schemas.insert(old.to_owned(), Schema::Object(copy).into());
         }
     }
 }

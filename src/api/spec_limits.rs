@@ -12,11 +12,11 @@ use crate::model::roster::Role;
 use crate::model::spec::Spec;
 use crate::model::time::Timestamp;
 
-/// Environment variables of one job. Nodes read and write the spec many times, so a spec with very many slows them all.
+/// Environment variables of one job, for the role `submit`. Nodes read and write the spec many times, so a spec with very many slows them all.
 const MAX_VARIABLES: usize = 1_000;
 
-/// Maximum number of arguments of a job. Each takes at least 48 bytes in memory, also if it is empty, and copies of a job
-/// are compared argument by argument.
+/// Maximum number of arguments of a job, for the role `submit`. Each takes at least 48 bytes in memory, also if it is
+/// empty, and copies of a job are compared argument by argument.
 const MAX_ARGUMENTS: usize = 10_000;
 
 /// Maximum number of labels that a job can require. Nodes have at most 16 of their own.
@@ -70,7 +70,7 @@ impl SpecBudget {
         let spec = read()?;
         let bytes = spec.memory_bytes();
         self.subtract(bytes + if spec.array.is_some() || spec.schedule.is_some() { COST_OF_CHECK } else { 0 });
-        check(&spec)?;
+        check(&spec, self.is_of_admin)?;
         if spec.array.as_ref().is_some_and(|array| array.has_many_repeats()) {
             self.subtract(BUDGET_OF_OTHERS / 4);
             return Err(ApiError::invalid("array.range", "repeats most of its numbers: name each number once"));
@@ -117,13 +117,16 @@ impl SpecBudget {
 }
 
 /// Checks the fields of a new spec. The lengths come first, because they bound the time of the other checks.
-fn check(spec: &Spec) -> Result<(), ApiError> {
+fn check(spec: &Spec, is_of_admin: bool) -> Result<(), ApiError> {
+    // For administrators, only the size of the spec limits these two.
+    let (max_arguments, max_variables) =
+        if is_of_admin { (usize::MAX, usize::MAX) } else { (MAX_ARGUMENTS, MAX_VARIABLES) };
     let cron = spec.schedule.as_ref().and_then(|schedule| schedule.cron.as_deref()).unwrap_or_default();
     for (field, length, limit, unit) in [
         ("files_out", spec.files_out.len(), MAX_PATTERNS, "patterns: name a directory to keep all its files"),
-        ("command", spec.command.len(), MAX_ARGUMENTS, "arguments: write long lists to a file"),
+        ("command", spec.command.len(), max_arguments, "arguments: write long lists to a file"),
         ("require", spec.require.len(), MAX_LABELS, "labels"),
-        ("env", spec.env.len(), MAX_VARIABLES, "variables"),
+        ("env", spec.env.len(), max_variables, "variables"),
         ("secrets", spec.secrets.len(), MAX_VARIABLES, "names"),
         ("files_from", spec.files_from.len(), MAX_SOURCES, "entries"),
         ("schedule.cron", cron.len(), MAX_CRON_BYTES, "bytes"),
@@ -181,6 +184,14 @@ mod tests {
             assert_eq!(refused_field(json!({field: value(limit + 1)})).unwrap(), field);
         }
         assert_eq!(refused_field(json!({"files_out": ["[a"]})).unwrap(), "files_out");
+    }
+
+    #[test]
+    fn administrators_can_have_more_arguments_and_variables() {
+        let env: Map<_, _> = (0..1_200).map(|number| (format!("V{number}"), "".into())).collect();
+        let spec = json!({"command": vec!["a"; 12_000], "env": env});
+        assert_eq!(refused_field(spec.clone()).unwrap(), "command");
+        assert_eq!(Requester::Trusted.calls(|| refused_field(spec)), None);
     }
 
     #[test]

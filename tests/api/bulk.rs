@@ -81,6 +81,32 @@ async fn job_list_can_be_filtered_by_name_pattern() {
 }
 
 #[tokio::test]
+async fn exact_name_has_no_wildcards_on_any_page() {
+    let world = world().await;
+    for name in ["why?", "whys", "why?", "whyz", "why!"] {
+        world.submitted(json!({"command": ["true"], "name": name})).await;
+    }
+    let (mut names, mut cursor) = (Vec::new(), Some(String::new()));
+    while let Some(after) = cursor {
+        let (_, page) = world.get(&format!("/v1/jobs?name=why%3F&exact=true&limit=2{after}")).await;
+        names.extend(page["jobs"].as_array().unwrap().iter().map(|job| job["spec"]["name"].clone()));
+        cursor = page["next_cursor"].as_str().map(|next| format!("&cursor={next}"));
+    }
+    assert_eq!(names, ["why?", "why?"]);
+    assert_eq!(world.get("/v1/jobs?exact=true").await.1["error"]["field"], "exact");
+}
+
+#[tokio::test]
+async fn cancel_and_retry_accept_the_body_null() {
+    let world = world().await;
+    let path = format!("/v1/jobs/{}", world.submitted(json!({"command": ["true"]})).await);
+    let cancel = |body: Value| send(world.client.delete(world.url(&path)).json(&body));
+    assert_eq!(cancel(json!([null])).await.0, 400);
+    assert_eq!(cancel(Value::Null).await.1["state"], "cancelled");
+    assert_eq!(post(&world, &format!("{path}/retry"), &Value::Null).await.0, 201);
+}
+
+#[tokio::test]
 async fn tasks_are_listed_by_their_array_and_not_among_the_jobs() {
     let world = world().await;
     let lines: Vec<String> = (0..2_000).map(|line| format!("line {line}")).collect();

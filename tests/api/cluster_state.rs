@@ -178,6 +178,7 @@ async fn health_checks_and_metrics_show_the_state_of_the_node() {
         "flockwork_jobs{role=\"held\"} 3",
         "flockwork_probes_sent_total 42",
         "flockwork_http_panics_total 0",
+        "flockwork_records_repaired_by_reading_total 0",
         "flockwork_http_requests_total{method=\"GET\",route=\"/v1/jobs/{id}\",status=\"404\"} 1",
         "flockwork_http_requests_total{method=\"GET\",route=\"/readyz\",status=\"503\"} 1",
     ] {
@@ -305,6 +306,19 @@ async fn console_loads_its_files_and_nothing_from_other_hosts() {
         }
     }
     assert!(files.len() > 10, "the console has more modules than these: {files:?}");
+}
+
+#[test]
+fn openapi_document_keeps_the_schema_names_of_version_0_1_0() {
+    let document = serde_json::to_value(flockwork::api::openapi()).unwrap();
+    let schemas = &document["components"]["schemas"];
+    for (name, field) in
+        [("ClusterView", "replicas"), ("DoubtView", "voters"), ("Plan", "drop_to"), ("RanBeside", "node_name")]
+    {
+        assert!(schemas[name]["properties"][field].is_object(), "{name}: {}", schemas[name]);
+        assert_eq!(schemas[name]["deprecated"], true);
+    }
+    assert_eq!(schemas["Disk"]["enum"], json!(["real", "full", "fails_to_sync"]));
 }
 
 #[tokio::test]
