@@ -1,6 +1,6 @@
 //! `flockwork cancel` and `flockwork retry` change given jobs, or all jobs that match a filter.
 //!
-//! - One request covers up to 1,000 jobs.
+//! - One request covers up to 1,000 jobs. Only `cancel -o json` sends one for each job, because it prints whole jobs.
 //! - The command first reads the ids of all jobs that match a filter. So users see how many jobs match before any is
 //!   cancelled, and jobs that are submitted meanwhile are not changed.
 
@@ -11,6 +11,7 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use flockwork::model::job::JobState;
+use futures_util::stream::{self, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -23,6 +24,9 @@ use super::render::{OutputForm, note};
 
 /// The maximum number of jobs in one request.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
+
+/// How many requests for single jobs are open at once.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// How long a node may take to answer a request about many jobs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,6 +47,9 @@ pub(crate) struct CancelArgs {
     /// Select all jobs whose name matches, instead of ids: * is any text, ? is one character
     #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
+    /// Take --name as the exact name: * and ? are no wildcards
+    #[arg(long, requires = "name", conflicts_with = "jobs")]
+    exact: bool,
     /// Do not ask for confirmation with --state or --name
     #[arg(short, long)]
     yes: bool,
@@ -63,6 +70,9 @@ pub(crate) struct RetryArgs {
     /// Select all jobs whose name matches, instead of ids: * is any text, ? is one character
     #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
+    /// Take --name as the exact name: * and ? are no wildcards
+    #[arg(long, requires = "name", conflicts_with = "jobs")]
+    exact: bool,
     /// Retry all jobs that did not succeed and are connected with these by --after, in their order
     #[arg(long, conflicts_with_all = ["state", "name"])]
     flow: bool,
@@ -98,7 +108,7 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
             Some(OpenState::Running) => &[JobState::Running],
             None => &[JobState::Pending, JobState::Running],
         };
-        ids = matching(&client, states, args.name.as_deref()).await?;
+        ids = matching(&client, states, args.name.as_deref(), args.exact).await?;
         if ids.is_empty() {
             note("no job matches: nothing was cancelled");
             return Ok(exit::SUCCESS);
@@ -106,6 +116,9 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
         if !args.yes && !confirm_cancel(ids.len())? {
             return Ok(exit::FAILED);
         }
+    }
+    if matches!(session.printer.form, OutputForm::Json | OutputForm::Jsonl) {
+        return cancel_each(session, &client, &ids, args.reason.as_deref()).await;
     }
     let mut code = exit::SUCCESS;
     for ids in ids.chunks(MAX_JOBS_PER_REQUEST) {
@@ -121,6 +134,23 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
             session.printer.line(&lines.join("\n"))?;
         }
     }
+    Ok(code)
+}
+
+/// Cancels jobs with a request for each, and prints all their fields.
+async fn cancel_each(session: &Session, client: &Client, ids: &[String], reason: Option<&str>) -> Outcome {
+    let requests = stream::iter(ids).map(async |id| client.ask(&cancel_request(id, reason)).await);
+    let mut answers = requests.buffered(MAX_CONCURRENT_REQUESTS);
+    let (mut code, mut printed) = (exit::SUCCESS, Ok(()));
+    while let Some(answer) = answers.next().await {
+        match answer {
+            // If the output is closed, as by `head`, the other jobs are still cancelled.
+            Ok(answer) => printed = printed.and_then(|()| session.printer.json(&answer.body)),
+            Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
+            Err(failure) => code = report_refusal(failure),
+        }
+    }
+    printed?;
     Ok(code)
 }
 
@@ -155,7 +185,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             Some(EndedState::Cancelled) => JobState::Cancelled,
             Some(EndedState::Failed) | None => JobState::Failed,
         };
-        ids = matching(&client, &[state], args.name.as_deref()).await?;
+        ids = matching(&client, &[state], args.name.as_deref(), args.exact).await?;
         if ids.is_empty() {
             note("no job matches: nothing was submitted");
             return Ok(exit::SUCCESS);
@@ -244,12 +274,20 @@ async fn ask_for_many(client: &Client, request: Request) -> Result<Vec<Value>, F
 }
 
 /// Returns the ids of all jobs that are in one of the states and whose name matches.
-async fn matching(client: &Client, states: &[JobState], name: Option<&str>) -> Result<Vec<String>, Failure> {
+async fn matching(
+    client: &Client,
+    states: &[JobState],
+    name: Option<&str>,
+    is_exact: bool,
+) -> Result<Vec<String>, Failure> {
     let mut ids = Vec::new();
     for state in states {
         let mut list = Request::get("/v1/jobs").query("state", state.as_str());
         if let Some(name) = name {
             list = list.query("name", name);
+        }
+        if is_exact {
+            list = list.query("exact", true);
         }
         note_missing_jobs(&for_each_job(client, list, |job: Job| ids.push(job.id)).await?);
     }

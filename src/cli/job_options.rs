@@ -40,6 +40,9 @@ pub(crate) struct JobOptions {
     /// Directory to run in; the node must have it [default: the current directory, if the node has it]
     #[arg(short = 'w', long, value_name = "DIR")]
     cwd: Option<String>,
+    /// Start the job in a new directory of its own, and not in the current directory
+    #[arg(long, conflicts_with_all = ["cwd", "image"])]
+    own_dir: bool,
     /// User to run as, if the node runs as root; isolated gives each attempt a user of its own [default: the user of the
     /// node, or that of the token]
     #[arg(long, value_name = "NAME|UID[:GID]|isolated")]
@@ -235,7 +238,7 @@ impl JobOptions {
         };
         let env = self.env.iter().cloned().collect();
         let mut context = SubmitContext::read(driver, self.cwd.as_deref(), &env)?;
-        if !(self.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
+        if self.own_dir || !(self.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
             (context.cwd, context.cwd_optional) = (None, false);
         }
         let SubmitContext { cwd, cwd_optional, submitter_env } = context;

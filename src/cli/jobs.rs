@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::Session;
 use super::answers::{Attempt, Job, JobsPage, ListedJob};
 use super::client::{Client, Request, RetrySafety, unexpected_answer};
-use super::failure::{Failure, Outcome, exit};
+use super::failure::{Failure, Kind, Outcome, exit};
 use super::json_tables;
 use super::list::{Entry, List, state_hash, watch};
 use super::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
@@ -49,6 +49,12 @@ pub(crate) struct PsArgs {
     /// List only jobs whose name matches: * is any text, ? is one character
     #[arg(long, value_name = "PATTERN")]
     name: Option<String>,
+    /// Take --name as the exact name: * and ? are no wildcards
+    #[arg(long, requires = "name")]
+    exact: bool,
+    /// List the tasks of all arrays and the runs of all schedules, instead of the jobs
+    #[arg(long, conflicts_with = "array")]
+    tasks: bool,
     /// List only jobs whose last attempt is on this node (ID or name); with --state running also the tasks of arrays
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
@@ -131,17 +137,63 @@ async fn list(
     array: Option<&str>,
     form: OutputForm,
 ) -> Result<(List, Vec<String>), Failure> {
+    let wanted = if args.all { usize::MAX } else { args.limit };
+    let (entries, mut missing) = match args.tasks {
+        true => read_all_tasks(client, args, wanted, form).await?,
+        false => read_entries(client, args, array, wanted, form).await?,
+    };
+    missing.sort();
+    missing.dedup();
+    let header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME", "JOB"];
+    Ok((List { header, texts: &["NODE", "JOB"], entries }, missing))
+}
+
+/// Reads up to `wanted` tasks that match the options, from one array or schedule after the other, the newest first.
+async fn read_all_tasks(
+    client: &Client,
+    args: &PsArgs,
+    wanted: usize,
+    form: OutputForm,
+) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+    let (mut arrays, mut entries) = (Vec::new(), Vec::new());
+    let jobs = Request::get("/v1/jobs").query("fields", "row");
+    let mut missing = for_each_job(client, jobs, |job: ListedJob| arrays.extend(job.tasks.map(|_| job.id))).await?;
+    for array in arrays {
+        if entries.len() >= wanted {
+            break;
+        }
+        match read_entries(client, args, Some(&array), wanted - entries.len(), form).await {
+            Ok((tasks, without_answer)) => {
+                entries.extend(tasks);
+                missing.extend(without_answer);
+            }
+            // The array has expired meanwhile.
+            Err(failure) if failure.kind == Kind::NotFound => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok((entries, missing))
+}
+
+/// Reads up to `wanted` jobs that match the options, or such tasks of `array`.
+async fn read_entries(
+    client: &Client,
+    args: &PsArgs,
+    array: Option<&str>,
+    wanted: usize,
+    form: OutputForm,
+) -> Result<(Vec<Entry>, Vec<String>), Failure> {
     let printer = Printer::new(form);
     // The short form of many jobs is read several times as fast.
     let is_short = matches!(form, OutputForm::Table | OutputForm::Wide | OutputForm::Id);
     let has_rows = args.watch || printer.is_for_people();
-    let wanted = if args.all { usize::MAX } else { args.limit };
     let page_size = if is_short { ROWS_PAGE_SIZE } else { PAGE_SIZE as usize };
     let request = |cursor: Option<&str>, count: usize| {
         let mut request = Request::get("/v1/jobs").query("limit", count.min(page_size));
         for (name, value) in [
             ("state", args.state.map(StateName::as_str)),
             ("name", args.name.as_deref()),
+            ("exact", args.exact.then_some("true")),
             ("node", args.node.as_deref()),
             ("array", array),
             ("queue", args.queue.as_deref()),
@@ -174,10 +226,7 @@ async fn list(
             None => client.read_body(&request(Some(&cursor), wanted - entries.len())).await?,
         };
     }
-    missing.sort();
-    missing.dedup();
-    let header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME", "JOB"];
-    Ok((List { header, texts: &["NODE", "JOB"], entries }, missing))
+    Ok((entries, missing))
 }
 
 /// Returns the cursor of the next page, if a page begins with it.

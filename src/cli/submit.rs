@@ -4,6 +4,8 @@
 //! before the first request. A submit whose answer was lost can therefore be sent again, even to another node, and
 //! creates one job. The key is part of the job's spec, so users see it there.
 
+mod line_jobs;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::time::Duration;
@@ -97,6 +99,11 @@ pub(crate) struct SubmitArgs {
     /// --env, the line becomes the last argument. With {} in --stdin, each line is a job of its own
     #[arg(short = 'a', long, value_name = "FILE|-", requires = "command")]
     arg_file: Option<String>,
+    /// With --arg-file: create a job for each line instead of one array, and print all their ids. {} and {#} are also
+    /// replaced in the text of --stdin
+    #[arg(long, requires = "arg_file", conflicts_with_all = ["file", "array", "cron", "every", "replace", "parallel",
+          "tasks_per_job", "halt"])]
+    job_per_line: bool,
     /// Run the command once for each of these numbers, as the tasks of one job: 1-100, 0-90:10 or 3,5,8-10. {} is
     /// replaced by the number
     #[arg(long, value_name = "RANGE", requires = "command", conflicts_with = "arg_file")]
@@ -460,7 +467,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
     let specs = match (&args.file, &args.arg_file) {
         (Some(file), _) => specs_of_file(args, file)?,
-        (None, Some(_)) => specs_of_lines(args, lines)?,
+        (None, Some(_)) => specs_of_lines(session, args, lines).await?,
         (None, None) => {
             let mut spec = with_limits(args, args.options.spec(args.command.clone())?);
             if let Some(text) = &args.array {
@@ -876,11 +883,25 @@ fn read_lines(file: &str) -> Result<Vec<String>, Failure> {
 
 /// Creates an array with a task for each line of a file. If the lines do not fit into one array, creates several.
 ///
-/// If the jobs have different standard inputs, creates one spec for each line instead.
-fn specs_of_lines(args: &SubmitArgs, lines: Vec<String>) -> Result<Vec<Value>, Failure> {
+/// Creates one spec for each line instead with `--job-per-line`, if the key already has such jobs, or if the jobs have
+/// different standard inputs.
+async fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>) -> Result<Vec<Value>, Failure> {
     let mut options = args.options.clone();
     let input_of_each = options.stdin.take_if(|file| fill_text(file, "", "") != *file);
     let mut template = with_limits(args, options.spec(args.command.clone())?);
+    if args.job_per_line {
+        if input_of_each.is_some() {
+            return Err(Failure::usage("--job-per-line cannot be used with {} in the file name of --stdin")
+                .with_hint("leave out --job-per-line: each line is a job of its own anyway"));
+        }
+        return line_jobs::specs(&template, &lines);
+    }
+    let needs_array = args.parallel.is_some() || args.halt.is_some() || args.tasks_per_job.is_some();
+    let may_exist = template.key.is_some() && !needs_array && input_of_each.is_none() && !lines.is_empty();
+    if may_exist && !args.dry_run && line_jobs::were_submitted(&session.client()?, &template, &lines).await {
+        note("this --key already has a job for each line, so the submit continues with --job-per-line");
+        return line_jobs::specs(&template, &lines);
+    }
     let has_placeholder = |text: &String| text.contains("{}");
     if !template.command.iter().chain(template.env.values()).any(has_placeholder) && input_of_each.is_none() {
         template.command.push("{}".to_owned());

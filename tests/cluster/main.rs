@@ -40,6 +40,7 @@ mod leases;
 mod limits;
 mod local_clusters;
 mod misbehaving_jobs;
+mod old_behaviour;
 mod output;
 mod parallel;
 mod partitions;

@@ -1,0 +1,112 @@
+//! Tests that scripts for version 0.1.0 get their results, unchanged or with one more option.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+
+use crate::cluster::Cluster;
+
+fn file_with(text: &str) -> (NamedTempFile, String) {
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let path = file.path().display().to_string();
+    (file, path)
+}
+
+/// Runs a command that must succeed, and returns the lines of its output.
+async fn lines_of(cluster: &Cluster, arguments: &[&str]) -> Vec<String> {
+    cluster.flockwork(&[0], arguments).await.success().lines().map(str::to_owned).collect()
+}
+
+#[tokio::test]
+async fn submit_with_a_key_finds_the_jobs_of_its_lines() {
+    let cluster = Cluster::of(1).await;
+    let (_file, lines) = file_with("a\nb\nc\n");
+    // Version 0.1.0 sent this spec for the second line. The first job has expired, and the third line is new.
+    let old = cluster.submit(0, json!({"command": ["echo", "b"], "name": "say 2", "key": "K/2"})).await;
+    let submit = ["submit", "-a", &lines, "--key", "K", "--name", "say {#}", "--wait", "--", "echo"];
+    let ids = lines_of(&cluster, &submit).await;
+    assert_eq!((ids.len(), &ids[1]), (3, &old));
+    assert_eq!(lines_of(&cluster, &submit).await, ids);
+    assert_eq!(cluster.list(0, 10, "").await.len(), 3);
+
+    // Another command with that key is an array.
+    let other = ["submit", "-a", &lines, "--key", "K", "--", "true"];
+    let array = lines_of(&cluster, &other).await;
+    assert_eq!(cluster.job(0, &array[0]).await["spec"]["array"]["lines"], json!(["a", "b", "c"]));
+    cluster.submit(0, json!({"command": ["true", "a"], "key": "L/1"})).await;
+    let with_limit = ["submit", "-a", &lines, "--key", "L", "--parallel", "1", "--", "true"];
+    assert_eq!(lines_of(&cluster, &with_limit).await.len(), 1, "only an array has such a limit");
+}
+
+#[tokio::test]
+async fn job_per_line_prints_each_id_and_fills_the_input() {
+    let cluster = Cluster::of(1).await;
+    let ((_lines, lines), (_input, input)) = (file_with("a\nb\n"), file_with("line {#} is {}"));
+    let submit = ["submit", "-a", &lines, "--job-per-line", "--wait"];
+    let ids = lines_of(&cluster, &[&submit[..], &["--stdin", &input, "--", "cat"]].concat()).await;
+    assert_eq!(cluster.outputs(0, &ids).await, ["line 1 is a", "line 2 is b"]);
+    for option in [["--parallel", "1"], ["--halt", "now,fail=1"], ["--every", "1h"], ["--stdin", "{}"]] {
+        let refused = cluster.flockwork(&[0], &[&submit[..], &option, &["--", "cat"]].concat()).await;
+        assert!(refused.code == Some(2) && refused.err.contains(option[0]), "{refused:?}");
+    }
+    assert_eq!(cluster.list(0, 10, "").await.len(), 2);
+}
+
+#[tokio::test]
+async fn job_with_own_dir_does_not_start_in_the_current_directory() {
+    let cluster = Cluster::of(1).await;
+    assert!(lines_of(&cluster, &["run", "--", "ls", "-A"]).await.contains(&"Cargo.toml".to_owned()));
+    assert_eq!(lines_of(&cluster, &["run", "--own-dir", "--", "ls", "-A"]).await, [""; 0]);
+    for option in [["--cwd", "/"], ["--image", "debian"]] {
+        let refused = cluster.flockwork(&[0], &["run", "--own-dir", option[0], option[1], "--", "ls"]).await;
+        assert!(refused.code == Some(2) && refused.err.contains(option[0]), "{refused:?}");
+    }
+}
+
+#[tokio::test]
+async fn ps_finds_tasks_of_all_arrays_by_name() {
+    let cluster = Cluster::of(1).await;
+    let mut arrays = Vec::new();
+    for lines in [["a?", "ab"], ["b", "a?"]] {
+        arrays.push(cluster.submit(0, json!({"command": ["true"], "name": "n-{}", "array": {"lines": lines}})).await);
+        cluster.ended(0, &arrays[arrays.len() - 1]).await;
+    }
+    let found = async |options: &[&str]| -> Vec<Value> {
+        let tasks = lines_of(&cluster, &[&["ps", "--tasks", "-o", "jsonl", "--name", "n-a?"], options].concat()).await;
+        let tasks = tasks.iter().map(|task| serde_json::from_str::<Value>(task).unwrap());
+        tasks.map(|task| json!([task["array"], task["number"]])).collect()
+    };
+    let all = [json!([arrays[1], 2]), json!([arrays[0], 1]), json!([arrays[0], 2])];
+    assert_eq!(found(&[]).await, all);
+    assert_eq!(found(&["--exact"]).await, all[..2]);
+    assert_eq!(found(&["-n", "2"]).await, all[..2]);
+}
+
+#[tokio::test]
+async fn cancel_prints_whole_jobs_and_selects_an_exact_name() {
+    let cluster = Cluster::of(1).await;
+    let mut ids = Vec::new();
+    for name in ["a*", "ab", "ac"] {
+        ids.push(cluster.submit(0, json!({"command": ["true"], "name": name, "delay": "1h"})).await);
+    }
+    assert_eq!(lines_of(&cluster, &["cancel", "--name", "a*", "--exact", "--yes", "-o", "id"]).await, ids[..1]);
+    let cancelled = cluster.flockwork(&[0], &["cancel", "-o", "json", &ids[1], &"0".repeat(32), &ids[2]]).await;
+    assert_eq!(cancelled.code, Some(3), "{cancelled:?}");
+    let jobs = serde_json::Deserializer::from_str(&cancelled.out).into_iter::<Value>().map(Result::unwrap);
+    let jobs: Vec<Value> = jobs.map(|job| json!([job["spec"]["name"], job["state"]])).collect();
+    assert_eq!(jobs, [json!(["ab", "cancelled"]), json!(["ac", "cancelled"])]);
+    let retried = lines_of(&cluster, &["retry", "--state", "cancelled", "--name", "a*", "--exact"]).await;
+    assert_eq!((retried.len(), &cluster.job(0, &retried[0]).await["retry_of"]), (1, &json!(ids[0])));
+}
+
+#[tokio::test]
+async fn job_of_an_administrator_gets_12_000_arguments_and_1_200_variables() {
+    let cluster = Cluster::of(2).await;
+    let command = [&["sh", "-c", "echo $# $V1199", "sh"], &["a"; 12_000][..]].concat();
+    let env: BTreeMap<_, _> = (0..1_200).map(|number| (format!("V{number}"), number.to_string())).collect();
+    let id = cluster.submit(0, json!({"command": command, "env": env, "durability": "all"})).await;
+    assert_eq!(cluster.ended(1, &id).await["state"], "succeeded");
+    assert_eq!(cluster.output(1, &id).await, "12000 1199\n");
+}
