@@ -6,8 +6,8 @@
 //! - Both outputs are written to files as soon as one of them exceeds 16 KiB, or one second after the first output. So
 //!   a short attempt with little output creates no file.
 //! - A file holds one segment of an output. Its name contains the offset of its first byte (`stdout.0`,
-//!   `stdout.33554432`). A segment has at most half of the limit. When a new segment begins, the oldest is deleted. The
-//!   file `order` holds the order of writing.
+//!   `stdout.8388608`). The oldest segment is deleted when the others hold as much as the limit. The file `order` holds
+//!   the order of writing.
 //! - Files are never synced. They survive the end of the node's process, but perhaps not a power failure.
 //! - If the disk is nearly full, new bytes wait in memory until there is space. If newer bytes replace them before
 //!   that, they are lost. The pod is not blocked: on a full disk it would wait forever.
@@ -40,6 +40,9 @@ const MAX_CHUNK_BYTES: usize = 1 << 20;
 
 /// Maximum number of pieces in one answer.
 const MAX_PIECES: usize = 4_096;
+
+/// The number of segments that hold the limit. The files of an output exceed the limit by up to one segment.
+const SEGMENTS: u64 = 16;
 
 /// How often a read is repeated if its segment was deleted after the look-up in the index.
 const MAX_RACES: usize = 16;
@@ -268,10 +271,10 @@ impl AttemptLog {
 
     /// Deletes the oldest segments if necessary, and creates a file for the next bytes.
     fn begin_segment(&self, stream: Stream) -> io::Result<SegmentWriter> {
-        let free_bytes = (self.limit_bytes / 2).max(1);
+        let free_bytes = self.limit_bytes.div_ceil(SEGMENTS).max(1);
         let (start, dropped) = {
             let output = &mut self.index().outputs[stream as usize];
-            (output.saved, output.drop_oldest(self.limit_bytes.saturating_sub(free_bytes)))
+            (output.saved, output.drop_oldest(self.limit_bytes))
         };
         for segment in dropped {
             // A file that cannot be deleted costs disk space until the job is removed. Readers can still use it.
@@ -617,12 +620,11 @@ impl Output {
         }
     }
 
-    /// Removes the oldest segments from the index until at most `keep_bytes` are left. Returns the removed ones.
+    /// Removes the oldest segments from the index while the others have `keep_bytes` or more. Returns the removed ones.
     fn drop_oldest(&mut self, keep_bytes: u64) -> Vec<Segment> {
         let mut kept: u64 = self.segments.iter().map(|segment| segment.len).sum();
         let mut dropped = Vec::new();
-        while kept > keep_bytes {
-            let Some(oldest) = self.segments.pop_front() else { break };
+        while let Some(oldest) = self.segments.pop_front_if(|oldest| kept - oldest.len >= keep_bytes) {
             kept -= oldest.len;
             self.dropped = oldest.end();
             dropped.push(oldest);
@@ -796,7 +798,7 @@ mod tests {
         for log in [&log, &found] {
             let all = read_all(log).await;
             let [(Stdout, Err(gap)), (Stdout, Ok(kept))] = all.as_slice() else { panic!("{}", all.len()) };
-            assert!((50_000..=100_000).contains(&kept.len()), "{}", kept.len());
+            assert!((100_000..=106_250).contains(&kept.len()), "{}", kept.len());
             assert!(*kept == written[*gap as usize..]);
             // An older node gets the first bytes that exist.
             let old = LogRequest { in_pieces: false, ..request(Stdout, 0) };
@@ -805,6 +807,15 @@ mod tests {
         }
         let gap = log.read(&request(Stdout, 0), Instant::now()).await.unwrap().pieces.unwrap().remove(0);
         assert!(gap.missing.unwrap().contains("--log-limit"));
+    }
+
+    #[tokio::test]
+    async fn one_byte_past_the_limit_deletes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = log_in(dir.path(), 100_000);
+        log.append(Stdout, &[7; 100_001]).unwrap();
+        log.close();
+        assert!(read_all(&log).await == [(Stdout, Ok(vec![7; 100_001]))]);
     }
 
     #[tokio::test]
