@@ -163,7 +163,7 @@ async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: String
     reader.attempts.clone_from(&args.attempt);
     if args.tail.is_some() && args.follow {
         // The output so far is read first, because its end decides which lines are shown.
-        reader.tail = args.tail;
+        (reader.tail, reader.is_followed_later) = (args.tail, true);
         reader.read_all().await?;
     }
     reader.tail = args.tail.filter(|_| !args.follow);
@@ -356,6 +356,8 @@ pub(crate) struct LogReader<'a> {
     pub(crate) captured: Option<Vec<(StreamName, Vec<u8>)>>,
     /// Print only this number of lines, when a node has sent all output.
     tail: Option<usize>,
+    /// Whether [`follow`](Self::follow) continues after this output, and may complete its last line.
+    is_followed_later: bool,
     /// The first attempt of which output was shown.
     first_attempt: Option<u32>,
     /// The newest attempt of which output was shown.
@@ -383,6 +385,7 @@ impl<'a> LogReader<'a> {
             queued: Vec::new(),
             captured: None,
             tail: None,
+            is_followed_later: false,
             first_attempt: None,
             newest_attempt: None,
             spinner: None,
@@ -481,7 +484,11 @@ impl<'a> LogReader<'a> {
                 match end {
                     Some(Some(why)) => return Ok(LogEnd::Broken(stream.give_up(&why))),
                     Some(None) => {
-                        self.complete_lines();
+                        // With `tail`, the last line is open only after the queued output was printed.
+                        self.print_queued().await?;
+                        if follow || !self.is_followed_later {
+                            self.complete_lines();
+                        }
                         self.print_queued().await?;
                         return Ok(LogEnd::Complete);
                     }
