@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -18,8 +18,9 @@ use super::App;
 use super::errors::{ApiError, ErrorBody};
 use super::input::{self, JobPath, NoQuery};
 use super::turns::Work;
-use crate::model::file::{FileContent, FileRef, PIECE_BYTES, RESULT_FILE};
-use crate::model::id::JobIdPrefix;
+use crate::io::executor::FileStore;
+use crate::model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree};
+use crate::model::job::Job;
 use crate::model::request::{ErrorCode, RequestError};
 
 /// A directory that a client stores.
@@ -28,6 +29,9 @@ use crate::model::request::{ErrorCode, RequestError};
 pub(super) struct DirectoryBody {
     /// Stored files, by their paths in the directory. They must not be directories.
     files: BTreeMap<String, FileRef>,
+    /// Links, empty directories and modes.
+    #[serde(default)]
+    attributes: Attributes,
 }
 
 /// The files of a job.
@@ -35,6 +39,9 @@ pub(super) struct DirectoryBody {
 pub(super) struct FilesView {
     /// The files, in the order of their paths.
     files: Vec<FileView>,
+    /// Links, empty directories and modes. Left out if the files alone describe what the job has left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attributes: Option<Attributes>,
 }
 
 /// A file of a job.
@@ -55,9 +62,13 @@ pub(super) struct FileView {
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content"),
     responses(
         (status = 201, description = "The stored file", body = FileRef),
+        (status = 413, description = "The file has more than 64 GiB", body = ErrorBody),
         (status = 507, description = "The disks of the nodes are full", body = ErrorBody),
     ))]
 pub(super) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Result<Response, ApiError> {
+    if body.size_hint().lower() > MAX_FILE_BYTES {
+        return Err(ApiError::too_large(format!("a file must have at most {} GiB", MAX_FILE_BYTES >> 30)));
+    }
     let _slot = app.long_slot()?;
     // The node holds a piece of the file in memory, and client and disk can be slow.
     let share = app.token_share();
@@ -86,7 +97,10 @@ pub(super) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Res
 /// `files_in`, if that path ends with `/`.
 #[utoipa::path(post, path = "/v1/directories", tag = "files", operation_id = "store_directory", security(("token" = ["submit"])),
     request_body(content = DirectoryBody),
-    responses((status = 201, description = "The stored directory", body = FileRef)))]
+    responses(
+        (status = 201, description = "The stored directory", body = FileRef),
+        (status = 409, description = "A node of the cluster is too old for `attributes`", body = ErrorBody),
+    ))]
 pub(super) async fn store_directory(
     State(app): State<App>,
     _: NoQuery,
@@ -94,9 +108,9 @@ pub(super) async fn store_directory(
 ) -> Result<Response, ApiError> {
     let read =
         move || serde_json::from_slice(&body).map_err(|error| ApiError::malformed(format!("not a directory: {error}")));
-    let DirectoryBody { files } = input::parse(&app, true, read).await?;
+    let DirectoryBody { files, attributes } = input::parse(&app, true, read).await?;
     let _turn = app.turn(Work::ManyJobs).await;
-    let stored = app.in_time(app.files().store_directory(files)).await?;
+    let stored = app.in_time(app.files().store_tree(&Tree { files, attributes })).await?;
     Ok((StatusCode::CREATED, Json(stored)).into_response())
 }
 
@@ -111,9 +125,10 @@ pub(super) async fn list(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<FilesView>, ApiError> {
-    let files = files_of(&app, prefix).await?.into_iter();
-    let named = files.filter(|(path, _)| !path.starts_with('/'));
-    Ok(Json(FilesView { files: named.map(|(path, file)| FileView { path, file }).collect() }))
+    let tree = files_of(&app, &app.job(prefix).await?.record).await?;
+    let named = tree.files.iter().filter(|(path, _)| !path.starts_with('/'));
+    let files = named.map(|(path, file)| FileView { path: path.clone(), file: *file }).collect();
+    Ok(Json(FilesView { files, attributes: (!tree.attributes.is_empty()).then(|| tree.attributes.clone()) }))
 }
 
 /// Read a file of a job
@@ -135,8 +150,8 @@ pub(super) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let prefix = id.parse().map_err(|_| ApiError::not_found(format!("no job has the id `{id}`")).with_field("id"))?;
-    let mut files = files_of(&app, prefix).await?;
-    let file = files.remove(&path).filter(|_| !path.starts_with('/'));
+    let tree = files_of(&app, &app.job(prefix).await?.record).await?;
+    let file = tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
     let file = file.ok_or_else(|| ApiError::not_found(format!("the job left no file `{path}`")).with_field("path"))?;
     send(&app, file, &headers).await
 }
@@ -164,7 +179,7 @@ pub(super) async fn result(
         let headers = [(header::CONTENT_TYPE, OCTETS), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
         return Ok((headers, blob.bytes().clone()).into_response());
     }
-    let stored = files_of(&app, prefix).await?.remove(RESULT_FILE);
+    let stored = large_result(&app, &answer.record).await?;
     let stored = stored.ok_or_else(|| ApiError::not_found("the job has returned no result"))?;
     send(&app, stored, &headers).await
 }
@@ -185,14 +200,15 @@ pub(super) fn check_type(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// The stored files of the attempt that counts, with the large result and the output under their own names.
-pub(super) async fn files_of(app: &App, job: JobIdPrefix) -> Result<BTreeMap<String, FileRef>, ApiError> {
-    let answer = app.job(job).await?;
-    let directory = answer.record.representative_attempt().and_then(|attempt| attempt.files);
-    let Some(directory) = directory else { return Ok(BTreeMap::new()) };
-    match app.answer(app.files().content(directory)).await?.0 {
-        FileContent::Directory(files) => Ok(files),
-        FileContent::Piece(_) | FileContent::Pieces(_) => Err(ApiError::internal("the files of the job are damaged")),
-    }
+async fn files_of(app: &App, job: &Job) -> Result<Arc<Tree>, ApiError> {
+    let directory = job.representative_attempt().and_then(|attempt| attempt.files);
+    let Some(directory) = directory else { return Ok(Arc::default()) };
+    app.answer(app.files().tree(directory)).await?.ok_or_else(|| ApiError::internal("the files of the job are damaged"))
+}
+
+/// The result of the attempt that counts, if it is too large for the record of its job.
+pub(super) async fn large_result(app: &App, job: &Job) -> Result<Option<FileRef>, ApiError> {
+    Ok(files_of(app, job).await?.files.get(RESULT_FILE).copied())
 }
 
 async fn send(app: &App, file: FileRef, headers: &HeaderMap) -> Result<Response, ApiError> {

@@ -235,6 +235,7 @@ struct Shared {
     long: Arc<Semaphore>,
     body_bytes: Arc<Semaphore>,
     remotes: Remotes,
+    files: ClusterFiles,
     index: JobIndex,
     watches: Watches,
     console_name: ConsoleName,
@@ -245,6 +246,7 @@ impl App {
         let config = limit_by_open_files(config);
         let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
         Self(Arc::new(Shared {
+            files: ClusterFiles::new(handle.clone()),
             handle,
             short: semaphore(config.max_requests),
             of_strangers: semaphore(config.max_requests.div_ceil(STRANGERS_SHARE)),
@@ -286,7 +288,7 @@ impl App {
     }
 
     fn files(&self) -> ClusterFiles {
-        ClusterFiles::new(self.handle().clone())
+        self.0.files.with_own_limits()
     }
 
     /// Reserves one of `max_requests`, until the slot is dropped.

@@ -1,18 +1,17 @@
 //! `flockwork fetch` copies the files that jobs have left into a local directory.
 
-use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+mod destination;
+
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use flockwork::model::file::{FileRef, check_path};
+use flockwork::model::file::{
+    Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
+};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
+use globset::{GlobBuilder, GlobMatcher};
 use indicatif::ProgressBar;
-use rustix::fs::{AtFlags, Mode, OFlags};
-use rustix::io::Errno;
 use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 
@@ -23,6 +22,10 @@ use super::failure::{Failure, Kind, Outcome, exit};
 use super::input_files::progress_bar;
 use super::jobs::for_each_job;
 use super::render::{note, printable};
+use destination::Destination;
+
+/// The number of tasks whose notes are shown.
+const MAX_SHOWN_NOTES: usize = 5;
 
 /// The number of files, or of lists of files, that are read at the same time.
 const MAX_PARALLEL_READS: usize = 8;
@@ -44,6 +47,8 @@ pub(crate) struct FetchArgs {
 #[derive(Debug, Deserialize)]
 struct Files {
     files: Vec<File>,
+    #[serde(default)]
+    attributes: Attributes,
 }
 
 #[derive(Debug, Deserialize)]
@@ -53,68 +58,138 @@ struct File {
     file: FileRef,
 }
 
+/// What is known about a job before its files are listed.
+struct Source {
+    id: String,
+    /// The note of its node, which names the files that were not kept.
+    note: Option<String>,
+}
+
+impl Source {
+    fn of(job: &Job) -> Self {
+        let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
+        Self { id: job.id.clone(), note: remark.map(|remark| format!("warning: {}: {remark}", job.short_id())) }
+    }
+}
+
 pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
     let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&args.job)?))).await?;
-    let jobs = if job.tasks.is_some() { tasks_of(&client, &job.id).await? } else { vec![job.id.clone()] };
-    let wanted = Selection::new(&args.paths)?;
-    let mut hidden = 0;
-    let mut listing = Vec::with_capacity(jobs.len());
-    for job in jobs {
-        let client = &client;
-        listing.push(async move {
-            let listed: Files = client.read(&Request::get(format!("/v1/jobs/{job}/files"))).await?;
-            Ok::<_, Failure>((job, listed.files))
-        });
+    let sources = if job.tasks.is_some() { tasks_of(&client, &job.id).await? } else { vec![Source::of(&job)] };
+    show_notes(&sources);
+    let mut listing = Vec::with_capacity(sources.len());
+    for source in &sources {
+        listing.push(files_of(&client, &source.id));
     }
-    let listed: Vec<(String, Vec<File>)> = stream::iter(listing).buffered(MAX_PARALLEL_READS).try_collect().await?;
-    let mut files: BTreeMap<String, (String, FileRef)> = BTreeMap::new();
-    for (job, left) in listed {
-        for File { path, file } in left {
-            match wanted.includes(Path::new(&path)) {
-                Included::Yes => {}
-                Included::No => continue,
-                Included::Hidden => {
-                    hidden += 1;
-                    continue;
-                }
-            }
-            check_path("path", &path).map_err(|invalid| Failure::internal(invalid.to_string()))?;
-            if let Some((other, known)) = files.insert(path.clone(), (job.clone(), file))
-                && known.id != file.id
-            {
-                let message = format!("jobs {other} and {job} have different files `{path}`");
-                return Err(Failure::new(Kind::Failed, message).with_hint("fetch the tasks one by one, with --to DIR"));
-            }
-        }
+    let mut trees: Vec<Tree> = stream::iter(listing).buffered(MAX_PARALLEL_READS).try_collect().await?;
+    let directory_modes = trees.iter().flat_map(|tree| tree.attributes.directories.clone()).collect();
+    select(&args.paths, &mut trees)?;
+    let (mut all, mut files) = (Tree::default(), Vec::new());
+    for (Source { id, .. }, tree) in sources.iter().zip(&trees) {
+        files.extend(tree.files.keys().filter(|path| !all.files.contains_key(*path)).map(|path| (id, path)));
+        all.merge(tree).map_err(|path| {
+            let other = sources.iter().zip(&trees).find(|(_, tree)| tree.select(&path).is_some());
+            let other = other.map_or(id, |(source, _)| &source.id);
+            Failure::new(Kind::Failed, format!("jobs {other} and {id} have different files `{path}`"))
+                .with_hint("fetch the tasks one by one, with --to DIR")
+        })?;
     }
-    if hidden > 0 {
-        let files = if hidden == 1 { "file" } else { "files" };
-        note(&format!("left out {hidden} hidden {files}: to copy them, name their directory, or `.*`"));
-    }
-    if files.is_empty() {
+    if all.entries() == 0 {
         let message = format!("job {} has left no such files", job.id);
         let hint = "a job keeps the files that match its option --out: `flockwork run --out 'plots/*' -- CMD`";
         return Err(Failure::new(Kind::NotFound, message).with_hint(hint));
     }
-    let bar = progress_bar(files.values().map(|(_, file)| file.size).sum());
+    let to = &args.to;
+    let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
+    let bar = progress_bar(all.files.values().map(|file| file.size).sum());
+    // The files of one job follow each other, because a node remembers only the last lists.
     let mut copying = Vec::with_capacity(files.len());
-    for (path, (job, file)) in &files {
-        copying.push(copy(&client, job, path, *file, &args.to, &bar));
+    for (job, path) in files {
+        copying.push(copy(&client, job, path, &all, &destination, to, &bar));
     }
     stream::iter(copying).buffer_unordered(MAX_PARALLEL_READS).try_collect::<()>().await?;
     bar.finish_and_clear();
-    for path in files.keys() {
-        let shown = args.to.join(path);
+    for path in all.attributes.directories.keys() {
+        destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
+    }
+    for (path, target) in &all.attributes.links {
+        destination.link(Path::new(path), target).map_err(|error| cannot_write(&to.join(path), &error))?;
+    }
+    destination.complete().map_err(|error| cannot_write(to, &error))?;
+    let mut copied: Vec<&String> = all.files.keys().chain(all.attributes.links.keys()).collect();
+    copied.sort();
+    for path in copied {
+        let shown = to.join(path);
         session.printer.line(&printable(&shown.strip_prefix(".").unwrap_or(&shown).to_string_lossy()))?;
     }
     Ok(exit::SUCCESS)
 }
 
-async fn tasks_of(client: &Client, array: &str) -> Result<Vec<String>, Failure> {
+fn show_notes(sources: &[Source]) {
+    let mut notes = sources.iter().filter_map(|source| source.note.as_deref());
+    notes.by_ref().take(MAX_SHOWN_NOTES).for_each(note);
+    let more = notes.count();
+    if more > 0 {
+        note(&format!("warning: further tasks with a note: {more}; `flockwork job ID.N` shows one"));
+    }
+}
+
+async fn tasks_of(client: &Client, array: &str) -> Result<Vec<Source>, Failure> {
     let mut tasks = Vec::new();
-    for_each_job(client, Request::get("/v1/jobs").query("array", array), |task: Job| tasks.push(task.id)).await?;
+    let list = Request::get("/v1/jobs").query("array", array);
+    if !for_each_job(client, list, |task: Job| tasks.push(Source::of(&task))).await?.is_empty() {
+        return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
+    }
     Ok(tasks)
+}
+
+/// Lists what a job has left. No path and no link of the result leads out of the directory.
+async fn files_of(client: &Client, job: &str) -> Result<Tree, Failure> {
+    let Files { files, mut attributes } = client.read(&Request::get(format!("/v1/jobs/{job}/files"))).await?;
+    attributes.directories.remove(TOP);
+    let tree = Tree { files: files.into_iter().map(|File { path, file }| (path, file)).collect(), attributes };
+    let valid = paths_of(&tree).try_for_each(|path| check_path("path", path));
+    valid.and_then(|()| tree.attributes.encode()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
+    Ok(tree)
+}
+
+fn paths_of(tree: &Tree) -> impl Iterator<Item = &String> {
+    tree.files.keys().chain(tree.attributes.links.keys()).chain(tree.attributes.directories.keys())
+}
+
+/// Removes what the user does not want, and says what is surprising about the rest.
+fn select(patterns: &[String], trees: &mut [Tree]) -> Result<(), Failure> {
+    let paths: Vec<&Path> = trees.iter().flat_map(paths_of).map(Path::new).collect();
+    let wanted = Selection::new(patterns, &paths)?;
+    for (text, pattern) in patterns.iter().zip(&wanted.patterns) {
+        if patterns.len() > 1 && !paths.iter().any(|path| path.ancestors().any(|part| pattern.is_match(part))) {
+            note(&format!("warning: no file matches `{text}`"));
+        }
+    }
+    let (mut hidden, mut dangling) = (0, Vec::new());
+    for Tree { files, attributes } in trees {
+        let mut is_copied = |path: &str| {
+            let included = wanted.includes(Path::new(path));
+            hidden += usize::from(included == Included::Hidden);
+            included == Included::Yes
+        };
+        let is_wanted = |path: &str| wanted.includes(Path::new(path)) == Included::Yes;
+        attributes.links.retain(|path, _| is_copied(path));
+        let lacks_file = |(path, target): &(&String, &String)| {
+            link_destination(path, target).is_some_and(|file| files.contains_key(&file) && !is_wanted(&file))
+        };
+        dangling.extend(attributes.links.iter().filter(lacks_file).map(|(path, target)| format!("{path} -> {target}")));
+        files.retain(|path, _| is_copied(path));
+        attributes.directories.retain(|path, _| is_wanted(path));
+    }
+    if hidden > 0 {
+        let files = if hidden == 1 { "file" } else { "files" };
+        note(&format!("left out {hidden} hidden {files}: to copy them, name their directory, or `.*`"));
+    }
+    if let Some(links) = listed(dangling.iter().cloned(), dangling.len()) {
+        note(&format!("warning: the targets of these links are not among the copied files: {links}"));
+    }
+    Ok(())
 }
 
 /// The files that the user wants.
@@ -122,8 +197,7 @@ async fn tasks_of(client: &Client, array: &str) -> Result<Vec<String>, Failure> 
 /// As in a shell, a pattern matches names that begin with a dot only if it has a dot there too. A job chooses the names
 /// of its files, and could otherwise replace a `.bashrc` or a `project/.git/config`.
 struct Selection {
-    patterns: GlobSet,
-    has_patterns: bool,
+    patterns: Vec<GlobMatcher>,
     names_hidden: bool,
 }
 
@@ -137,27 +211,30 @@ enum Included {
 }
 
 impl Selection {
-    fn new(paths: &[String]) -> Result<Self, Failure> {
-        let mut patterns = GlobSetBuilder::new();
-        for path in paths {
-            let pattern = GlobBuilder::new(path.trim_end_matches('/')).literal_separator(true).build();
-            patterns.add(pattern.map_err(|error| Failure::usage(error.to_string()))?);
-        }
-        let patterns = patterns.build().map_err(|error| Failure::usage(error.to_string()))?;
+    /// A text that is one of the `existing` paths, or a directory in one, stands only for itself.
+    fn new(texts: &[String], existing: &[&Path]) -> Result<Self, Failure> {
+        let matcher = |text: &String| {
+            let plain = plain_pattern(text);
+            let is_name = existing.iter().any(|path| path.starts_with(&plain));
+            let pattern = if is_name { quoted_pattern(&plain) } else { plain };
+            let glob = GlobBuilder::new(&pattern).literal_separator(true).build();
+            glob.map(|glob| glob.compile_matcher()).map_err(|error| Failure::usage(error.to_string()))
+        };
+        let is_hidden = |text: &String| plain_path(text) != TOP && has_hidden_part(Path::new(&plain_path(text)));
         Ok(Self {
-            patterns,
-            has_patterns: !paths.is_empty(),
-            names_hidden: paths.iter().any(|path| has_hidden_part(Path::new(path))),
+            patterns: texts.iter().map(matcher).collect::<Result<_, _>>()?,
+            names_hidden: texts.iter().any(is_hidden),
         })
     }
 
     /// A pattern that matches a directory includes all files below it.
     fn includes(&self, path: &Path) -> Included {
-        if !self.has_patterns {
+        if self.patterns.is_empty() {
             return if has_hidden_part(path) { Included::Hidden } else { Included::Yes };
         }
         let above = path.ancestors().filter(|part| !part.as_os_str().is_empty());
-        let matching: Vec<&Path> = above.filter(|part| self.patterns.is_match(part)).collect();
+        let matching: Vec<&Path> =
+            above.filter(|part| self.patterns.iter().any(|pattern| pattern.is_match(part))).collect();
         if matching.is_empty() {
             Included::No
         } else if self.names_hidden || matching.into_iter().any(|part| !has_hidden_part(part)) {
@@ -177,14 +254,13 @@ async fn copy(
     client: &Client,
     job: &str,
     path: &str,
-    file: FileRef,
+    all: &Tree,
+    destination: &Destination<'_>,
     dir: &Path,
     bar: &ProgressBar,
 ) -> Result<(), Failure> {
-    let target = dir.join(path);
-    let cannot_write =
-        |error: io::Error| Failure::new(Kind::Failed, format!("cannot write {}: {error}", target.display()));
-    let (written, partial) = Partial::create(dir, Path::new(path), file.executable).map_err(cannot_write)?;
+    let (file, cannot_write) = (all.files[path], |error: io::Error| cannot_write(&dir.join(path), &error));
+    let (written, partial) = destination.file(Path::new(path), all.mode_of(path, file)).map_err(cannot_write)?;
     let mut written = tokio::fs::File::from_std(written);
     let mut received = 0;
     // If a node stops answering, another one continues.
@@ -211,49 +287,8 @@ async fn copy(
     partial.complete().map_err(cannot_write)
 }
 
-/// The place of a file that does not have its final name yet.
-struct Partial {
-    parent: OwnedFd,
-    name: OsString,
-}
-
-impl Partial {
-    /// Creates the file `path` below `dir`, with its directories.
-    ///
-    /// Follows no links below `dir`. Otherwise a job that knows where its files will be copied could prepare links there,
-    /// and replace other files of the person who copies them.
-    fn create(dir: &Path, path: &Path, is_executable: bool) -> io::Result<(std::fs::File, Self)> {
-        std::fs::create_dir_all(dir)?;
-        let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let mut parent = rustix::fs::open(dir, flags, Mode::empty())?;
-        for name in path.parent().into_iter().flat_map(Path::iter) {
-            match rustix::fs::mkdirat(&parent, name, Mode::from(0o777)) {
-                Ok(()) | Err(Errno::EXIST) => {}
-                Err(error) => return Err(error.into()),
-            }
-            parent = rustix::fs::openat(&parent, name, flags | OFlags::NOFOLLOW, Mode::empty())
-                .map_err(|_| io::Error::other(format!("{} is no directory, or a link", name.display())))?;
-        }
-        let name = path.file_name().unwrap_or_default().to_owned();
-        let partial = partial_name(&name);
-        // An interrupted copy may have left one.
-        let _ = rustix::fs::unlinkat(&parent, &partial, AtFlags::empty());
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mode = Mode::from(if is_executable { 0o777 } else { 0o666 });
-        let file = rustix::fs::openat(&parent, &partial, flags, mode)?.into();
-        Ok((file, Self { parent, name }))
-    }
-
-    /// Gives the file its final name. This replaces an older file.
-    fn complete(self) -> io::Result<()> {
-        Ok(rustix::fs::renameat(&self.parent, partial_name(&self.name), &self.parent, &self.name)?)
-    }
-}
-
-fn partial_name(name: &OsStr) -> OsString {
-    let mut partial = name.to_owned();
-    partial.push(".part");
-    partial
+fn cannot_write(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(Kind::Failed, format!("cannot write {}: {error}", path.display()))
 }
 
 /// Encodes a path as one segment of a URL.
@@ -270,29 +305,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_not_followed() {
-        let dir = tempfile::tempdir().unwrap();
-        let (outside, copies) = (dir.path().join("outside"), dir.path().join("copies"));
-        std::fs::create_dir_all(copies.join("plots")).unwrap();
-        std::fs::create_dir(&outside).unwrap();
-        std::fs::write(outside.join("mine"), "old").unwrap();
-        for name in ["a.png.part", "a.png"] {
-            std::os::unix::fs::symlink(outside.join("mine"), copies.join("plots").join(name)).unwrap();
-        }
-        std::os::unix::fs::symlink(&outside, copies.join("linked")).unwrap();
-        let (mut file, partial) = Partial::create(&copies, Path::new("plots/a.png"), false).unwrap();
-        io::Write::write_all(&mut file, b"new").unwrap();
-        partial.complete().unwrap();
-        let read = |path: PathBuf| std::fs::read_to_string(path).unwrap();
-        assert_eq!((read(copies.join("plots/a.png")), read(outside.join("mine"))), ("new".into(), "old".into()));
-        assert!(Partial::create(&copies, Path::new("linked/mine"), false).is_err());
+    fn name_of_an_existing_file_is_no_pattern() {
+        let existing = ["song [live].txt", "song l.txt", "a[/b"].map(Path::new);
+        let copied = |text: &str| {
+            let wanted = Selection::new(&[text.to_owned()], &existing).unwrap();
+            existing.map(|path| wanted.includes(path) == Included::Yes)
+        };
+        assert_eq!(copied("./song [live].txt"), [true, false, false]);
+        assert_eq!(copied("song [lm].txt"), [false, true, false]);
+        assert_eq!([copied("a[/"), copied(".")], [[false, false, true], [true; 3]]);
     }
 
     #[test]
     fn hidden_files_are_copied_only_if_they_are_named() {
         let included = |patterns: &[&str], path: &str| {
             let patterns: Vec<String> = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
-            Selection::new(&patterns).unwrap().includes(Path::new(path))
+            Selection::new(&patterns, &[]).unwrap().includes(Path::new(path))
         };
         for path in [".bashrc", ".ssh/authorized_keys"] {
             assert_eq!(included(&[], path), Included::Hidden, "{path}");

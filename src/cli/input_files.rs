@@ -1,70 +1,56 @@
 //! Stores the files of `--in` in the cluster, so that the job finds them in its working directory on any node.
 
+mod places;
+mod scan;
+
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::str::FromStr;
 
-use flockwork::model::array::fill_text;
 use flockwork::model::blob::Blob;
-use flockwork::model::file::{FileContent, FileRef, MAX_DIRECTORY_FILES, PIECE_BYTES, check_path};
+use flockwork::model::file::{
+    DIRECTORY_MODE, FileContent, FileRef, MAX_INPUT_FILES, PIECE_BYTES, TOP, Tree, check_path, listed, plain_path,
+};
+use flockwork::model::spec::Spec;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::client::{Client, Request, RetrySafety};
-use super::failure::Failure;
-use super::render::add_bar;
+use super::failure::{Failure, Kind};
+use super::job_options::check;
+use super::render::{add_bar, note};
+pub(crate) use places::Task;
+use places::{Place, has_placeholder, path_below, places_of};
+use scan::{Listing, too_large, unreadable};
 
 /// The number of files that are sent at the same time.
 const MAX_PARALLEL_FILES: usize = 8;
 
-/// A value of `--in`: a file or a directory, and its path in the working directory of the job.
+/// A value of `--in`: `PATH`, or `NAME=PATH`.
 #[derive(Debug, Clone)]
-pub(crate) struct InputFile {
-    name: String,
-    path: String,
-}
+pub(crate) struct InputFile(String);
 
-/// Reads `PATH`, or `NAME=PATH`. Without a name, a path above or outside of the current directory loses its directories.
 impl FromStr for InputFile {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, path) = text.split_once('=').unwrap_or(("", text));
-        if path.is_empty() {
-            return Err("it must name a file or a directory".to_owned());
-        }
-        let plain = path.strip_prefix("./").unwrap_or(path).trim_end_matches('/');
-        let name = match name.trim_end_matches('/') {
-            "" if check_path("in", plain).is_ok() => plain,
-            "" => Path::new(plain).file_name().and_then(|name| name.to_str()).unwrap_or_default(),
-            name => name,
-        };
-        check_path("in", name).map_err(|_| format!("write NAME={path}, with a NAME below the working directory"))?;
-        Ok(Self { name: name.to_owned(), path: path.to_owned() })
+        if text.is_empty() { Err("it must name a file or a directory".to_owned()) } else { Ok(Self(text.to_owned())) }
     }
 }
 
-/// A local file that will be sent.
-struct Upload {
-    /// The path in the stored directory, or in the working directory of the job.
-    name: String,
-    path: PathBuf,
-    size: u64,
-    executable: bool,
+/// How a job finds its input in what is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    File,
+    Directory,
+    /// A directory from which each task takes its own entry.
+    PerTask,
 }
 
-impl Upload {
-    fn of(name: String, path: PathBuf) -> Result<Self, Failure> {
-        let metadata = std::fs::metadata(&path).map_err(|error| unreadable(&path, &error))?;
-        Ok(Self { name, path, size: metadata.len(), executable: metadata.permissions().mode() & 0o100 != 0 })
-    }
-}
-
-/// Stores the files, and returns the field `files_in` of the job. `lines` are the inputs of an array: a path with `{}`
-/// stands for one file for each of them.
+/// Stores the files, and returns the field `files_in` of the job. A path with `{}` stands for one file or directory for
+/// each of `lines`. Nothing is sent unless all inputs can be read and are within the limits.
 ///
 /// A `program` with a relative path is sent too, because the job starts in an empty directory. Without a client, nothing
 /// is stored, and the result is the same.
@@ -74,69 +60,133 @@ pub(crate) async fn store(
     program: Option<&str>,
     lines: &[String],
 ) -> Result<BTreeMap<String, FileRef>, Failure> {
-    let mut inputs = inputs.to_vec();
-    let is_sent = |program: &str| inputs.iter().any(|input| Path::new(program).starts_with(&input.name));
-    let program = program.map(|program| program.strip_prefix("./").unwrap_or(program));
-    if let Some(program) = program.filter(|program| program.contains('/') || Path::new(program).is_file())
-        && check_path("in", program).is_ok()
-        && Path::new(program).is_file()
-        && !is_sent(program)
+    let values: Vec<&str> = inputs.iter().map(|input| input.0.as_str()).collect();
+    let tasks: Vec<Task> = (1..).zip(lines.iter().cloned()).collect();
+    let mut places = places_of(&values, &tasks)?;
+    if let Some(program) = program.map(plain_path)
+        && check_path("in", &program).is_ok()
+        && Path::new(&program).is_file()
+        && !places.iter().any(|place| has_program(place, &program))
     {
-        inputs.push(InputFile { name: program.to_owned(), path: program.to_owned() });
+        places.push(Place::Shared { path: program.clone().into(), name: program });
     }
-    let mut files = Vec::new();
-    let mut directories: BTreeMap<String, Vec<Upload>> = BTreeMap::new();
-    for InputFile { name, path } in inputs {
-        if fill_text(&path, "", "") != path {
-            let each = lines.iter().enumerate().map(|(at, line)| {
-                let number = (at + 1).to_string();
-                Upload::of(fill_text(&name, line, &number), fill_text(&path, line, &number).into())
+    let listings = places.into_iter().map(list).collect::<Result<Vec<_>, _>>()?;
+    check_limits(&listings)?;
+    let special = || listings.iter().flat_map(|(.., listing)| &listing.left_out).map(|path| path.display().to_string());
+    if let Some(paths) = listed(special(), special().count()) {
+        note(&format!("warning: --in leaves out pipes, sockets and devices: {paths}"));
+    }
+    let bar =
+        progress_bar(listings.iter().flat_map(|(.., listing)| listing.files.values()).map(|file| file.size).sum());
+    let mut trees: Vec<Tree> = listings.iter().map(|(.., listing)| listing.outline()).collect();
+    let mut sending = Vec::new();
+    for (tree, (.., listing)) in trees.iter_mut().zip(&listings) {
+        for (file, upload) in tree.files.values_mut().zip(listing.files.values()) {
+            let bar = &bar;
+            sending.push(async move {
+                *file = FileRef { executable: file.executable, ..send_file(client, &upload.path, bar).await? };
+                Ok::<_, Failure>(())
             });
-            let each = each.collect::<Result<_, _>>()?;
-            directories.insert(name, each);
-        } else if Path::new(&path).is_dir() {
-            directories.insert(format!("{name}/"), files_below(Path::new(&path))?);
-        } else {
-            files.push(Upload::of(name, path.into())?);
         }
     }
-    let all = || files.iter().chain(directories.values().flatten());
-    let bar = progress_bar(all().map(|file| file.size).sum());
-    let mut stored: BTreeMap<String, FileRef> = send_all(client, files, &bar).await?;
-    for (name, uploads) in directories {
-        let files = send_all(client, uploads, &bar).await?;
-        let directory = match client {
-            Some(client) => {
-                let request = Request::post("/v1/directories", RetrySafety::Freely).json(&json!({"files": files}));
-                client.read(&request).await?
-            }
-            None => FileContent::Directory(files).reference(),
+    stream::iter(sending).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>().await?;
+    let mut stored = BTreeMap::new();
+    for (tree, (name, form, listing)) in trees.into_iter().zip(listings) {
+        // Only a directory has modes, so a private file is stored in one. The job finds it there by its fixed name.
+        let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(&name);
+        let file = match tree.files.values().next() {
+            Some(file) if form == Form::File && !is_private() => *file,
+            _ => send_tree(client, tree, form == Form::PerTask && !listing.directories.is_empty()).await?,
         };
-        stored.insert(name, directory);
+        stored.insert(name, file);
     }
     bar.finish_and_clear();
     Ok(stored)
 }
 
-async fn send_all(
-    client: Option<&Client>,
-    files: Vec<Upload>,
-    bar: &ProgressBar,
-) -> Result<BTreeMap<String, FileRef>, Failure> {
-    let mut sending = Vec::with_capacity(files.len());
-    for file in files {
-        sending.push(async move {
-            let stored: FileRef = match client {
-                Some(client) => {
-                    let request = Request::post("/v1/files", RetrySafety::Freely).file(&file.path, bar.clone());
-                    client.read(&request).await?
-                }
-                None => reference_of(&file.path).map_err(|error| unreadable(&file.path, &error))?,
-            };
-            Ok::<_, Failure>((file.name, FileRef { executable: file.executable, ..stored }))
-        });
+/// Whether the job gets something at the path of its program from this place.
+fn has_program(place: &Place, program: &str) -> bool {
+    match place {
+        Place::Shared { name, path } => {
+            path_below(program, name).is_some_and(|rest| name != TOP || path.join(rest).exists())
+        }
+        Place::PerTask { each, .. } => each.contains_key(program) || each.contains_key(TOP),
     }
-    stream::iter(sending).buffer_unordered(MAX_PARALLEL_FILES).try_collect().await
+}
+
+/// Returns the key of a place in `files_in`, and its local files.
+fn list(place: Place) -> Result<(String, Form, Listing), Failure> {
+    let mut listing = Listing::default();
+    let (key, form) = match place {
+        Place::Shared { name, path } if path.is_dir() => {
+            listing.add(TOP, &path)?;
+            (format!("{name}/"), Form::Directory)
+        }
+        Place::Shared { name, path } => {
+            listing.add(&name, &path)?;
+            (name, Form::File)
+        }
+        Place::PerTask { name, each } => {
+            each.iter().try_for_each(|(name, path)| listing.add(name, path))?;
+            (name, Form::PerTask)
+        }
+    };
+    listing.check_size()?;
+    Ok((key, form, listing))
+}
+
+/// Checks the limits for all inputs of a job together.
+fn check_limits(listings: &[(String, Form, Listing)]) -> Result<(), Failure> {
+    let shared = listings.iter().filter(|(_, form, _)| *form != Form::PerTask);
+    let above = |name: &str| name.matches('/').count();
+    let count: usize =
+        shared.map(|(name, form, all)| all.count() + if *form == Form::File { 0 } else { above(name) }).sum();
+    if count > MAX_INPUT_FILES {
+        return Err(too_large(&format!("--in has {count} files and directories: a job may get {MAX_INPUT_FILES}")));
+    }
+    let no_content = FileContent::Pieces(Vec::new()).reference();
+    let files_in = listings.iter().map(|(name, ..)| (name.clone(), no_content)).collect();
+    check(&Spec { command: vec!["true".to_owned()], files_in, ..Spec::default() })
+}
+
+async fn send_file(client: Option<&Client>, path: &Path, bar: &ProgressBar) -> Result<FileRef, Failure> {
+    match client {
+        Some(client) => client.read(&Request::post("/v1/files", RetrySafety::Freely).file(path, bar.clone())).await,
+        None => reference_of(path).map_err(|error| unreadable(path, &error)),
+    }
+}
+
+/// Stores a directory. While the cluster has nodes of version 0.2.0, it stores only the files, with a warning. These nodes
+/// cannot give each task a directory, so `has_task_directories` needs the attributes.
+async fn send_tree(client: Option<&Client>, mut tree: Tree, has_task_directories: bool) -> Result<FileRef, Failure> {
+    if has_task_directories {
+        tree.attributes.directories.entry(TOP.to_owned()).or_insert(DIRECTORY_MODE);
+    }
+    let Some(client) = client else {
+        return tree.reference().map_err(|invalid| Failure::usage(format!("--in: {invalid}")));
+    };
+    let post = async |body| client.read(&Request::post("/v1/directories", RetrySafety::Freely).json(&body)).await;
+    if tree.attributes.is_empty() {
+        return post(json!({"files": tree.files})).await;
+    }
+    match post(json!({"files": tree.files, "attributes": tree.attributes})).await {
+        Err(refused) if matches!(refused.kind, Kind::Refused | Kind::Usage) => {
+            // If the files alone are accepted, the attributes were the cause.
+            let stored = post(json!({"files": tree.files})).await?;
+            if has_task_directories {
+                let message = "--in: a node of this cluster is too old to give each task a directory";
+                return Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"));
+            }
+            let paths = || tree.paths_that_need_attributes().map(str::to_owned);
+            if let Some(paths) = listed(paths(), paths().count()) {
+                note(&format!(
+                    "warning: --in: a node of this cluster is too old for links, empty directories and modes: {paths}"
+                ));
+            }
+            Ok(stored)
+        }
+        stored => stored,
+    }
 }
 
 /// The reference that the file will have when it is stored.
@@ -154,33 +204,6 @@ fn reference_of(path: &Path) -> std::io::Result<FileRef> {
     Ok(if pieces.len() == 1 { pieces[0] } else { FileContent::Pieces(pieces).reference() })
 }
 
-/// All files below a directory, with their relative paths. Links are left out.
-fn files_below(dir: &Path) -> Result<Vec<Upload>, Failure> {
-    let (mut files, mut unread) = (Vec::new(), vec![PathBuf::new()]);
-    while let Some(below) = unread.pop() {
-        let shown = dir.join(&below);
-        for entry in std::fs::read_dir(&shown).map_err(|error| unreadable(&shown, &error))? {
-            let entry = entry.map_err(|error| unreadable(&shown, &error))?;
-            let (name, kind) = (below.join(entry.file_name()), entry.file_type()?);
-            if kind.is_dir() {
-                unread.push(name);
-            } else if kind.is_file() {
-                let text = name.to_str().ok_or_else(|| Failure::usage(format!("{name:?} is not UTF-8")))?;
-                files.push(Upload::of(text.to_owned(), entry.path())?);
-            }
-        }
-        if files.len() > MAX_DIRECTORY_FILES {
-            let message = format!("--in {}: it has more than {MAX_DIRECTORY_FILES} files", dir.display());
-            return Err(Failure::usage(message).with_hint("send an archive, and unpack it in the job"));
-        }
-    }
-    Ok(files)
-}
-
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::usage(format!("--in: cannot read {}: {error}", path.display()))
-}
-
 /// Shows how much of `bytes` was sent or received.
 pub(super) fn progress_bar(bytes: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}")
@@ -193,18 +216,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_in_the_job_follows_from_the_path() {
-        for (text, name, path) in [
-            ("data.csv", "data.csv", "data.csv"),
-            ("./a/b/", "a/b", "./a/b/"),
-            ("/data/set.csv", "set.csv", "/data/set.csv"),
-            ("../up.txt", "up.txt", "../up.txt"),
-            ("model/=../m", "model", "../m"),
-            ("{}", "{}", "{}"),
-        ] {
-            let input: InputFile = text.parse().unwrap();
-            assert_eq!((input.name.as_str(), input.path.as_str()), (name, path), "{text}");
-        }
-        assert!("/a=b".parse::<InputFile>().is_err() && "..".parse::<InputFile>().is_err());
+    fn too_many_files_in_several_directories_are_refused() {
+        let listing = |number: usize| {
+            let mut listing = Listing::default();
+            listing.directories = (0..9_999).map(|name: u32| (name.to_string(), DIRECTORY_MODE)).collect();
+            (format!("{number}/"), Form::Directory, listing)
+        };
+        let listings: Vec<_> = (0..11).map(listing).collect();
+        assert!(check_limits(&listings[..10]).is_ok());
+        assert!(check_limits(&listings).unwrap_err().message.contains("110000 files and directories"));
     }
 }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::dependency::{Condition, Dependency};
+use super::file::{plain_path, plain_pattern, quoted_pattern};
 use super::id::ObjectId;
 use super::job::JobState;
 use super::spec::{Driver, InvalidField, MAX_NAME_BYTES, MAX_SPEC_BYTES, Spec};
@@ -581,14 +582,34 @@ pub fn task_spec(template: &Spec, number: u32, input: &str) -> Spec {
     spec.name = template.name.as_ref().map(fill);
     spec.require = template.require.iter().map(|(label, value)| (label.clone(), fill(value))).collect();
     spec.env = template.env.iter().map(|(name, value)| (name.clone(), fill(value))).collect();
-    spec.files_in = template.files_in.iter().map(|(path, file)| (fill(path), *file)).collect();
-    spec.files_out = template.files_out.iter().map(fill).collect();
+    spec.files_in = template.files_in.iter().map(|(path, file)| (fill_path(path, input, &number), *file)).collect();
+    spec.files_out = template.files_out.iter().map(|pattern| fill_pattern(pattern, input, &number)).collect();
     spec.env.insert("FLOCKWORK_INPUT".to_owned(), input.to_owned());
     spec.env.insert("FLOCKWORK_TASK".to_owned(), number.clone());
     if let Some(payload) = &mut spec.payload {
         fill_json(payload, &fill);
     }
     spec
+}
+
+/// Fills a path of `files_in`. The input may have any spelling, such as `./a/`.
+fn fill_path(path: &str, input: &str, number: &str) -> String {
+    plain_path(&fill_text(path, input, number)) + if path.ends_with('/') { "/" } else { "" }
+}
+
+/// Fills a pattern of `files_out`. The input is text, and matches only itself.
+fn fill_pattern(pattern: &str, input: &str, number: &str) -> String {
+    plain_pattern(&fill_text(pattern, &quoted_pattern(input), number))
+}
+
+/// Whether a line must be respelt or quoted for the paths of files. Nodes of version 0.2.0 insert lines as they are.
+pub(super) fn has_lines_to_quote(spec: &Spec) -> bool {
+    let lines = spec.array.as_ref().map_or(&[][..], |array| &array.lines);
+    let differs = |text: &String, fill: fn(&str, &str, &str) -> String| {
+        text.contains("{}") && lines.iter().any(|line| fill(text, line, "1") != fill_text(text, line, "1"))
+    };
+    spec.files_in.keys().any(|path| differs(path, fill_path))
+        || spec.files_out.iter().any(|out| differs(out, fill_pattern))
 }
 
 fn fill_json(value: &mut Value, fill: &impl Fn(&String) -> String) {
@@ -755,6 +776,21 @@ mod tests {
         assert_eq!((task.name.as_deref(), task.env["FILE"].as_str()), (Some("zip a {#} b"), "a {#} b"));
         assert_eq!((task.env["FLOCKWORK_TASK"].as_str(), &task.payload.unwrap()["file"][0]), ("2", &"a {#} b".into()));
         assert_eq!((task.key, task.array, task.parallel), (None, None, None));
+    }
+
+    #[test]
+    fn line_is_text_in_the_paths_of_files() {
+        let file = crate::model::file::FileContent::Pieces(Vec::new()).reference();
+        let spec = |line: &str| Spec {
+            files_in: [("{}".into(), file), ("all/".into(), file)].into(),
+            files_out: vec!["{}/*.gz".into()],
+            array: Some(Box::new(array("", &[line]))),
+            ..Spec::default()
+        };
+        let task = task_spec(&template(&spec("x")), 1, "./a [1]/");
+        assert_eq!(task.files_in.into_keys().collect::<Vec<_>>(), ["a [1]", "all/"]);
+        assert_eq!(task.files_out, [r"a \[1\]/*.gz"]);
+        assert_eq!(["a b", "./a", "a*"].map(|line| has_lines_to_quote(&spec(line))), [false, true, true]);
     }
 
     #[test]

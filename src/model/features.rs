@@ -9,7 +9,7 @@ use super::request::{ErrorCode, RequestError};
 use super::spec::{ISOLATED_USER, Spec};
 
 /// The feature level of this program. Version 0.1.0 gossips none, which counts as 0.
-pub const FEATURE_LEVEL: u16 = 1;
+pub const FEATURE_LEVEL: u16 = 2;
 
 /// The lowest feature level of nodes that keep the order in which an attempt wrote its two outputs.
 pub const OUTPUT_ORDER_LEVEL: u16 = 1;
@@ -46,6 +46,13 @@ const FEATURES: &[Feature] = &[
         is_used: |spec| spec.user.as_deref() == Some(ISOLATED_USER),
         leave_out: None,
     },
+    Feature { level: 2, name: "`.` in files_in", is_used: fills_working_directory, leave_out: None },
+    Feature {
+        level: 2,
+        name: "lines with `./` or pattern characters in files_in and files_out",
+        is_used: super::array::has_lines_to_quote,
+        leave_out: None,
+    },
     // An older node ignores `cwd_optional` and would fail a job whose directory is missing.
     Feature { level: 1, name: "cwd_optional", is_used: |spec| spec.cwd_optional, leave_out: Some(leave_out_cwd) },
     Feature { level: 1, name: "submitter_env", is_used: uses_submitter_env, leave_out: Some(leave_out_submitter_env) },
@@ -61,6 +68,26 @@ const FILES_LEVEL: u16 = 1;
 pub fn require_files(view: &ClusterView) -> Result<(), RequestError> {
     let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
     live.find(|info| info.feature_level < FILES_LEVEL).map_or(Ok(()), |old| Err(unsupported(old, "stored files")))
+}
+
+/// The lowest feature level of nodes that store the [attributes](super::file::Attributes) of directories.
+const ATTRIBUTES_LEVEL: u16 = 2;
+
+/// Checks that all live members can store this content.
+///
+/// # Errors
+/// As [`require_files`]. If the directory can be stored without its attributes, the code is `Conflict`.
+pub fn require_content(content: &super::file::FileContent, view: &ClusterView) -> Result<(), RequestError> {
+    require_files(view)?;
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    let old = live.find(|info| info.feature_level < ATTRIBUTES_LEVEL && content.needs_attributes_level());
+    let refusal =
+        |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "links, empty directories and modes") };
+    old.map(refusal).map_or(Ok(()), Err)
+}
+
+fn fills_working_directory(spec: &Spec) -> bool {
+    spec.files_in.contains_key("./") || spec.files_in.contains_key(".")
 }
 
 fn unsupported(old: &NodeInfo, feature: &str) -> RequestError {

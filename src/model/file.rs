@@ -12,6 +12,8 @@
 //! - The id of a piece is a hash, so the pieces of a large file are spread over all nodes.
 //! - The record of a file has an expiry time. The owners of the jobs that need the file postpone that time.
 
+mod tree;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -21,11 +23,19 @@ use super::id::ObjectId;
 use super::spec::InvalidField;
 use super::wire::Stream;
 
+pub use tree::{Attributes, DIRECTORY_MODE, MODE_BITS, Tree, link_destination, usual_mode};
+
 /// The size of each piece of a file except for the last one, in bytes.
 pub const PIECE_BYTES: usize = 4 << 20;
 
 /// The maximum number of pieces of a file. So a file has at most 64 GiB.
 pub const MAX_PIECES: usize = 16_384;
+
+/// The maximum size of a file, in bytes.
+pub const MAX_FILE_BYTES: u64 = MAX_PIECES as u64 * PIECE_BYTES as u64;
+
+/// The maximum sum of the paths in one directory, in bytes. Nodes keep them in memory.
+pub const MAX_DIRECTORY_PATH_BYTES: usize = 2 << 20;
 
 /// The maximum number of files in a directory, with all its subdirectories.
 pub const MAX_DIRECTORY_FILES: usize = 10_000;
@@ -37,6 +47,15 @@ pub const MAX_INPUT_FILES: usize = 100_000;
 /// The path of a large result in the directory of an attempt's files. A result is stored there if it is too large for
 /// the record of its job. The files of a job have relative paths, so none of them has this name.
 pub const RESULT_FILE: &str = "/result";
+
+/// The path of the [`Attributes`] in a stored directory.
+pub const ATTRIBUTES_FILE: &str = "/attributes";
+
+/// The path of the working directory of a job, and of a stored directory itself.
+pub const TOP: &str = ".";
+
+/// The number of names that a message lists.
+const MAX_LISTED: usize = 5;
 
 /// The path of a stored output in the same directory.
 pub fn output_file(stream: Stream) -> &'static str {
@@ -111,6 +130,11 @@ impl FileContent {
         pieces.into_iter().flatten().chain(files.into_iter().flat_map(BTreeMap::values)).copied()
     }
 
+    /// Whether nodes of version 0.2.0 would take this content for invalid.
+    pub fn needs_attributes_level(&self) -> bool {
+        matches!(self, Self::Directory(files) if files.contains_key(ATTRIBUTES_FILE) || files.len() > MAX_DIRECTORY_FILES)
+    }
+
     /// Checks a content that a client or another node supplied.
     ///
     /// # Errors
@@ -123,12 +147,13 @@ impl FileContent {
             Self::Pieces(pieces) if pieces.len() > MAX_PIECES => {
                 Err(InvalidField::new("file", format!("must have at most {} GiB", (MAX_PIECES * PIECE_BYTES) >> 30)))
             }
-            Self::Directory(files) if files.len() > MAX_DIRECTORY_FILES => {
-                Err(InvalidField::new("file", format!("a directory must have at most {MAX_DIRECTORY_FILES} files")))
-            }
             Self::Directory(files) => {
-                let reserved = [RESULT_FILE, output_file(Stream::Stdout), output_file(Stream::Stderr)];
+                let reserved = [ATTRIBUTES_FILE, RESULT_FILE, output_file(Stream::Stdout), output_file(Stream::Stderr)];
                 let mut paths = files.keys().filter(|path| !reserved.contains(&path.as_str()));
+                if paths.clone().count() > MAX_DIRECTORY_FILES {
+                    let message = format!("a directory must have at most {MAX_DIRECTORY_FILES} files");
+                    return Err(InvalidField::new("file", message));
+                }
                 paths.try_for_each(|path| check_path("file", path))
             }
             Self::Piece(_) | Self::Pieces(_) => Ok(()),
@@ -146,7 +171,55 @@ pub fn check_path(field: &str, path: &str) -> Result<(), InvalidField> {
         return Ok(());
     }
     let shown: String = path.chars().take(100).collect();
+    if path.len() > MAX_PATH_BYTES {
+        return Err(InvalidField::new(field, format!("`{shown}...` must have at most {MAX_PATH_BYTES} bytes")));
+    }
     Err(InvalidField::new(field, format!("`{shown}` must be a path below the working directory, without `.` and `..`")))
+}
+
+/// Returns the shortest spelling of a path, such as `a/b` for `./a//b/`. It is [`TOP`] for the directory itself.
+pub fn plain_path(path: &str) -> String {
+    let names = path.split('/').filter(|name| !name.is_empty() && *name != ".").collect::<Vec<_>>().join("/");
+    match path.starts_with('/') {
+        true => format!("/{names}"),
+        false if names.is_empty() && !path.is_empty() => TOP.to_owned(),
+        false => names,
+    }
+}
+
+/// Returns the spelling of a pattern that `files_out` takes.
+pub fn plain_pattern(pattern: &str) -> String {
+    Some(plain_path(pattern)).filter(|plain| plain != TOP).unwrap_or_else(|| "**".to_owned())
+}
+
+/// Returns the pattern that matches only this text.
+pub fn quoted_pattern(text: &str) -> String {
+    let escape = |character: char| "\\*?[]{},".contains(character).then_some('\\').into_iter().chain([character]);
+    text.chars().flat_map(escape).collect()
+}
+
+/// Counts the paths, and the directories in them.
+pub fn count_with_directories<'a>(paths: impl IntoIterator<Item = &'a str>) -> usize {
+    let mut paths: Vec<&str> = paths.into_iter().collect();
+    // In this order, a directory and the paths in it follow each other.
+    paths.sort_by(|one, other| one.split('/').cmp(other.split('/')));
+    let (mut count, mut previous) = (0, "");
+    for path in paths {
+        let common = previous.split('/').zip(path.split('/')).take_while(|(one, other)| one == other).count();
+        count += path.split('/').count() - common;
+        previous = path;
+    }
+    count
+}
+
+/// Lists the first of `count` names for a message, such as `a, b and 7 more`. Returns `None` if there are none.
+pub fn listed(names: impl IntoIterator<Item = String>, count: usize) -> Option<String> {
+    let names: Vec<String> = names.into_iter().take(MAX_LISTED).collect();
+    match count.saturating_sub(names.len()) {
+        _ if names.is_empty() => None,
+        0 => Some(names.join(", ")),
+        more => Some(format!("{} and {more} more", names.join(", "))),
+    }
 }
 
 #[cfg(test)]
@@ -162,6 +235,26 @@ mod tests {
         assert_ne!(piece.id(), list.id());
         let encoded = rmp_serde::to_vec_named(&list).unwrap();
         assert_ne!(FileContent::Piece(Blob::new(encoded).reference()).id(), list.id());
+    }
+
+    #[test]
+    fn every_spelling_of_a_path_has_one_plain_form() {
+        for (path, plain) in [("./a//b/./", "a/b"), ("./", "."), ("//a/", "/a"), ("a/../b", "a/../b"), ("", "")] {
+            assert_eq!(plain_path(path), plain);
+        }
+        assert_eq!([plain_pattern("./res/"), plain_pattern(".")], ["res", "**"]);
+    }
+
+    #[test]
+    fn result_and_outputs_do_not_count_as_files() {
+        let file = FileContent::Pieces(vec![]).reference();
+        let mut files: BTreeMap<_, _> = (0..MAX_DIRECTORY_FILES).map(|number| (number.to_string(), file)).collect();
+        assert!(!FileContent::Directory(files.clone()).needs_attributes_level());
+        files.insert(RESULT_FILE.to_owned(), file);
+        let full = FileContent::Directory(files.clone());
+        assert!(full.validate().is_ok() && full.needs_attributes_level());
+        files.insert("more".to_owned(), file);
+        assert!(FileContent::Directory(files).validate().is_err());
     }
 
     #[test]

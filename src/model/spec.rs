@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use super::array::{self, Array};
 use super::config::MIN_RETENTION;
 use super::dependency::{Dependency, MAX_DEPENDENCIES};
-use super::file::{FileRef, check_path};
+use super::file::{FileRef, TOP, check_path};
 use super::gpu::{GpuShares, MAX_GPUS};
 use super::id::{KeyId, ObjectId};
 use super::queue::Queue;
@@ -375,9 +375,9 @@ pub struct Spec {
     #[schema(value_type = BTreeMap<String, String>, example = json!({"model": "3f2a9c0417be5d6880aa10c2fe49b7d1"}))]
     pub files_from: BTreeMap<String, ObjectId>,
     /// Stored files that the job finds in its working directory, by their relative paths. `POST /v1/files` stores a
-    /// file and returns its `id` and `size`. A path with `/` at its end takes all files of a stored directory. Another
-    /// path takes only the file with the same path from a stored directory, so `{}` gives each task of an array its own
-    /// file.
+    /// file and returns its `id` and `size`. A path with `/` at its end takes all files of a stored directory. `./` is
+    /// the working directory itself. Another path takes only the file or directory with the same path from a stored
+    /// directory, so `{}` gives each task of an array its own one.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files_in: BTreeMap<String, FileRef>,
     /// The files to store when the job has ended, as patterns for paths relative to its working directory. `*` stands
@@ -595,7 +595,7 @@ impl Spec {
             return Err(InvalidField::new("files_in", message));
         }
         let mut paths = self.files_in.keys().map(|path| path.strip_suffix('/').unwrap_or(path));
-        paths.try_for_each(|path| check_path("files_in", path))?;
+        paths.try_for_each(|path| if path == TOP { Ok(()) } else { check_path("files_in", path) })?;
         self.files_from.keys().try_for_each(|path| check_path("files_from", path))?;
         if !self.files_from.values().all(|job| self.after.iter().any(|after| after.job == *job)) {
             return wrong("files_from", "must name only jobs that are in `after`, because their files must exist");

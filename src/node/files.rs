@@ -3,12 +3,10 @@
 //! A file is split into pieces. Each piece is stored on the replicas of its own partition, as `model/file.rs` explains.
 //! Only a few pieces are in memory at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -17,11 +15,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
 use super::handle::Handle;
-use crate::io::executor::{FileReader, FileStore, JobInputs};
+use crate::io::executor::{FileReader, FileStore, JobInputs, cannot_write};
 use crate::io::machine::DiskSpace;
 use crate::io::semaphores::Semaphores;
 use crate::model::blob::Blob;
-use crate::model::file::{FileContent, FileRef, MAX_INPUT_FILES, MAX_PIECES, PIECE_BYTES, check_path};
+use crate::model::file::{
+    ATTRIBUTES_FILE, Attributes, FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_INPUT_FILES, MAX_PIECES,
+    PIECE_BYTES, TOP, Tree, check_path, usual_mode,
+};
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::Job;
 use crate::model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
@@ -33,8 +34,11 @@ pub(crate) const MAX_PARALLEL_PIECES: usize = 4;
 /// The initial size of the buffer for a piece. It doubles until it has the size of a piece.
 const FIRST_READ_BYTES: usize = 8 << 10;
 
-/// The sum of the paths in one directory, in bytes. Nodes keep them in memory.
-const MAX_DIRECTORY_PATH_BYTES: usize = 2 << 20;
+/// The number of recently read directories that stay in memory. Each takes at most a few MiB.
+const MAX_RECENT_TREES: usize = 8;
+
+/// A smaller directory is quickly read again, and must not displace a large one from memory.
+const MIN_RECENT_ENTRIES: usize = 32;
 
 /// The number of files of a directory that are read at the same time.
 const MAX_PARALLEL_FILES: usize = 8;
@@ -45,6 +49,8 @@ const MAX_PARALLEL_LOOKUPS: usize = 32;
 /// The same for the inputs of all jobs of one person with a token. So the lookups of others wait behind few heavy ones.
 const MAX_PARALLEL_LOOKUPS_OF_PERSON: usize = 4;
 
+type RecentTrees = VecDeque<(ObjectId, Arc<Tree>)>;
+
 /// Stores and reads files. Cheap to clone. Clones share their limit of parallel requests.
 #[derive(Debug, Clone)]
 pub struct ClusterFiles {
@@ -54,6 +60,9 @@ pub struct ClusterFiles {
     /// Allows one page of tasks in memory at a time.
     task_list: Arc<Semaphore>,
     task_lists_of_people: Arc<Semaphores<String>>,
+    /// The large directories that were read last, newest first. Each file of a directory is requested on its own, so
+    /// reading the list each time would take quadratic time. An id is a hash, so no entry gets out of date.
+    recent_trees: Arc<Mutex<RecentTrees>>,
 }
 
 impl ClusterFiles {
@@ -65,7 +74,13 @@ impl ClusterFiles {
             lookups_of_people: Arc::default(),
             task_lists_of_people: Arc::default(),
             task_list: Arc::new(Semaphore::new(1)),
+            recent_trees: Arc::default(),
         }
+    }
+
+    /// Returns a clone that shares only the recently read directories.
+    pub(crate) fn with_own_limits(&self) -> Self {
+        Self { recent_trees: Arc::clone(&self.recent_trees), ..Self::new(self.handle.clone()) }
     }
 
     /// Returns a clone that uses the limits of the job's owner.
@@ -138,6 +153,34 @@ impl ClusterFiles {
         Ok((record.submission.file.as_deref().cloned().ok_or_else(no_such_file)?, holders))
     }
 
+    /// Reads a stored directory. Returns `None` for a stored file.
+    ///
+    /// # Errors
+    /// There is no such file, its attributes are invalid, or no node that has it can be reached.
+    pub async fn tree(&self, directory: FileRef) -> Result<Option<Arc<Tree>>, RequestError> {
+        let recent = || self.recent_trees.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = recent().iter().find(|(id, _)| *id == directory.id).map(|(_, tree)| Arc::clone(tree));
+        let tree = match known {
+            Some(tree) => tree,
+            None => {
+                let FileContent::Directory(mut files) = self.content(directory).await?.0 else { return Ok(None) };
+                let attributes = match files.remove(ATTRIBUTES_FILE) {
+                    Some(file) => Attributes::decode(&self.read_piece(file).await?)
+                        .map_err(|invalid| RequestError::new(ErrorCode::Conflict, invalid.to_string()))?,
+                    None => Attributes::default(),
+                };
+                Arc::new(Tree { files, attributes })
+            }
+        };
+        if tree.entries() >= MIN_RECENT_ENTRIES {
+            let mut recent = recent();
+            recent.retain(|(id, _)| *id != directory.id);
+            recent.push_front((directory.id, Arc::clone(&tree)));
+            recent.truncate(MAX_RECENT_TREES);
+        }
+        Ok(Some(tree))
+    }
+
     /// Searches a file that its owner does not have. An owner with a full disk refuses files, and others store them.
     async fn find_copy(&self, file: FileRef) -> Result<(Arc<Job>, Vec<NodeId>), RequestError> {
         for node in self.handle.snapshot().possible_holders(file.id) {
@@ -191,35 +234,33 @@ impl ClusterFiles {
     /// the meaning of `name`.
     async fn write_input(&self, file: FileRef, dir: &Path, name: &str, inputs: &JobInputs) -> Result<(), RequestError> {
         let own_path = name.strip_suffix('/').unwrap_or(name);
-        check_path("files_in", own_path)
-            .map_err(|invalid| RequestError::new(ErrorCode::NotFound, invalid.to_string()))?;
-        inputs.add([own_path])?;
-        let path = dir.join(name);
-        let (content, _) = self.content(file).await?;
-        let FileContent::Directory(files) = content else { return self.write_file(file, &path, inputs).await };
-        if !name.ends_with('/') {
-            let own = files.get(name).ok_or_else(|| {
-                RequestError::new(ErrorCode::NotFound, "the stored directory has no file with this path")
-            })?;
-            return self.write_file(*own, &path, inputs).await;
+        if own_path != TOP {
+            check_path("files_in", own_path)
+                .map_err(|invalid| RequestError::new(ErrorCode::NotFound, invalid.to_string()))?;
         }
-        self.write_files(files, &path, inputs).await
+        let path = if own_path == TOP { dir.to_owned() } else { dir.join(own_path) };
+        let Some(tree) = self.tree(file).await? else {
+            inputs.add([own_path])?;
+            return self.write_file(file, &dir.join(name), usual_mode(file), inputs).await;
+        };
+        if name.ends_with('/') {
+            inputs.add([own_path])?;
+            return self.write_tree(&tree, &path, inputs).await;
+        }
+        let own = tree
+            .select(name)
+            .ok_or_else(|| RequestError::new(ErrorCode::NotFound, "the stored directory has no file with this path"))?;
+        self.write_tree(&own, dir, inputs).await
     }
 
-    /// Writes the files of a directory. Leaves out the large result and the output of a job: they have absolute names,
-    /// which must not leave the directory.
-    async fn write_files(
-        &self,
-        mut files: BTreeMap<String, FileRef>,
-        dir: &Path,
-        inputs: &JobInputs,
-    ) -> Result<(), RequestError> {
-        files.retain(|name, _| !name.starts_with('/'));
-        inputs.add(files.keys().map(String::as_str))?;
-        let writing = stream::iter(files).map(|(name, file)| {
-            let path = dir.join(name);
-            async move { self.write_file(file, &path, inputs).await }
-        });
+    /// Writes a directory. Leaves out the large result and the output of a job: they have absolute names, which must not
+    /// leave the directory.
+    async fn write_tree(&self, tree: &Tree, dir: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
+        inputs.add_tree(tree, dir)?;
+        let files = tree.files.iter().filter(|(name, _)| !name.starts_with('/'));
+        let files: Vec<_> = files.map(|(name, file)| (*file, dir.join(name), tree.mode_of(name, *file))).collect();
+        let writing = stream::iter(files)
+            .map(|(file, path, mode)| async move { self.write_file(file, &path, mode, inputs).await });
         writing.buffer_unordered(MAX_PARALLEL_FILES).try_collect().await
     }
 
@@ -230,29 +271,24 @@ impl ClusterFiles {
             // The owner has seen the end of the job, but this replica has not.
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
         }
-        let new_dir = dir.to_owned();
-        inputs.create(|| fs::create_dir_all(new_dir)).await.map_err(|error| cannot_write(dir, &error))?;
         let (_turn, left) = if found.record.has_tasks() {
             (Some(inputs.uncounted_list.lock().await), self.left_by_tasks(job).await?)
         } else {
             (None, left_by(&found.record).into_iter().collect())
         };
-        let reading = stream::iter(left).map(|directory| self.content(directory)).buffered(MAX_PARALLEL_FILES);
+        let reading = stream::iter(left).map(|directory| self.tree(directory)).buffered(MAX_PARALLEL_FILES);
         let mut directories = std::pin::pin!(reading);
-        let mut files: BTreeMap<String, FileRef> = BTreeMap::new();
-        // `write_files` refuses more files. The lists of all tasks together could fill the memory.
-        while files.len() <= MAX_INPUT_FILES
-            && let Some((content, _)) = directories.try_next().await?
+        let mut all = Tree::default();
+        // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
+        while all.entries() <= MAX_INPUT_FILES
+            && let Some(left) = directories.try_next().await?
         {
-            let FileContent::Directory(left) = content else { continue };
-            for (name, file) in left.into_iter().filter(|(name, _)| !name.starts_with('/')) {
-                if files.insert(name.clone(), file).is_some_and(|other| other.id != file.id) {
-                    let message = format!("several tasks of job {job} have left different files `{name}`");
-                    return Err(RequestError::new(ErrorCode::Conflict, message));
-                }
-            }
+            left.map(|left| all.merge(&left)).transpose().map_err(|name| {
+                let message = format!("several tasks of job {job} have left different files `{name}`");
+                RequestError::new(ErrorCode::Conflict, message)
+            })?;
         }
-        self.write_files(files, dir, inputs).await
+        self.write_tree(&all, dir, inputs).await
     }
 
     /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
@@ -274,14 +310,9 @@ impl ClusterFiles {
         }
     }
 
-    async fn write_file(&self, file: FileRef, path: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
+    async fn write_file(&self, file: FileRef, path: &Path, mode: u32, inputs: &JobInputs) -> Result<(), RequestError> {
         let cannot_write = |error: io::Error| cannot_write(path, &error);
-        let (new_file, mode) = (path.to_owned(), if file.executable { 0o755 } else { 0o644 });
-        let creating = inputs.create(move || {
-            new_file.parent().map(fs::create_dir_all).transpose()?;
-            fs::File::options().create_new(true).write(true).mode(mode).open(new_file)
-        });
-        let mut written = tokio::fs::File::from_std(creating.await.map_err(cannot_write)?);
+        let mut written = tokio::fs::File::from_std(inputs.create_file(path, mode).await.map_err(cannot_write)?);
         let mut parts = std::pin::pin!(self.read(file, 0).await?);
         while let Some(part) = parts.next().await {
             let part = part?;
@@ -336,19 +367,6 @@ async fn read_piece(content: &mut (impl AsyncRead + Unpin)) -> io::Result<Blob> 
     while bytes.len() < PIECE_BYTES && content.read_buf(&mut bytes).await? > 0 {}
     // Hashing takes about two milliseconds.
     tokio::task::spawn_blocking(move || Blob::new(bytes)).await.map_err(io::Error::other)
-}
-
-fn cannot_write(path: &Path, error: &io::Error) -> RequestError {
-    use io::ErrorKind::{AlreadyExists, InvalidFilename, IsADirectory, NotADirectory, StorageFull};
-    let code = if error.kind() == StorageFull {
-        ErrorCode::Full
-    } else if [AlreadyExists, InvalidFilename, IsADirectory, NotADirectory].contains(&error.kind()) {
-        // Two inputs have this path, or no file can have it. Other nodes would fail, too.
-        ErrorCode::Conflict
-    } else {
-        ErrorCode::Internal
-    };
-    RequestError::new(code, format!("cannot write {}: {error}", path.display()))
 }
 
 fn unreadable(error: io::Error) -> RequestError {

@@ -25,7 +25,7 @@ use std::time::Duration;
 use rand::Rng;
 
 use crate::model::blob::Blob;
-use crate::model::features::{fit_to_members, require_files};
+use crate::model::features::{fit_to_members, require_content};
 use crate::model::file::FileContent;
 use crate::model::id::{Generation, NodeId, ObjectId, Partition};
 use crate::model::job::Submission;
@@ -484,7 +484,8 @@ impl ClientRequests {
         routing: Routing<'_>,
     ) {
         let id = content.id();
-        let refusal = content.validate().map_err(RequestError::from).and_then(|()| require_files(routing.view));
+        let refusal =
+            content.validate().map_err(RequestError::from).and_then(|()| require_content(&content, routing.view));
         let preference_list = routing.placement.preference_list(routing.placement.partition_of(id)).to_vec();
         let submission = Submission {
             file: Some(Box::new(content)),

@@ -1,12 +1,43 @@
 //! Tests stored files: the inputs of jobs, and what jobs leave.
 
+mod trees;
+
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use reqwest::Method;
 use serde_json::json;
 
 use crate::cluster::{Cluster, last_attempt, send_request};
 use crate::disks::TinyDisk;
+use crate::program::{CommandResult, Running, program_at};
+
+/// A directory in which a user types commands for a cluster.
+pub struct Desk<'a> {
+    cluster: &'a Cluster,
+    dir: tempfile::TempDir,
+}
+
+impl<'a> Desk<'a> {
+    pub fn at(cluster: &'a Cluster) -> Self {
+        let desk = Self { cluster, dir: tempfile::tempdir().unwrap() };
+        fs::create_dir(desk.path("")).unwrap();
+        desk
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join("desk").join(name)
+    }
+
+    /// Runs a script that finds `flockwork` in its `PATH`.
+    pub async fn shell(&self, script: &str) -> CommandResult {
+        let programs = Path::new(env!("CARGO_BIN_EXE_flockwork")).parent().unwrap();
+        let mut command = program_at("sh".as_ref(), self.dir.path());
+        command.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()));
+        command.env("FLOCKWORK_ADDR", self.cluster.node(0).http_addr()).current_dir(self.path(""));
+        Running::start(command, ["-ec", script]).finish().await
+    }
+}
 
 /// Reads the path of this node, and returns the status and the bytes.
 async fn read(cluster: &Cluster, via: usize, path: &str) -> (u16, Vec<u8>) {
@@ -230,4 +261,41 @@ async fn inputs_of_a_job_that_did_not_start_never_reach_the_next_job() {
     let specs: Vec<_> = pair.iter().cycle().take(40).cloned().collect();
     let jobs = cluster.all_ended(0, &cluster.submit_all(0, &specs, false).await).await;
     assert_eq!(jobs.iter().filter(|job| job["state"] == "succeeded").count(), 20);
+}
+
+#[tokio::test]
+async fn files_that_are_not_kept_are_named() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let expected = "--out `result.csv` matched no file: the working directory had `results.csv`, `x`";
+    let run = desk.shell("touch x; flockwork run --in x --out result.csv -- touch results.csv").await;
+    assert!(run.code == Some(0) && run.err.contains(expected), "{run:?}");
+    assert!(desk.shell("flockwork job last -o json").await.success().contains(expected));
+    let fetch = desk.shell("flockwork fetch last").await;
+    assert!(fetch.code == Some(3) && fetch.err.contains(expected), "{fetch:?}");
+
+    let run = desk.shell("flockwork run --in x --out '*' -- sh -c 'ln -s /etc/passwd link; mkfifo pipe'").await;
+    assert!(run.err.contains("`link` (a link to `/etc/passwd`") && run.err.contains("`pipe` (a pipe"), "{run:?}");
+    assert_eq!(desk.shell("flockwork run --in x -- true").await.err, "");
+    let run = desk.shell("flockwork run --in x -- touch new").await;
+    assert!(run.err.contains("1 file that it left in its own directory was deleted"), "{run:?}");
+}
+
+#[tokio::test]
+async fn each_line_of_find_gets_its_file_or_directory() {
+    let cluster = Cluster::of(1).await;
+    let script = "mkdir -p a/empty; echo 1 > 'a/song [live]'; echo 2 > key; chmod 600 key
+        find . | flockwork submit -a - --in {} --wait -- test -e {} > /dev/null
+        find . -type f | flockwork submit -a - --in {} --out '{}.gz' --wait -- gzip -k {} > /dev/null
+        flockwork fetch last './a/song [live].gz' key.gz; stat -c %a key.gz
+        flockwork run --in key -- stat -c %a key";
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "a/song [live].gz\nkey.gz\n600\n600\n");
+}
+
+#[tokio::test]
+async fn last_line_without_a_line_end_gets_its_time() {
+    let cluster = Cluster::of(1).await;
+    let script = r"flockwork submit --wait -- printf 'one\nlast' > /dev/null
+        for follow in '' -f; do flockwork logs $follow --tail 1 -t last | cut -d ' ' -f 2-; done";
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "last\nlast\n");
 }

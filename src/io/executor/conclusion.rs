@@ -4,6 +4,7 @@
 //!
 //! - If the job's result cannot be stored, the attempt has failed.
 //! - If files in the attempt's own directory were deleted, the note says how many, and how to keep them.
+//! - If a pattern of `files_out` matched nothing, the note names the files that existed.
 //! - If a failed job wrote a checkpoint to a file that is not saved, the note says how to save it.
 
 use crate::model::attempt::Exit;
@@ -24,6 +25,8 @@ pub(super) struct Circumstances {
     pub(super) lost_result: Option<String>,
     /// Why its output files cannot be stored.
     pub(super) lost_files: Option<String>,
+    /// Notes about patterns without a match, and about matches that were not stored.
+    pub(super) unkept_files: Vec<String>,
     /// Number of deleted files that the job left in its working directory.
     pub(super) deleted_files: u64,
     /// Whether the job failed after it wrote a checkpoint to `FLOCKWORK_CHECKPOINT_FILE`, which is only for reading.
@@ -59,7 +62,7 @@ impl Circumstances {
             deleted.map(|what| format!("{what}: `--out PATTERN` keeps files")),
             self.wrote_checkpoint.then(|| unsaved.to_owned()),
         ];
-        (end, remarks.into_iter().flatten().collect::<Vec<_>>().join("; "))
+        (end, remarks.into_iter().flatten().chain(self.unkept_files).collect::<Vec<_>>().join("; "))
     }
 }
 

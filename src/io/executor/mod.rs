@@ -103,6 +103,7 @@ use tokio_util::task::TaskTracker;
 pub use super::pod_api::ReportError;
 pub(crate) use cleanup::remove_work_dirs_of;
 pub(crate) use docker::remove_containers_of;
+pub(crate) use files::cannot_write;
 pub use files::{FileReader, FileStore, JobInputs};
 pub use guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};
@@ -296,6 +297,8 @@ struct Pod {
     remark: OnceLock<String>,
     /// Why the pod does not run in the directory from which its job was submitted.
     displaced: OnceLock<String>,
+    /// The number of files and links that the pod got as inputs.
+    input_files: OnceLock<u64>,
     /// CPU time and peak memory, if a control group counted them.
     usage: OnceLock<Usage>,
     /// When the pod ended, if the node noticed that only later.
@@ -575,6 +578,7 @@ impl Pod {
             memory_kills: OnceLock::new(),
             remark: OnceLock::new(),
             displaced: OnceLock::new(),
+            input_files: OnceLock::new(),
             usage: OnceLock::new(),
             ended_at: OnceLock::new(),
             stop: CancellationToken::new(),
@@ -820,7 +824,7 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, begun: Option<
             if let PodEnd::Exited(exit) = end {
                 end = PodEnd::Stopped(exit);
             }
-            Ok(None)
+            Ok(files::Saved::default())
         }
     };
     let (clearing, ended) = (Arc::clone(&core), Arc::clone(&pod));
@@ -835,7 +839,7 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, begun: Option<
     };
     // If the job works in another directory, its own one holds only temporary files. Their deletion needs no note.
     let works_in_own = driver == Driver::Process && (spec.cwd.is_none() || pod.displaced.get().is_some());
-    let has_stored_files = spec.has_input_files() || !spec.files_out.is_empty();
+    let keeps_files = !spec.files_out.is_empty();
     let may_miss_checkpoint =
         end != PodEnd::Exited(Exit::Code(0)) && start.checkpoint.is_none() && !pod.session.has_sent_checkpoint();
     let clear = move || {
@@ -852,7 +856,8 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, begun: Option<
         {
             known.read_only = Some(dir.display().to_string());
         }
-        if !works_in_own || has_stored_files {
+        known.deleted_files = known.deleted_files.saturating_sub(ended.input_files.get().copied().unwrap_or(0));
+        if !works_in_own || keeps_files {
             known.deleted_files = 0;
         }
         (left, known)
@@ -861,7 +866,7 @@ async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, begun: Option<
     let cleared = if has_files { tokio::task::spawn_blocking(clear).await.unwrap_or_default() } else { clear() };
     let (mut left, mut known) = cleared;
     match saved {
-        Ok(files) => left.files = files,
+        Ok(saved) => (left.files, known.unkept_files) = (saved.files, saved.notes),
         Err(reason) => known.lost_files = Some(reason),
     }
     let (end, remark) = known.conclude(end);

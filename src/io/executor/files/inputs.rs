@@ -1,0 +1,169 @@
+//! Counts the inputs of one job, and creates its links and empty directories after all files.
+//!
+//! The node writes with its own rights. No link exists while it writes files or creates directories, so a link cannot lead
+//! it to another place.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use tokio_util::task::TaskTracker;
+
+use crate::model::file::{Attributes, DIRECTORY_MODE, MAX_INPUT_FILES, TOP, Tree, count_with_directories};
+use crate::model::request::{ErrorCode, RequestError};
+use crate::model::spec::{Driver, Spec};
+
+/// Counts the input files of one job, with their directories, and follows the threads that create them.
+#[derive(Debug, Default)]
+pub struct JobInputs {
+    /// The name of the token with which the job was submitted.
+    pub(crate) submitted_by: Option<String>,
+    /// Only Docker knows the user of a container, so every user gets access to its inputs.
+    is_container: bool,
+    files: AtomicUsize,
+    /// The number of files and links, without directories.
+    written: AtomicUsize,
+    pub(super) threads: TaskTracker,
+    /// Allows one list of the files of an array in memory that is not counted yet.
+    pub(crate) uncounted_list: tokio::sync::Mutex<()>,
+    /// The links and directories to create at the end, each with the directory to which its paths refer.
+    postponed: Mutex<Vec<(PathBuf, Attributes)>>,
+}
+
+impl JobInputs {
+    pub(super) fn of(spec: &Spec) -> Self {
+        Self {
+            submitted_by: spec.submitted_by.clone(),
+            is_container: spec.driver == Driver::Container,
+            ..Self::default()
+        }
+    }
+
+    /// Runs `create`, which blocks and uses paths in the work directory. It continues if the caller stops waiting, so the node
+    /// waits for its end before another job gets the directory.
+    ///
+    /// # Errors
+    /// The error of `create`.
+    pub async fn create<T: Send + 'static>(
+        &self,
+        create: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        self.threads.spawn_blocking(create).await?
+    }
+
+    /// Counts the files with these relative paths, and the directories in the paths. Call this before
+    /// the files are written.
+    ///
+    /// # Errors
+    /// The job has more than [`MAX_INPUT_FILES`].
+    pub fn add<'a>(&self, paths: impl IntoIterator<Item = &'a str>) -> Result<(), RequestError> {
+        let added = count_with_directories(paths);
+        if self.files.fetch_add(added, Ordering::Relaxed) + added <= MAX_INPUT_FILES {
+            return Ok(());
+        }
+        let message = format!(
+            "files_in and files_from have more than {MAX_INPUT_FILES} files and directories together: store an archive \
+             instead"
+        );
+        Err(RequestError::new(ErrorCode::TooLarge, message))
+    }
+
+    /// Counts a directory that is written into `dir`, and notes its links and directories for the end.
+    pub(crate) fn add_tree(&self, tree: &Tree, dir: &Path) -> Result<(), RequestError> {
+        let Attributes { directories, links, .. } = &tree.attributes;
+        let paths = tree.files.keys().chain(links.keys()).chain(directories.keys());
+        self.add(paths.map(String::as_str).filter(|path| *path != TOP && !path.starts_with('/')))?;
+        self.written.fetch_add(links.len(), Ordering::Relaxed);
+        let later = Attributes { directories: directories.clone(), links: links.clone(), ..Attributes::default() };
+        self.postponed.lock().unwrap_or_else(PoisonError::into_inner).push((dir.to_owned(), later));
+        Ok(())
+    }
+
+    /// Creates a file, and the directories above it.
+    pub(crate) async fn create_file(&self, path: &Path, mode: u32) -> io::Result<fs::File> {
+        self.written.fetch_add(1, Ordering::Relaxed);
+        let mode = if self.is_container { mode | 0o444 | ((mode & 0o100) / 0o100 * 0o111) } else { mode };
+        let path = path.to_owned();
+        self.create(move || {
+            path.parent().map(create_directories).transpose()?;
+            let file = fs::File::options().create_new(true).write(true).open(path)?;
+            // The umask of the node must not change the mode.
+            file.set_permissions(fs::Permissions::from_mode(mode)).map(|()| file)
+        })
+        .await
+    }
+
+    /// The number of files and links that the job got.
+    pub(super) fn written(&self) -> u64 {
+        self.written.load(Ordering::Relaxed) as u64
+    }
+
+    /// Creates the directories and links, and sets the modes of directories. The job's directory `own` keeps its mode.
+    pub(super) async fn complete(&self, own: PathBuf) -> Result<(), (PathBuf, io::Error)> {
+        let (mut directories, mut links) = (BTreeMap::new(), Vec::new());
+        for (dir, later) in std::mem::take(&mut *self.postponed.lock().unwrap_or_else(PoisonError::into_inner)) {
+            directories.entry(dir.clone()).or_insert(DIRECTORY_MODE);
+            let place = |path: String| if path == TOP { dir.clone() } else { dir.join(path) };
+            directories.extend(later.directories.into_iter().map(|(path, mode)| (place(path), mode)));
+            links.extend(later.links.into_iter().map(|(path, target)| (place(path), target)));
+        }
+        directories.remove(&own);
+        if directories.is_empty() && links.is_empty() {
+            return Ok(());
+        }
+        let added_bits = if self.is_container { DIRECTORY_MODE } else { 0 };
+        let create = move || {
+            let failed = |path: &Path, error| (path.to_owned(), error);
+            let parents = links.iter().filter_map(|(path, _)| path.parent());
+            for path in directories.keys().map(PathBuf::as_path).chain(parents) {
+                create_directories(path).map_err(|error| failed(path, error))?;
+            }
+            for (path, target) in &links {
+                symlink(target, path).map_err(|error| failed(path, error))?;
+            }
+            // A directory may lose the right to be entered, so those below it come first.
+            directories.iter().rev().try_for_each(|(path, mode)| {
+                fs::set_permissions(path, fs::Permissions::from_mode(mode | added_bits))
+                    .map_err(|error| failed(path, error))
+            })
+        };
+        self.create(move || Ok(create())).await.map_err(|error| (own, error))?
+    }
+}
+
+/// Creates a directory and those above it, with the usual mode.
+fn create_directories(path: &Path) -> io::Result<()> {
+    let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.is_dir()).collect();
+    fs::create_dir_all(path)?;
+    missing.into_iter().try_for_each(|path| fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn input_files_and_their_directories_are_limited() {
+        let inputs = JobInputs::default();
+        inputs.add(["a/b/1", "a/b/2", "a/c", "d"]).unwrap();
+        assert_eq!(inputs.files.load(Ordering::Relaxed), 6, "four files in two directories");
+        let many: Vec<String> = (6..MAX_INPUT_FILES).map(|number| format!("{number:06}")).collect();
+        inputs.add(many.iter().map(String::as_str)).unwrap();
+        assert_eq!(inputs.add(["e"]).unwrap_err().code, ErrorCode::TooLarge);
+    }
+
+    #[tokio::test]
+    async fn nothing_is_created_through_a_link() {
+        let (own, inputs) = (tempfile::tempdir().unwrap(), JobInputs::default());
+        let mut tree = Tree::default();
+        tree.attributes.links = [("a/up".into(), "..".into()), ("a/up/out".into(), "../..".into())].into();
+        inputs.add_tree(&tree, own.path()).unwrap();
+        let (path, error) = inputs.complete(own.path().to_owned()).await.unwrap_err();
+        assert_eq!((path, error.kind()), (own.path().join("a/up"), io::ErrorKind::AlreadyExists));
+        assert!(fs::symlink_metadata(own.path().join("out")).is_err());
+    }
+}
