@@ -5,8 +5,9 @@
 //! partition. In that copy the attempt still runs, has yet to start or does not exist. Without a memory, this node
 //! would return the attempt, start it again, or claim the job a second time.
 //!
-//! Therefore this node remembers the latest outcomes, with the stop request of the job. When an older copy arrives, the
-//! node merges them into it. The writes are the same as the first time, so repeating them is harmless.
+//! Therefore this node remembers the latest outcomes, with the stop request of the job and the outcomes of the job's
+//! other attempts, which count against the same limits. When an older copy arrives, the node merges them into it. The
+//! writes are the same as the first time, so repeating them is harmless.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -60,12 +61,12 @@ impl ReportedOutcomes {
         self.jobs.get(&job)
     }
 
-    /// Remembers the outcomes that node `me` has reported. A sealed record needs none of this, because it replaces
-    /// every older copy.
+    /// Remembers the outcomes of a job if node `me` has reported one of them. A sealed record needs none of this, because
+    /// it replaces every older copy.
     pub fn remember(&mut self, record: &Job, me: NodeId) {
-        let is_own = |attempt: &Attempt| attempt.claim.executor.node == me && attempt.outcome.reported_by_executor;
-        for (claim, attempt) in record.attempts.iter().filter(|(_, attempt)| is_own(attempt) && !attempt.is_live()) {
-            self.add(record, *claim, attempt);
+        let ended = || record.attempts.iter().filter(|(_, attempt)| !attempt.is_live());
+        if ended().any(|(_, attempt)| attempt.claim.executor.node == me && attempt.outcome.reported_by_executor) {
+            ended().for_each(|(claim, attempt)| self.add(record, *claim, attempt));
         }
     }
 
@@ -134,6 +135,20 @@ mod tests {
         let known = outcomes.of(record.id).filter(|known| known.concern(&older)).unwrap();
         known.clone().repeat_in(&mut older);
         assert_eq!(older.state(), JobState::Succeeded);
+    }
+
+    #[test]
+    fn older_copy_gets_the_failures_of_other_nodes_too() {
+        let mut record = ended(1, 2);
+        let other = Actor { node: NodeId(2), ..ME };
+        record.claim(dot(3), other, Timestamp(0));
+        let (phase, at, exit, reason) = (Phase::Failed, Timestamp(1), None, String::new());
+        record.advance(dot(3), AttemptOutcome { phase, reported_by_executor: true, dot: dot(4), at, exit, reason });
+        let mut outcomes = ReportedOutcomes::default();
+        outcomes.remember(&record, ME.node);
+        let mut older = Job::new(record.id, Arc::clone(&record.submission), dot(1));
+        outcomes.of(record.id).unwrap().clone().repeat_in(&mut older);
+        assert_eq!(older.failures(), 1);
     }
 
     #[test]
