@@ -38,6 +38,8 @@ mod network;
 mod pods;
 #[path = "../tests/simulation/queues.rs"]
 mod queues;
+#[path = "../tests/simulation/running_work.rs"]
+mod running_work;
 #[cfg(feature = "sabotage")]
 #[path = "../tests/simulation/sabotage.rs"]
 mod sabotage;
@@ -84,7 +86,7 @@ struct Arguments {
     /// With --sabotage: search for each bug this many times, each time with other random seeds
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     trials: u64,
-    /// Plant this bug, named as in `docs/internals/testing.md`
+    /// Plant this bug, named as in `src/protocol/sabotage.rs`
     #[arg(long, value_parser = bug_of, conflicts_with = "sabotage")]
     plant: Option<Bug>,
     /// Print only the summary and the violations, without the trace

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crdts::CmRDT;
 use flockwork::model::array::{Array, ArrayProgress, TaskCounts};
-use flockwork::model::attempt::{AttemptOutcome, Claim, Exit, Overlap, Phase, Usage};
+use flockwork::model::attempt::{AttemptOutcome, Claim, Exit, LostMark, Overlap, Phase, Usage};
 use flockwork::model::blob::{Blob, BlobRef};
 use flockwork::model::features::FEATURE_LEVEL;
 use flockwork::model::id::{Actor, Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
@@ -153,7 +153,7 @@ proptest! {
 const COPIES: usize = 3;
 
 /// The kinds of steps in a history: a merge, and those in [`write`].
-const WRITE_KINDS: u8 = 14;
+const WRITE_KINDS: u8 = 15;
 
 /// One node with its copy of the record.
 #[derive(Debug, Clone)]
@@ -223,7 +223,10 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
     let dot = writer.next_dot();
     let copy = &mut writer.copy;
     match (kind, chosen) {
-        (1, _) => copy.claim(dot, actor(pick % COPIES, 1 + (pick / COPIES % 2) as u64), at),
+        (1, _) => {
+            let executor = actor(pick % COPIES, 1 + (pick / COPIES % 2) as u64);
+            copy.claim_with_majority(dot, executor, at, None, [None, Some(true), Some(false)][pick / 6 % 3]);
+        }
         (2, Some(claim)) => copy.start(dot, claim, at),
         (3 | 4, Some(claim)) => {
             let phases = [Phase::Returned, Phase::Failed, Phase::Stopped, Phase::Succeeded, Phase::Lost];
@@ -235,11 +238,8 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
             );
         }
         (5, Some(claim)) => {
-            let reason = "its node is down".to_owned();
-            copy.advance(
-                claim,
-                AttemptOutcome { phase: Phase::Lost, reported_by_executor: false, dot, at, exit: None, reason },
-            );
+            let mark = if pick / 4 % 2 == 0 { LostMark::Firm } else { LostMark::Provisional };
+            copy.mark_lost(dot, claim, mark, at, "its node is down".to_owned());
         }
         (6, _) => {
             let kind = if pick.is_multiple_of(2) { StopKind::Cancelled } else { StopKind::TimedOut };
@@ -309,6 +309,8 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
             1 => copy.release(dot, at),
             _ => copy.handle_until(dot, Some(at)),
         },
+        (14, Some(claim)) if pick / 4 % 3 == 0 => copy.note_cut_off(dot, claim),
+        (14, Some(claim)) => copy.revive(dot, claim),
         _ => {}
     }
 }
@@ -680,6 +682,7 @@ fn node_info(node: u32, weight: u16) -> NodeInfo {
         suspicions: BTreeMap::new(),
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
+        awaited: None,
     }
 }
 

@@ -36,6 +36,7 @@ class SpecArgs(TypedDict, total=False):
     backoff: Mapping[str, Duration]
     no_retry_on: Sequence[int]
     lost_limit: int
+    lost_after: Duration
     key: str
     delay: Duration
     ttl: Duration

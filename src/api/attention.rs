@@ -138,6 +138,9 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
     let mut entries = Vec::new();
     for member in snapshot.view.values() {
         let (name, node) = (&member.info.name, Some(NodeRef::new(member.info.node, names)));
+        if snapshot.hold_back.as_ref().is_some_and(|hold| hold.awaited.contains(&member.info.node)) {
+            continue;
+        }
         if member.state == MemberState::Down {
             let away = span(snapshot.now.wall.since(since(member, snapshot)));
             let text = format!("{name} has been down for {away}. If it will not return, forget it.");
@@ -146,6 +149,19 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
             let text = format!("The disk of {name} is full. The node takes no new jobs.");
             entries.push(about(AttentionKind::DiskFull, node, text, "flockwork nodes"));
         }
+    }
+    if let Some(hold) = &snapshot.hold_back
+        && let Some(first) = hold.awaited.first()
+    {
+        let held = match hold.deadline.since(snapshot.now.moment) {
+            Duration::ZERO => "Unfinished jobs with --on-partition pause wait for it".to_owned(),
+            left => format!("Unfinished jobs wait for it, most of them for another {}", span(left)),
+        };
+        let newer = hold.describe(&snapshot.view);
+        let text =
+            format!("{newer}, because it was stopped later. {held}. Start it, or forget it if it will not return.");
+        let command = format!("flockwork forget {}", names.of(*first));
+        entries.push(about(AttentionKind::NodeDown, Some(NodeRef::new(*first, names)), text, &command));
     }
     for (node, skew_ms) in &snapshot.clock_skews_ms {
         if skew_ms.unsigned_abs() > MAX_CLOCK_DIFFERENCE_MS {

@@ -220,7 +220,7 @@ fn attempts_of(record: &Job) -> Box<[IndexedAttempt]> {
         IndexedAttempt {
             number: attempt.claim.number,
             node: attempt.claim.executor.node,
-            phase: attempt.outcome.phase,
+            phase: attempt.phase(),
             started_at,
             ended_at,
             overlap: overlap_of(*dot),

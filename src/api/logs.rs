@@ -244,6 +244,7 @@ pub(super) async fn read(
         follow,
         answer,
         last: None,
+        went_back_from: None,
         over: false,
         whole_characters: false,
         slot: Arc::new(slot),
@@ -358,6 +359,8 @@ struct LogReadState {
     answer: JobSnapshot,
     /// The last attempt whose output was read, or is being read.
     last: Option<(Fence, Dot)>,
+    /// The value of `last` when the reader went back to an earlier attempt.
+    went_back_from: Option<(Fence, Dot)>,
     over: bool,
     whole_characters: bool,
     slot: Arc<RequestSlot>,
@@ -384,6 +387,10 @@ impl LogReadState {
             }
             if let Some((key, attempt)) = self.next_attempt() {
                 self.last = Some(key);
+                return Some(self.reader(key, &attempt).parts());
+            }
+            if let Some((key, attempt)) = self.earlier_survivor() {
+                self.went_back_from = self.last;
                 return Some(self.reader(key, &attempt).parts());
             }
             let state = self.answer.record.state();
@@ -424,6 +431,17 @@ impl LogReadState {
             .collect();
         wanted.sort_by_key(|(key, _)| *key);
         wanted.first().map(|(key, attempt)| (*key, Attempt::clone(attempt)))
+    }
+
+    /// Returns an attempt that has outlasted the one that was read last. A client that follows the job gets its output
+    /// from the beginning.
+    fn earlier_survivor(&self) -> Option<((Fence, Dot), Attempt)> {
+        let follows_job = self.follow && !matches!(self.which, AttemptSelection::Number(_));
+        let record = &self.answer.record;
+        let shown = record.representative_attempt().filter(|_| follows_job && self.went_back_from != self.last)?;
+        let (claim, _) = record.attempts.iter().find(|(_, attempt)| attempt.claim == shown.claim)?;
+        let key = (shown.fence(), *claim);
+        (shown.was_revived() && Some(key) < self.last).then(|| (key, shown.clone()))
     }
 
     fn reader(&self, (_, claim): (Fence, Dot), attempt: &Attempt) -> AttemptReader {
@@ -527,7 +545,7 @@ impl AttemptReader {
         if self.read_stored_part().await {
             return;
         }
-        let is_live = self.is_live();
+        let is_live = self.is_live() || self.may_be_revived();
         let request = self.request_chunk(is_live);
         let result = tokio::select! {
             // `LogReadState` then reports that the node is shutting down.
@@ -644,6 +662,12 @@ impl AttemptReader {
     /// Returns whether the attempt may still write, according to the latest known job record.
     fn is_live(&self) -> bool {
         self.attempt().is_some_and(Attempt::is_live)
+    }
+
+    /// Returns whether the attempt is marked as lost, but has no replacement and continues if its node returns.
+    fn may_be_revived(&self) -> bool {
+        self.answer.record.state() == JobState::Pending
+            && self.attempt().is_some_and(|attempt| attempt.is_protected() && attempt.lost_mark().is_some())
     }
 
     fn has_started(&self) -> bool {

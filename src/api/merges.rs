@@ -133,10 +133,10 @@ impl RunView {
         Self {
             number: attempt.claim.number,
             node: NodeRef::new(attempt.claim.executor.node, names),
-            phase: attempt.outcome.phase,
+            phase: attempt.phase(),
             started_at: attempt.started_at,
             ended_at: (!attempt.is_live() && attempt.outcome.reported_by_executor).then_some(attempt.outcome.at),
-            reason: attempt.outcome.reason.clone(),
+            reason: if attempt.is_live() { String::new() } else { attempt.outcome.reason.clone() },
         }
     }
 }

@@ -587,6 +587,8 @@ mod tests {
             not_ready: None,
             complaints: Vec::new(),
             seeds_unanswered: 0,
+            absences: Default::default(),
+            hold_back: None,
             local_health: 0,
             view: ClusterView::new(),
             placement: Arc::new(Placement::new(&ClusterView::new(), 1, 1)),

@@ -1,6 +1,6 @@
 //! Describes in a sentence why a job is in its state, for people.
 //!
-//! The sentence depends only on the job record, the time, and the names in the cluster view. Answers that need more,
+//! The sentence depends only on the job record, the time, and the members as this node sees them. Answers that need more,
 //! for instance the length of a queue, come from the owner (`GET /v1/jobs/{id}/explain`).
 
 use crate::model::array::TaskCounts;
@@ -9,7 +9,8 @@ use crate::model::id::NodeId;
 use crate::model::job::{Job, JobState, StopKind};
 use crate::model::member::ClusterView;
 use crate::model::time::Timestamp;
-use crate::protocol::pending_reason::{PendingReason, obstacle_of_tasks};
+use crate::protocol::pending_reason::{PendingReason, obstacle_of_tasks, wait_for_nodes};
+use crate::protocol::snapshot::Snapshot;
 
 /// Finds the names of nodes in a cluster view.
 #[derive(Debug, Clone, Copy)]
@@ -23,8 +24,12 @@ impl Names<'_> {
 }
 
 /// Returns the reason for the state that the job has at `now`. `pending` says why the job is pending, if it is.
-pub(super) fn of(record: &Job, pending: Option<&PendingReason>, names: Names<'_>, now: Timestamp) -> String {
-    let representative = record.representative_attempt();
+pub(super) fn of(record: &Job, pending: Option<&PendingReason>, snapshot: &Snapshot, now: Timestamp) -> String {
+    let Snapshot { view, absences, hold_back, .. } = snapshot;
+    if let Some(reason) = wait_for_nodes(record, view, snapshot.now, absences, hold_back.as_ref()) {
+        return reason;
+    }
+    let (names, representative) = (Names(view), record.representative_attempt());
     if let Some(runs) = record.counts_text().filter(|_| record.spec().schedule.is_some()) {
         let next = record.next_runs(now, 1).first().map(|next| format!("the next run begins at {next}"));
         let next = next.unwrap_or_else(|| {

@@ -63,6 +63,8 @@ pub(super) struct MovedJobs {
     pub(super) ended: usize,
     /// They wait for another node.
     pub(super) waiting: usize,
+    /// They may still run there, and do not count as lost yet.
+    pub(super) awaited: usize,
 }
 
 impl Health {
@@ -110,6 +112,7 @@ impl Health {
             running: sum.running + absence.jobs.running,
             ended: sum.ended + absence.jobs.ended,
             waiting: sum.waiting + absence.jobs.waiting,
+            awaited: sum.awaited + absence.jobs.awaited,
         });
         Some(match others {
             [] => format!("{} has been away for {}. {}", latest.name, span(latest.since), jobs.describe("Its")),
@@ -126,18 +129,20 @@ impl Health {
 impl MovedJobs {
     /// Returns a sentence that begins with `whose` ("Its" or "Their"), if there are such jobs.
     fn describe(self, whose: &str) -> String {
-        let Self { running, ended, waiting } = self;
-        let sum = running + ended + waiting;
+        let Self { running, ended, waiting, awaited } = self;
+        let sum = running + ended + waiting + awaited;
         let (noun, verb) = if sum == 1 { ("job", "runs") } else { ("jobs", "run") };
         let count = if sum == 1 { String::new() } else { format!("{} ", grouped(sum as u64)) };
-        match (running, ended, waiting) {
-            (0, 0, 0) => "No job ran there.".to_owned(),
-            (_, 0, 0) => format!("{whose} {count}{noun} {verb} elsewhere."),
-            (0, _, 0) => format!("{whose} {count}{noun} continued elsewhere, and ended."),
-            (0, 0, 1) => format!("{whose} job waits for another node."),
-            (0, 0, _) => format!("{whose} {count}jobs wait for other nodes."),
+        match (running, ended, waiting, awaited) {
+            (0, 0, 0, 0) => "No job ran there.".to_owned(),
+            (_, 0, 0, 0) => format!("{whose} {count}{noun} {verb} elsewhere."),
+            (0, _, 0, 0) => format!("{whose} {count}{noun} continued elsewhere, and ended."),
+            (0, 0, 1, 0) => format!("{whose} job waits for another node."),
+            (0, 0, _, 0) => format!("{whose} {count}jobs wait for other nodes."),
+            (0, 0, 0, _) => format!("{whose} {count}{noun} may still run there."),
             _ => {
-                let parts = [(running, "run elsewhere"), (ended, "ended"), (waiting, "wait")];
+                let parts =
+                    [(awaited, "may still run there"), (running, "run elsewhere"), (ended, "ended"), (waiting, "wait")];
                 let parts = parts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
                 format!("{whose} {count}{noun}: {}.", parts.collect::<Vec<_>>().join(", "))
             }
@@ -177,7 +182,7 @@ mod tests {
     }
 
     fn away(name: &str, seconds: u64, running: usize, ended: usize, waiting: usize) -> DownNode {
-        let jobs = MovedJobs { running, ended, waiting };
+        let jobs = MovedJobs { running, ended, waiting, awaited: 0 };
         DownNode { name: name.into(), since: Duration::from_secs(seconds), jobs }
     }
 
@@ -210,6 +215,8 @@ mod tests {
         assert_eq!(one(1, 0, 0), "n has been away for 3 min. Its job runs elsewhere.");
         assert_eq!(one(0, 2, 0), "n has been away for 3 min. Its 2 jobs continued elsewhere, and ended.");
         assert_eq!(one(1, 2, 3), "n has been away for 3 min. Its 6 jobs: 1 run elsewhere, 2 ended, 3 wait.");
+        let awaited = DownNode { jobs: MovedJobs { awaited: 2, ..MovedJobs::default() }, ..away("n", 5, 0, 0, 0) };
+        assert_eq!(with(vec![awaited]), "n has been away for 5 s. Its 2 jobs may still run there.");
         let both = with(vec![away("a", 1, 1, 0, 0), away("b", 9, 1, 0, 0)]);
         assert_eq!(both, "2 nodes are away: a, b. Their 2 jobs run elsewhere.");
     }

@@ -217,6 +217,7 @@ fn moved_jobs(jobs: &Jobs, node: NodeId, down_since: Timestamp) -> MovedJobs {
         match job.state {
             JobState::Succeeded | JobState::Failed | JobState::Cancelled => moved.ended += 1,
             JobState::Running if runs_elsewhere => moved.running += 1,
+            JobState::Running if job.attempts.iter().any(|attempt| attempt.phase.is_live()) => moved.awaited += 1,
             JobState::Running | JobState::Pending => moved.waiting += 1,
         }
     }

@@ -18,7 +18,7 @@ use crate::model::job::{Job, JobState, StopKind, Submission};
 use crate::model::request::{JobSnapshot, Receipt, Submitted};
 use crate::model::spec::{Spec, Stdin, TextOrBytes};
 use crate::model::time::Timestamp;
-use crate::protocol::pending_reason::{WaitingFor, pending_reason};
+use crate::protocol::pending_reason::{WaitingFor, pending_reason, time_until_lost};
 use crate::protocol::snapshot::Snapshot;
 
 /// A job shows only this many of its last attempts.
@@ -103,6 +103,9 @@ pub(super) struct JobView {
     /// True if the job is a schedule that is paused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) paused: bool,
+    /// Present while the node of the running attempt does not answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) silent_node: Option<SilentNodeView>,
     /// The progress that the job last reported.
     pub(super) progress: Option<ProgressView>,
     /// The latest checkpoint. The next attempt continues from it.
@@ -179,6 +182,9 @@ pub(super) struct ShortJobView {
     /// The node of the latest attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<NodeRef>,
+    /// Present while the node of the running attempt does not answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    silent_node: Option<SilentNodeView>,
     /// Number of attempts.
     attempts: usize,
     /// Number of the attempt on `node`.
@@ -225,7 +231,7 @@ impl ShortJobView {
         let (names, now) = (Names(&snapshot.view), snapshot.now.wall);
         let pending = pending_reason(record, names.0, now, None);
         Self {
-            reason: Some(reason::of(record, pending.as_ref(), names, now)),
+            reason: Some(reason::of(record, pending.as_ref(), snapshot, now)),
             waiting_for: pending.map(|reason| reason.waiting_for),
             ..Self::without_reason(record, snapshot)
         }
@@ -241,6 +247,7 @@ impl ShortJobView {
             reason: None,
             waiting_for: None,
             node: latest.map(|attempt| NodeRef::new(attempt.claim.executor.node, names)),
+            silent_node: SilentNodeView::of(record, snapshot),
             attempts: record.attempts.len(),
             attempt: latest.map(|attempt| attempt.claim.number),
             progress: ProgressView::of(record),
@@ -264,6 +271,20 @@ fn started_at(record: &Job) -> Option<Timestamp> {
         Some(_) if record.spec().schedule.is_some() => None,
         Some(progress) => Some(progress.started_at),
         None => record.attempts.values().filter_map(|attempt| attempt.started_at).min(),
+    }
+}
+
+/// The wait for a node that does not answer. Its attempt may still run, and continues if the node returns in time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub(super) struct SilentNodeView {
+    /// Seconds until the attempt counts as lost. Null if that happens only when a majority of the members is in reach.
+    lost_in_seconds: Option<u64>,
+}
+
+impl SilentNodeView {
+    fn of(record: &Job, snapshot: &Snapshot) -> Option<Self> {
+        let left = time_until_lost(record, snapshot.now, &snapshot.absences)?;
+        Some(Self { lost_in_seconds: left.map(|left| left.as_secs()) })
     }
 }
 
@@ -451,13 +472,13 @@ impl JobView {
             as_of: Some(answer.as_of),
             answered_by: Some(AnswererView { node: answer.by, name: names.of(answer.by), owner: answer.by_owner }),
             replicas: Some(AgreementView { agree, of: answer.replicas.len() }),
-            ..Self::new(&answer.record, names, answer.as_of, MAX_ATTEMPTS)
+            ..Self::new(&answer.record, snapshot, answer.as_of, MAX_ATTEMPTS)
         }
     }
 
     /// Creates the view of a job in a list, without large inputs and older attempts.
     pub(super) fn of_listed(record: &Job, snapshot: &Snapshot) -> Self {
-        let view = Self::new(record, Names(&snapshot.view), snapshot.now.wall, MAX_ATTEMPTS_IN_LISTS);
+        let view = Self::new(record, snapshot, snapshot.now.wall, MAX_ATTEMPTS_IN_LISTS);
         let spec = record.spec();
         let stdin = spec.stdin.as_ref().map(|stdin| stdin.0.len()).filter(|bytes| *bytes > MAX_INPUT_BYTES_IN_LISTS);
         let lines = spec.array.as_ref().map(|array| &array.lines);
@@ -472,11 +493,11 @@ impl JobView {
 
     /// Creates the view of the copy on one replica.
     pub(super) fn of_copy(record: &Job, snapshot: &Snapshot) -> Self {
-        Self::new(record, Names(&snapshot.view), snapshot.now.wall, MAX_ATTEMPTS)
+        Self::new(record, snapshot, snapshot.now.wall, MAX_ATTEMPTS)
     }
 
-    fn new(record: &Job, names: Names<'_>, now: Timestamp, most_attempts: usize) -> Self {
-        let state = record.state();
+    fn new(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: usize) -> Self {
+        let (state, names) = (record.state(), Names(&snapshot.view));
         let ended = state.is_terminal();
         // A lost attempt did not decide how the job ended, so its exit code and signal are left out.
         let last_attempt =
@@ -493,7 +514,7 @@ impl JobView {
             state,
             is_final: record.is_final(),
             retry_of: record.submission.retry_of,
-            reason: reason::of(record, pending.as_ref(), names, now),
+            reason: reason::of(record, pending.as_ref(), snapshot, now),
             waiting_for: pending.map(|reason| reason.waiting_for),
             spec: SpecView { submission: Arc::clone(&record.submission), without_stdin: false, without_lines: false },
             stdin_omitted_bytes: None,
@@ -506,6 +527,7 @@ impl JobView {
             timed_out: ended && (exit.timed_out || ended_by_limit),
             skipped: state == JobState::Cancelled && record.stop.as_ref().is_some_and(|stop| stop.skipped),
             paused: record.is_paused(),
+            silent_node: SilentNodeView::of(record, snapshot),
             progress: ProgressView::of(record),
             checkpoint: record.checkpoint.as_ref().map(|checkpoint| CheckpointView {
                 size: checkpoint.blob.size,
@@ -592,7 +614,7 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
         number: attempt.claim.number,
         node,
         node_name: names.of(node),
-        phase: attempt.outcome.phase,
+        phase: attempt.phase(),
         claimed_at: attempt.claim.at,
         started_at: attempt.started_at,
         ended_at: (!attempt.is_live()).then_some(attempt.outcome.at),
@@ -600,6 +622,7 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
         signal: exit.signal,
         timed_out: exit.timed_out,
         reason: match (attempt.outcome.exit, attempt.outcome.reason.as_str()) {
+            _ if attempt.is_live() && attempt.was_revived() => "continues: its node is back".to_owned(),
             (Some(exit), "") => reason::of_exit(exit),
             (_, reason) => reason.to_owned(),
         },

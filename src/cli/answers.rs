@@ -50,6 +50,8 @@ pub(crate) struct Job {
     #[serde(default)]
     pub(crate) reason: Option<String>,
     #[serde(default)]
+    pub(crate) silent_node: Option<SilentNode>,
+    #[serde(default)]
     pub(crate) spec: serde_json::Value,
     #[serde(default)]
     pub(crate) submitted_at: Option<Timestamp>,
@@ -198,6 +200,8 @@ pub(crate) struct ListedJob {
     pub(crate) title: String,
     pub(crate) state: JobState,
     pub(crate) node: Option<ListedNode>,
+    #[serde(default)]
+    pub(crate) silent_node: Option<SilentNode>,
     pub(crate) attempt: Option<u32>,
     #[serde(default)]
     pub(crate) tasks: Option<TaskCounts>,
@@ -214,6 +218,12 @@ pub(crate) struct ListedJob {
     pub(crate) submitted_at: Option<Timestamp>,
     pub(crate) started_at: Option<Timestamp>,
     pub(crate) ended_at: Option<Timestamp>,
+}
+
+/// The wait for the node of a running job, which does not answer.
+#[derive(Debug, Clone, Copy, Deserialize)]
+pub(crate) struct SilentNode {
+    pub(crate) lost_in_seconds: Option<u64>,
 }
 
 /// The node of a listed job.
@@ -237,6 +247,7 @@ impl From<Job> for ListedJob {
             node: attempt.map(|attempt| ListedNode { name: attempt.node_label().to_owned() }),
             attempt: attempt.map(|attempt| attempt.number),
             next_run: job.next_runs.first().copied(),
+            silent_node: job.silent_node,
             id: job.id,
             state: job.state,
             tasks: job.tasks,

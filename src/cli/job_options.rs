@@ -128,6 +128,10 @@ pub(crate) struct JobOptions {
     /// How many attempts may be lost because their node went down
     #[arg(long, value_name = "N", default_value_t = 5, allow_negative_numbers = true)]
     lost_limit: u32,
+    /// How long a node may be silent before its attempt counts as lost [default: a tenth of the attempt's unsaved time,
+    /// at most 10m]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    lost_after: Option<Duration>,
     /// Idempotency key: repeated submits with the same key and spec create one job [default: a random key]
     #[arg(long, value_name = "KEY")]
     pub(crate) key: Option<String>,
@@ -269,6 +273,7 @@ impl JobOptions {
             backoff: self.backoff,
             no_retry_on: self.no_retry_on.iter().copied().collect::<BTreeSet<_>>(),
             lost_limit: self.lost_limit,
+            lost_after: self.lost_after,
             key: self.key.clone(),
             delay: self.delay,
             ttl: self.ttl,

@@ -271,12 +271,19 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
             format!("{}/{} {what}, {} failed", tasks.ended(), tasks.total(), tasks.failed)
         }
         (Some(tasks), _, _) => format!("{}/{} {what}", tasks.ended(), tasks.total()),
-        (None, Some(node), _) => printable(&node.name).into_owned(),
+        (None, Some(node), _) => match job.silent_node.map(|silent| silent.lost_in_seconds) {
+            Some(Some(left)) => {
+                format!("{} (down, lost in {})", printable(&node.name), span(Duration::from_secs(left)))
+            }
+            Some(None) => format!("{} (down)", printable(&node.name)),
+            None => printable(&node.name).into_owned(),
+        },
         (None, None, _) => String::new(),
     };
     let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then_some(now));
     let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
-    let state = state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run));
+    let state =
+        state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run, job.silent_node.is_some()));
     let row = [
         job.short_id(),
         printer.paint(job.state.as_str(), Tone::of_job(job.state)),

@@ -414,9 +414,26 @@ impl<'a> LogReader<'a> {
                 }
                 self.broken = Some(why);
             }
+            self.read_survivor(&job).await?;
             self.clear_spinner();
             return Ok(job);
         }
+    }
+
+    /// Shows the rest of the attempt that decided the job, if that attempt outlasted a later one whose output was shown.
+    async fn read_survivor(&mut self, job: &Job) -> Result<(), Failure> {
+        let decisive = job.representative_attempt().map(|attempt| attempt.number);
+        let Some(number) = decisive.filter(|number| Some(*number) < self.newest_attempt && self.broken.is_none())
+        else {
+            return Ok(());
+        };
+        if self.attempts.as_deref().is_some_and(|wanted| wanted != "all") {
+            return Ok(());
+        }
+        // Its node was out of reach for a while, and may now have what was missing then.
+        self.missing.retain(|(of, _), parts| *of != number || parts.gaps > 0);
+        (self.attempts, self.first_attempt) = (Some(number.to_string()), None);
+        self.read_all().await
     }
 
     /// Shows the output that the job has written so far.

@@ -4,6 +4,9 @@
 //!
 //! - The claim never changes.
 //! - For every other field, the greater value replaces the smaller one.
+//!
+//! The phase `lost` outranks `running`, so an executor cannot refute a lost mark by its outcome. It raises
+//! [`Attempt::mark`] instead, and [`Attempt::phase`] reads both.
 
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +59,18 @@ impl Phase {
         }
     }
 }
+
+/// An owner's conclusion that an attempt is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LostMark {
+    /// A side without a majority misses the executor. The attempt is replaced, but the job cannot fail.
+    Provisional = 1,
+    /// A majority misses the executor, or the executor's process has ended.
+    Firm = 2,
+}
+
+/// The values of [`Attempt::mark`] in each round: the two kinds of [`LostMark`], and the refutation.
+const MARKS_PER_ROUND: u32 = 3;
 
 /// How a pod ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -115,6 +130,10 @@ pub struct Claim {
     /// The `chain` of the checkpoint from which this attempt continues. Absent if the owner knew no checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_from: Option<u32>,
+    /// Whether the owner reached a majority of the members. Absent if the attempt is not
+    /// [protected](Attempt::is_protected).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub majority: Option<bool>,
     /// The fencing token of the attempt among all attempts in its queue. Absent if the job is in no queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_fence: Option<u64>,
@@ -128,7 +147,15 @@ impl Claim {
     /// A total order for merging. Any order would do: two claims with the same write id differ only if a node has a
     /// fault.
     fn order(&self) -> impl Ord + '_ {
-        (self.number, self.executor, self.at, self.resumed_from, self.queue_fence, &self.known_writes.dots)
+        (
+            self.number,
+            self.executor,
+            self.at,
+            self.resumed_from,
+            self.queue_fence,
+            &self.known_writes.dots,
+            self.majority,
+        )
     }
 
     /// The value of `chain` in the checkpoints that this attempt saves.
@@ -162,12 +189,23 @@ pub struct Attempt {
     /// The CPU time and memory that the attempt used, if they were measured. Written when the attempt ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Box<Usage>>,
+    /// Whether the executor was cut off from the majority at some time while the attempt ran.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cut_off: bool,
     /// The directory with the files that the attempt left, if it left any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FileRef>,
+    /// Counts the lost marks of a protected attempt and their refutations: 1 is a provisional mark, 2 a firm one, 3 the
+    /// refutation, 4 the next provisional mark, and so on.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub mark: u32,
     /// Fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 impl Extensible for Attempt {
@@ -207,7 +245,46 @@ impl Usage {
 impl Attempt {
     /// Whether the attempt is claimed or running.
     pub fn is_live(&self) -> bool {
-        self.outcome.phase.is_live()
+        self.phase().is_live()
+    }
+
+    /// The phase of the attempt. It is `Running` again if the executor has refuted a lost mark.
+    pub fn phase(&self) -> Phase {
+        let is_refuted = self.was_revived() && self.mark.is_multiple_of(MARKS_PER_ROUND);
+        if is_refuted && self.was_marked_last() { Phase::Running } else { self.outcome.phase }
+    }
+
+    /// The mark by which the attempt counts as lost. `None` if there is none, or if the executor has reported since.
+    pub fn lost_mark(&self) -> Option<LostMark> {
+        let is_provisional = self.mark % MARKS_PER_ROUND == LostMark::Provisional as u32;
+        let mark = if is_provisional { LostMark::Provisional } else { LostMark::Firm };
+        (self.was_marked_last() && !self.is_live()).then_some(mark)
+    }
+
+    fn was_marked_last(&self) -> bool {
+        self.outcome.phase == Phase::Lost && !self.outcome.reported_by_executor
+    }
+
+    /// Whether the executor has refuted a lost mark at some time.
+    pub fn was_revived(&self) -> bool {
+        self.mark >= MARKS_PER_ROUND
+    }
+
+    /// Whether the attempt can refute a lost mark, and can outlast its replacement. Not so for exclusive jobs, for a
+    /// `lost_after` of zero, and for attempts that were claimed while a member ran version 0.2.0 or older.
+    pub fn is_protected(&self) -> bool {
+        self.claim.majority.is_some()
+    }
+
+    /// Whether the attempt was claimed or has run without a majority of the members in reach.
+    pub fn was_cut_off(&self) -> bool {
+        self.cut_off || self.claim.majority == Some(false)
+    }
+
+    /// Raises [`mark`](Self::mark) to a lost mark, or with `None` to the refutation of the present one.
+    pub(super) fn raise_mark(&mut self, mark: Option<LostMark>) {
+        let round = self.mark - self.mark % MARKS_PER_ROUND;
+        self.mark = self.mark.max(round.saturating_add(mark.map_or(MARKS_PER_ROUND, |mark| mark as u32)));
     }
 
     /// The executor's remark about how the attempt ended, if it made one.
@@ -216,7 +293,7 @@ impl Attempt {
         has_note.then_some(self.outcome.reason.as_str())
     }
 
-    /// The fencing token. Of two live attempts, the one with the higher token continues.
+    /// The fencing token. It grows with each attempt.
     pub fn fence(&self) -> Fence {
         Fence::new(self.claim.number, self.claim.executor.node)
     }
@@ -236,6 +313,8 @@ impl Attempt {
         self.tails.merge(&other.tails);
         Usage::merge_into(&mut self.usage, other.usage.as_deref());
         self.files = self.files.max(other.files);
+        self.cut_off |= other.cut_off;
+        self.mark = self.mark.max(other.mark);
         self.unknown.merge(&other.unknown);
     }
 
@@ -265,7 +344,7 @@ impl Attempt {
     /// it proves nothing because clocks can be wrong. It is only shown to users.
     pub(super) fn certainly_ran(&self) -> bool {
         let was_killed_unseen = self.outcome.phase == Phase::Returned && self.outcome.exit == Some(Exit::KILLED);
-        self.started_at.is_some() && self.outcome.phase != Phase::Lost && !was_killed_unseen
+        self.started_at.is_some() && self.phase() != Phase::Lost && !was_killed_unseen
     }
 }
 

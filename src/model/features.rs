@@ -4,7 +4,7 @@
 //! - A coordinator refuses a job that needs a higher level than the lowest one among the live members.
 //! - A new feature adds one line to `FEATURES`. [`FEATURE_LEVEL`] is raised once for each release.
 
-use super::member::{ClusterView, NodeInfo};
+use super::member::{ClusterView, MemberState, NodeInfo};
 use super::request::{ErrorCode, RequestError};
 use super::spec::{ISOLATED_USER, Spec};
 
@@ -13,6 +13,9 @@ pub const FEATURE_LEVEL: u16 = 2;
 
 /// The lowest feature level of nodes that keep the order in which an attempt wrote its two outputs.
 pub const OUTPUT_ORDER_LEVEL: u16 = 1;
+
+/// The lowest feature level of nodes that know [protected](super::attempt::Attempt::is_protected) attempts.
+pub const PROTECTED_ATTEMPTS_LEVEL: u16 = 2;
 
 /// A field of a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +38,7 @@ const FEATURES: &[Feature] = &[
     Feature { level: 1, name: "files_in", is_used: |spec| !spec.files_in.is_empty(), leave_out: None },
     Feature { level: 1, name: "files_out", is_used: |spec| !spec.files_out.is_empty(), leave_out: None },
     Feature { level: 1, name: "gpus", is_used: |spec| spec.gpus.millis > 0, leave_out: None },
+    Feature { level: 2, name: "lost_after", is_used: |spec| spec.lost_after.is_some(), leave_out: None },
     Feature { level: 1, name: "queue", is_used: |spec| spec.queue.is_some(), leave_out: None },
     Feature { level: 1, name: "resources", is_used: |spec| !spec.resources.is_empty(), leave_out: None },
     Feature { level: 1, name: "schedule", is_used: |spec| spec.schedule.is_some(), leave_out: None },
@@ -126,6 +130,12 @@ pub fn lowest_level(view: &ClusterView) -> u16 {
     live.map(|member| member.info.feature_level).min().unwrap_or(FEATURE_LEVEL)
 }
 
+/// The lowest feature level among the members that have not left. A down member may be behind a network partition.
+pub fn lowest_level_of_all(view: &ClusterView) -> u16 {
+    let members = view.values().filter(|member| member.state != MemberState::Left);
+    members.map(|member| member.info.feature_level).min().unwrap_or(FEATURE_LEVEL)
+}
+
 fn fit(features: &[Feature], spec: &mut Spec, view: &ClusterView) -> Result<(), RequestError> {
     let live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
     let Some(oldest) = live.min_by_key(|info| info.feature_level) else {
@@ -144,7 +154,7 @@ fn fit(features: &[Feature], spec: &mut Spec, view: &ClusterView) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::member::{Member, MemberState, NodeInfo};
+    use crate::model::member::{Member, NodeInfo};
     use crate::model::resources::Gpus;
     use crate::model::time::Moment;
 

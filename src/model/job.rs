@@ -20,11 +20,12 @@ use crdts::{CmRDT, CvRDT};
 use serde::{Deserialize, Serialize};
 
 use super::array::{ArrayProgress, Halt, MAX_TASKS, TaskOf};
-use super::attempt::{Attempt, AttemptOutcome, Claim, Exit, Overlap, Phase, Usage};
+use super::attempt::{Attempt, AttemptOutcome, Claim, LostMark, Overlap, Phase, Usage};
 use super::blob::{BlobRef, MAX_RESULT_BYTES, MAX_TAIL_BYTES};
 use super::file::{FileContent, FileRef};
 use super::id::{Actor, Clock, Dot, NodeId, ObjectId};
 use super::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef};
+use super::rivals::MAX_ATTEMPTS;
 use super::spec::{InvalidField, Spec, is_default};
 use super::time::Timestamp;
 use super::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
@@ -245,9 +246,6 @@ impl Extensible for Job {
 
 keep_unknown_fields!(Job);
 
-/// The maximum number of attempts. A job that reaches it has failed, because so many attempts indicate a fault.
-const MAX_ATTEMPTS: usize = 100_000;
-
 /// The maximum attempt number. Numbers can be higher than the count of attempts, but not by much.
 pub const MAX_ATTEMPT_NUMBER: u32 = 1_000_000;
 
@@ -379,25 +377,16 @@ impl Job {
         if self.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Succeeded) {
             return JobState::Succeeded;
         }
-        if self.attempts.values().any(|attempt| attempt.is_live()) {
+        // Version 0.2.0 knows no refuted or provisional marks, and seals such a job as ended.
+        let may_continue = !self.is_final() || self.marked().next().is_none();
+        if may_continue && self.attempts.values().any(|attempt| attempt.is_live()) {
             return JobState::Running;
         }
         match self.stop.as_ref().map(|stop| stop.kind) {
-            Some(StopKind::Cancelled) => return JobState::Cancelled,
-            Some(StopKind::TimedOut) => return JobState::Failed,
-            None => {}
-        }
-        let spec = self.spec();
-        let not_worth_retrying = |attempt: &Attempt| match (attempt.outcome.phase, attempt.outcome.exit) {
-            (Phase::Failed, Some(Exit::Code(code))) => spec.no_retry_on.contains(&code),
-            _ => false,
-        };
-        let out_of_attempts =
-            self.failures() > spec.retries || self.losses() > spec.lost_limit || self.attempts.len() >= MAX_ATTEMPTS;
-        if out_of_attempts || self.attempts.values().any(|attempt| not_worth_retrying(attempt)) {
-            JobState::Failed
-        } else {
-            JobState::Pending
+            Some(StopKind::Cancelled) => JobState::Cancelled,
+            Some(StopKind::TimedOut) => JobState::Failed,
+            None if may_continue && (self.has_provisional_loss() || !self.is_out_of_attempts()) => JobState::Pending,
+            None => JobState::Failed,
         }
     }
 
@@ -520,12 +509,6 @@ impl Job {
         }
     }
 
-    /// The number of failed attempts. Two attempts with the same number count once, as can happen during a network
-    /// partition.
-    pub fn failures(&self) -> u32 {
-        self.count(Phase::Failed)
-    }
-
     /// The nodes that the next attempt should avoid: the job has failed there, or the node returned it twice before it
     /// could start, for example because of a full disk.
     pub fn unsuitable_nodes(&self) -> BTreeSet<NodeId> {
@@ -542,33 +525,14 @@ impl Job {
         faults.into_iter().filter(|(_, faults)| *faults >= 2).map(|(node, _)| node).collect()
     }
 
-    /// The number of attempts that were lost because their node went down. Equal attempt numbers count once.
-    pub fn losses(&self) -> u32 {
-        self.count(Phase::Lost)
-    }
-
-    fn count(&self, phase: Phase) -> u32 {
-        let numbers: BTreeSet<u32> =
-            self.attempts.values().filter(|a| a.outcome.phase == phase).map(|a| a.claim.number).collect();
-        u32::try_from(numbers.len()).unwrap_or(u32::MAX)
-    }
-
-    /// The live attempt that continues. If there are several, it is the one with the highest fencing token.
-    pub fn current_attempt(&self) -> Option<(Dot, &Attempt)> {
-        let live = self.attempts.iter().filter(|(_, attempt)| attempt.is_live());
-        live.max_by_key(|(dot, attempt)| (attempt.fence(), **dot)).map(|(dot, attempt)| (*dot, &**attempt))
-    }
-
     /// The attempt that describes the state of the job best: the one that succeeded, else the current one, else the
     /// last one.
     pub fn representative_attempt(&self) -> Option<&Attempt> {
-        let attempts = || self.attempts.iter().map(|(dot, attempt)| (*dot, &**attempt));
-        let succeeded = attempts().map(|(_, attempt)| attempt).filter(|a| a.outcome.phase == Phase::Succeeded);
-        let last = || attempts().max_by_key(|(dot, attempt)| (attempt.fence(), *dot)).map(|(_, attempt)| attempt);
+        let succeeded = self.attempts.values().map(|a| &**a).filter(|a| a.outcome.phase == Phase::Succeeded);
         succeeded
             .min_by_key(|attempt| attempt.fence())
             .or_else(|| self.current_attempt().map(|(_, attempt)| attempt))
-            .or_else(last)
+            .or_else(|| self.last_attempt())
     }
 
     /// The result of the job, and the attempt that returned it.
@@ -581,16 +545,8 @@ impl Job {
         let counts = |attempt: &Attempt| shown.outcome.phase != Phase::Succeeded || attempt.fence() <= shown.fence();
         let results = self.attempts.iter().filter(|(_, attempt)| counts(attempt));
         let results = results.filter_map(|(dot, attempt)| Some((*dot, &**attempt, attempt.result?)));
-        // Among the attempts that count, the successful one has the highest fencing token.
-        let last = results.max_by_key(|(dot, attempt, _)| (attempt.fence(), *dot));
+        let last = results.max_by_key(|(dot, attempt, _)| (attempt.fence() == shown.fence(), attempt.fence(), *dot));
         last.map(|(_, attempt, result)| (attempt, result))
-    }
-
-    /// Whether another attempt replaces the attempt with this `claim`, because its fencing token is higher.
-    pub fn is_superseded(&self, claim: Dot) -> bool {
-        self.attempts
-            .get(&claim)
-            .is_some_and(|mine| self.attempts.iter().any(|(dot, other)| (other.fence(), *dot) > (mine.fence(), claim)))
     }
 
     /// The attempts whose own executor has not reported how they ended.
@@ -669,13 +625,26 @@ impl Job {
 
     /// Claims an attempt like [`claim`](Self::claim), with its fencing token among the attempts of the job's queue.
     pub fn claim_in_queue(&mut self, dot: Dot, executor: Actor, at: Timestamp, queue_fence: Option<u64>) {
+        self.claim_with_majority(dot, executor, at, queue_fence, None);
+    }
+
+    /// Claims an attempt like [`claim_in_queue`](Self::claim_in_queue), with a value for [`Claim::majority`].
+    pub fn claim_with_majority(
+        &mut self,
+        dot: Dot,
+        executor: Actor,
+        at: Timestamp,
+        queue_fence: Option<u64>,
+        majority: Option<bool>,
+    ) {
         if self.is_final() {
             return;
         }
         let last = self.attempts.values().map(|attempt| attempt.claim.number).max().unwrap_or(0);
         let number = last.saturating_add(1).min(MAX_ATTEMPT_NUMBER);
         let resumed_from = self.checkpoint.as_ref().map(|checkpoint| checkpoint.chain);
-        let claim = Claim { number, executor, at, known_writes: self.clock.clone(), resumed_from, queue_fence };
+        let claim =
+            Claim { number, executor, at, known_writes: self.clock.clone(), resumed_from, majority, queue_fence };
         let outcome = AttemptOutcome {
             phase: Phase::Claimed,
             reported_by_executor: false,
@@ -692,7 +661,9 @@ impl Job {
             result: None,
             tails: LogTails::default(),
             usage: None,
+            cut_off: false,
             files: None,
+            mark: 0,
             unknown: UnknownFields::default(),
         };
         self.attempts.insert(dot, Box::new(attempt));
@@ -743,6 +714,43 @@ impl Job {
             let dot = outcome.dot;
             if outcome > *attempt.outcome {
                 attempt.outcome = outcome.into();
+                self.clock.apply(dot.into());
+            }
+        }
+    }
+
+    /// Records the owner's conclusion that the attempt `claim` is lost. Does nothing if its executor has reported its end.
+    pub fn mark_lost(&mut self, dot: Dot, claim: Dot, mark: LostMark, at: Timestamp, reason: String) {
+        let (phase, exit) = (Phase::Lost, None);
+        self.advance(claim, AttemptOutcome { phase, reported_by_executor: false, dot, at, exit, reason });
+        self.change_protected(dot, claim, |attempt| {
+            if !attempt.outcome.reported_by_executor {
+                attempt.raise_mark(Some(mark));
+                attempt.cut_off |= mark == LostMark::Firm;
+            }
+        });
+    }
+
+    /// Records that the executor refutes the lost mark of the attempt `claim`, because its pod still runs.
+    pub fn revive(&mut self, dot: Dot, claim: Dot) {
+        self.change_protected(dot, claim, |attempt| {
+            if attempt.lost_mark().is_some() {
+                attempt.raise_mark(None);
+            }
+        });
+    }
+
+    /// Records that the executor of the attempt `claim` reaches no majority of the members.
+    pub fn note_cut_off(&mut self, dot: Dot, claim: Dot) {
+        self.change_protected(dot, claim, |attempt| attempt.cut_off = true);
+    }
+
+    fn change_protected(&mut self, dot: Dot, claim: Dot, change: impl FnOnce(&mut Attempt)) {
+        let is_open = !self.is_final();
+        if let Some(attempt) = self.attempts.get_mut(&claim).filter(|attempt| is_open && attempt.is_protected()) {
+            let before = (attempt.mark, attempt.cut_off);
+            change(attempt);
+            if (attempt.mark, attempt.cut_off) != before {
                 self.clock.apply(dot.into());
             }
         }

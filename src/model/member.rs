@@ -169,6 +169,10 @@ pub struct NodeInfo {
     /// absent at that time.
     #[serde(default)]
     pub dismissed: BTreeMap<NodeId, (Generation, Incarnation)>,
+    /// The members that outlasted the node when it was stopped, and that may have newer copies of its records. `None` if
+    /// the node knows that its copies are current. Version 0.2.0 sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaited: Option<BTreeSet<NodeId>>,
 }
 
 impl NodeInfo {
@@ -210,6 +214,7 @@ impl NodeInfo {
             suspicions: BTreeMap::new(),
             departed: BTreeMap::new(),
             dismissed: BTreeMap::new(),
+            awaited: None,
         }
     }
 }

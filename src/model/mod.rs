@@ -23,6 +23,7 @@ pub mod report;
 pub mod request;
 pub mod resources;
 pub mod ring;
+mod rivals;
 pub mod roster;
 pub mod schedule;
 pub mod service;

@@ -399,6 +399,12 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(example = "all")]
     pub keep_output: Option<String>,
+    /// How long the node of an attempt may be silent before the attempt counts as lost. The default is a tenth of the
+    /// time since the attempt's start or last checkpoint, and at most 10 minutes. With `0s`, the newest attempt always
+    /// replaces the older ones.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>, example = "30m")]
+    pub lost_after: Option<Duration>,
     /// How many tasks of an array may run at once. The default is as many as the nodes can run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallel: Option<u32>,
@@ -488,6 +494,7 @@ impl Default for Spec {
             gpus: Gpus::default(),
             halt: None,
             keep_output: None,
+            lost_after: None,
             parallel: None,
             queue: None,
             resources: BTreeMap::new(),
@@ -745,6 +752,7 @@ impl Spec {
             ("heartbeat_timeout", self.heartbeat_timeout),
             ("queue_timeout", self.queue_timeout),
             ("total_timeout", self.total_timeout),
+            ("lost_after", self.lost_after),
             ("delay", self.delay),
             ("ttl", self.ttl),
             ("backoff.initial", Some(self.backoff.initial)),

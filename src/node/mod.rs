@@ -287,7 +287,8 @@ impl Node {
             stop.clone(),
         )
         .await?;
-        gossip.contact(loaded.members.iter().map(|member| member.cluster_addr));
+        let others = loaded.members.iter().filter(|member| member.node != node_info.node);
+        gossip.contact(others.map(|member| member.cluster_addr));
         let seeds = Seeds::watch(
             options.seeds.clone(),
             transport_config,
@@ -494,6 +495,7 @@ fn initial_node_info(
         suspicions: BTreeMap::new(),
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
+        awaited: None,
     }
 }
 

@@ -4,10 +4,10 @@
 //! node evaluates them again whenever one of these changes. Nodes never send each other orders, so a lost message
 //! delays a decision but cannot corrupt it. Other systems call this level-triggered reconciliation.
 //!
-//! - [`owner_decides`] runs on the owner of the job's partition. It marks attempts as lost when their executor is down,
-//!   enforces the job's time limits, and requests the next attempt when that is due.
+//! - [`owner_decides`] runs on the owner of the job's partition. It marks attempts as lost when their executor has
+//!   been down for [long enough](super::absences), enforces the job's time limits, and requests the next attempt.
 //! - [`executor_decides`] runs on the node that an attempt names. It ends pods of jobs that were stopped, and pods of
-//!   attempts that were superseded.
+//!   attempts that were superseded. It refutes the lost mark of an attempt that may continue.
 //! - All other nodes only store the record.
 //!
 //! An *exclusive job* (`--on-partition pause`) has stricter rules. It runs only where a majority of the members is in
@@ -16,12 +16,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::model::attempt::{Attempt, Phase};
-use crate::model::id::{Actor, Dot, KeyId};
+use crate::model::attempt::{Attempt, LostMark, Phase};
+use crate::model::id::{Actor, Dot, KeyId, NodeId};
 use crate::model::job::{Job, JobState};
 use crate::model::member::{ClusterView, MemberState, majority_in_reach};
 use crate::model::spec::{MAX_DURATION, OnPartition};
 use crate::model::time::Moment;
+
+use super::absences::Absences;
+use super::old_copies::HoldBack;
+
+/// The reason for which an executor ends an exclusive job on the small side of a network partition.
+pub(super) const NO_MAJORITY: &str = "a majority of the members was out of reach";
 
 /// The input of the owner besides the record.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +47,12 @@ pub struct OwnerContext<'a> {
     pub undisputed_since: Moment,
     /// How long the smaller side of a network partition may need to notice the partition and to end its exclusive jobs.
     pub exclusive_start_delay: Duration,
+    /// The members that are down, and whether this node's side has a majority.
+    pub absences: &'a Absences,
+    /// The jobs that must wait, because this node's copies may be old.
+    pub hold_back: Option<&'a HoldBack>,
+    /// How long an executor that is back may need to refute a lost mark, and the others to see that it is alive.
+    pub refutation_timeout: Duration,
 }
 
 /// The next action of the owner for a job.
@@ -53,6 +65,8 @@ pub enum OwnerAction {
     /// Mark these attempts as lost, for these reasons: each executor is down, has left, was restarted or is not a
     /// member.
     MarkLost(Vec<(Dot, String)>),
+    /// Mark these attempts as lost [provisionally](LostMark::Provisional), for these reasons.
+    MarkLostProvisionally(Vec<(Dot, String)>),
     /// Request the end of the job, because one of its time limits has passed. The text names the limit.
     TimeOut(String),
     /// Cancel the job, because the token with which it was submitted is revoked.
@@ -75,15 +89,15 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
     if is_decided || record.submission.first_unknown().is_some() {
         return OwnerAction::Nothing;
     }
-    let live = || record.attempts.iter().filter(|(_, attempt)| attempt.is_live());
-    let lost: Vec<(Dot, String)> = live()
-        .filter_map(|(dot, attempt)| match executor_status(now, attempt.claim.executor, context) {
-            ExecutorStatus::Lost(reason) => Some((*dot, reason)),
-            ExecutorStatus::Unknown | ExecutorStatus::Present => None,
-        })
-        .collect();
-    if !lost.is_empty() {
-        return OwnerAction::MarkLost(lost);
+    if let Some(hold) = context.hold_back.filter(|hold| hold.holds(now, record, context.view)) {
+        return OwnerAction::Wait(Some(hold.deadline).filter(|at| *at > now));
+    }
+    let Losses { firm, provisional, next_at } = find_losses(now, record, context);
+    if !firm.is_empty() {
+        return OwnerAction::MarkLost(firm);
+    }
+    if !provisional.is_empty() {
+        return OwnerAction::MarkLostProvisionally(provisional);
     }
     let spec = record.spec();
     let is_revoked = spec.token_id.is_some_and(|token| context.revoked_tokens.contains(&token));
@@ -101,8 +115,10 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
                 is_limited
                     && !record.has_tasks()
                     && record.attempts.values().all(|attempt| attempt.started_at.is_none())
+                    && !context.absences.other_side_may_know(context.known_since)
             })
             .map(|limit| context.known_since + limit),
+        loss: next_at,
     };
     let is_over = |at: Option<Moment>| at.is_some_and(|at| at <= now);
     if let Some(limit) = spec.total_timeout.filter(|_| is_over(limits.total)) {
@@ -132,12 +148,9 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
         (JobState::Running, Some((claim, attempt))) if attempt.outcome.phase == Phase::Claimed => {
             OwnerAction::Confirm(claim)
         }
-        (JobState::Running, Some(_)) => {
-            let unknown =
-                live().any(|(_, other)| executor_status(now, other.claim.executor, context) == ExecutorStatus::Unknown);
-            OwnerAction::Wait(limits.earliest_with(unknown.then_some(context.unknown_nodes_until)))
-        }
-        (JobState::Pending, _) if must_wait_for_majority(record, context.view) => {
+        (JobState::Running, Some(_)) => OwnerAction::Wait(limits.earliest_with(None)),
+        // A job with a provisional loss is pending even if it has no attempt left.
+        (JobState::Pending, _) if must_wait_for_majority(record, context.view) || record.is_out_of_attempts() => {
             OwnerAction::Wait(limits.earliest_with(None))
         }
         (JobState::Pending, _) => {
@@ -151,6 +164,7 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
 /// Returns when a pending job may start its next attempt, by the owner's clock. This is the latest of:
 ///
 /// - the end of the job's delay
+/// - the end of the time in which an executor that is back may refute its lost mark
 /// - the end of the backoff after failures, or of a short pause after returned attempts
 /// - for an exclusive job, the time at which no other side of a network partition can run it any more
 pub fn due_at(record: &Job, context: &OwnerContext<'_>) -> Moment {
@@ -165,7 +179,18 @@ pub fn due_at(record: &Job, context: &OwnerContext<'_>) -> Moment {
     };
     let pause = if exclusive_attempt_may_still_run(record) { pause.max(context.exclusive_start_delay) } else { pause };
     let waited = if record.attempts.is_empty() { start } else { context.idle_since + pause };
-    start.max(waited).max(exclusive_start_allowed_at(record, context).unwrap_or(start))
+    let back_since = returned_executors(record, context.view).filter_map(|node| Some(context.view.get(&node)?.since));
+    let refuted_by = back_since.max().map(|since| since.max(context.idle_since) + context.refutation_timeout);
+    [exclusive_start_allowed_at(record, context), refuted_by].into_iter().flatten().fold(start.max(waited), Moment::max)
+}
+
+/// Returns the live nodes whose attempts are marked as lost, and that may still refute this.
+pub fn returned_executors<'a>(record: &'a Job, view: &'a ClusterView) -> impl Iterator<Item = NodeId> + 'a {
+    let marked = record.attempts.values().filter(|attempt| attempt.is_protected() && attempt.lost_mark().is_some());
+    let is_back = |executor: &Actor| {
+        view.get(&executor.node).is_some_and(|member| member.is_live() && member.info.generation == executor.generation)
+    };
+    marked.map(|attempt| attempt.claim.executor).filter(is_back).map(|executor| executor.node)
 }
 
 /// Returns the latest attempt whose phase fulfils the condition.
@@ -197,15 +222,16 @@ pub fn must_wait_for_majority(record: &Job, view: &ClusterView) -> bool {
     record.spec().on_partition == OnPartition::Pause && !majority_in_reach(view)
 }
 
-/// When the job's own time limits pass.
+/// When the job's own time limits pass, and when its next attempt counts as lost.
 struct TimeLimits {
     total: Option<Moment>,
     queue: Option<Moment>,
+    loss: Option<Moment>,
 }
 
 impl TimeLimits {
     fn earliest_with(&self, other: Option<Moment>) -> Option<Moment> {
-        [self.total, self.queue, other].into_iter().flatten().min()
+        [self.total, self.queue, self.loss, other].into_iter().flatten().min()
     }
 }
 
@@ -224,30 +250,59 @@ fn pause_after_returns(record: &Job) -> Duration {
     Duration::from_millis(100).saturating_mul(1 << returned.min(6) as u32).min(Duration::from_secs(5))
 }
 
-/// Whether the run of a node that was claimed as executor still exists.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum ExecutorStatus {
-    Present,
-    Lost(String),
-    Unknown,
+/// The attempts of a job that count as lost now, each with the reason, and the time at which the next one does.
+#[derive(Debug, Default)]
+struct Losses {
+    firm: Vec<(Dot, String)>,
+    provisional: Vec<(Dot, String)>,
+    next_at: Option<Moment>,
 }
 
-fn executor_status(now: Moment, executor: Actor, context: &OwnerContext<'_>) -> ExecutorStatus {
+fn find_losses(now: Moment, record: &Job, context: &OwnerContext<'_>) -> Losses {
+    let mut losses = Losses::default();
+    for (claim, attempt) in &record.attempts {
+        let known = attempt.lost_mark();
+        if !attempt.is_live() && known != Some(LostMark::Provisional) {
+            continue;
+        }
+        let loss = loss_of(record, *claim, attempt, context).filter(|(_, mark, _)| Some(*mark) != known);
+        match loss {
+            Some((at, ..)) if at > now => losses.next_at = Some(losses.next_at.map_or(at, |next| next.min(at))),
+            Some((_, LostMark::Firm, reason)) => losses.firm.push((*claim, reason)),
+            Some((_, LostMark::Provisional, reason)) => losses.provisional.push((*claim, reason)),
+            None => {}
+        }
+    }
+    losses
+}
+
+/// Returns when the attempt gets which lost mark, and why. `None` if it gets none until the members change.
+fn loss_of(
+    record: &Job,
+    claim: Dot,
+    attempt: &Attempt,
+    context: &OwnerContext<'_>,
+) -> Option<(Moment, LostMark, String)> {
+    let executor = attempt.claim.executor;
     let Some(member) = context.view.get(&executor.node) else {
-        return if now >= context.unknown_nodes_until {
-            ExecutorStatus::Lost(format!("node {} is not a member", executor.node))
-        } else {
-            ExecutorStatus::Unknown
-        };
+        return Some((context.unknown_nodes_until, LostMark::Firm, format!("node {} is not a member", executor.node)));
     };
     let name = &member.info.name;
     match member.state {
-        MemberState::Down => ExecutorStatus::Lost(format!("node {name} is down")),
-        MemberState::Left => ExecutorStatus::Lost(format!("node {name} left")),
-        MemberState::Alive | MemberState::Suspect if member.info.generation > executor.generation => {
-            ExecutorStatus::Lost(format!("node {name} was restarted"))
+        MemberState::Left => Some((member.since, LostMark::Firm, format!("node {name} left"))),
+        MemberState::Alive | MemberState::Suspect | MemberState::Down
+            if member.info.generation > executor.generation =>
+        {
+            Some((member.since, LostMark::Firm, format!("node {name} was restarted")))
         }
-        MemberState::Alive | MemberState::Suspect => ExecutorStatus::Present,
+        MemberState::Down => {
+            let (at, mark) = context.absences.down().get(&executor.node)?.loss_of(record, claim, attempt)?;
+            // A refutation can arrive through other nodes before this node sees that the executor is back.
+            let is_refuted = attempt.was_revived() && attempt.is_live() && record.stop.is_none();
+            let at = if is_refuted { at.max(context.idle_since + context.refutation_timeout) } else { at };
+            Some((at, mark, format!("node {name} is down")))
+        }
+        MemberState::Alive | MemberState::Suspect => None,
     }
 }
 
@@ -271,6 +326,10 @@ pub enum ExecutorAction {
     ReturnAttempt(&'static str),
     /// Report that the attempt was lost in a restart of this node. The pods of the previous run have all ended.
     ReportLostInRestart,
+    /// Refute the lost mark: the pod still runs, and may continue.
+    Revive,
+    /// Report that the attempt, which is marked as lost, has no pod.
+    ReportNotStarted,
 }
 
 /// Returns what the node `me` does next about an attempt of `record` that names this node.
@@ -291,16 +350,25 @@ pub fn executor_decides(
             ExecutorAction::Wait
         };
     }
+    let may_refute = attempt.is_protected() && attempt.lost_mark().is_some();
+    if may_refute && pod == PodState::None {
+        return ExecutorAction::ReportNotStarted;
+    }
+    // The failure of a replacement does not end the attempt that still runs. The limit for lost attempts does.
+    let outlasts_failure = may_refute
+        && record.state() == JobState::Failed
+        && !record.is_final()
+        && record.losses() <= record.spec().lost_limit;
     let reason_to_end = if record.stop.is_some() {
         Some("the job was stopped")
     } else if record.is_superseded(claim) {
         Some("another attempt superseded it")
-    } else if record.state().is_terminal() {
+    } else if record.state().is_terminal() && !outlasts_failure {
         Some("the job had ended")
-    } else if must_wait_for_majority(record, view) {
-        Some("a majority of the members was out of reach")
     } else if record.spec().on_partition == OnPartition::Pause && was_marked_lost_by_observer(attempt) {
         Some("it was marked as lost, and two attempts of an exclusive job must not overlap")
+    } else if must_wait_for_majority(record, view) {
+        Some(NO_MAJORITY)
     } else if pod == PodState::None && record.submission.first_unknown().is_some() {
         Some("its node runs a version that does not know all fields of the job")
     } else if attempt.outcome.phase == Phase::Claimed && pod == PodState::None && another_attempt_may_run(record, claim)
@@ -311,6 +379,7 @@ pub fn executor_decides(
     };
     match (pod, reason_to_end) {
         (PodState::Running, Some(reason)) => ExecutorAction::EndPod(reason),
+        (PodState::Running, None) if may_refute => ExecutorAction::Revive,
         (PodState::None, Some(reason)) if attempt.is_live() => ExecutorAction::ReturnAttempt(reason),
         (PodState::None | PodState::Running | PodState::Ending, _) => ExecutorAction::Wait,
     }
@@ -325,7 +394,7 @@ fn another_attempt_may_run(record: &Job, claim: Dot) -> bool {
 
 /// Whether an observer marked the attempt as lost and its executor has not reported since.
 fn was_marked_lost_by_observer(attempt: &Attempt) -> bool {
-    attempt.outcome.phase == Phase::Lost && !attempt.outcome.reported_by_executor
+    attempt.lost_mark().is_some()
 }
 
 #[cfg(test)]
@@ -377,6 +446,9 @@ mod tests {
             unknown_nodes_until,
             undisputed_since,
             exclusive_start_delay,
+            absences: &Absences::default(),
+            hold_back: None,
+            refutation_timeout: Duration::ZERO,
         };
         assert_eq!(due_at(&lost_then_returned(OnPartition::Pause), &context), idle_since + exclusive_start_delay);
         assert!(due_at(&lost_then_returned(OnPartition::Run), &context) < idle_since + exclusive_start_delay);

@@ -35,6 +35,7 @@ mod duplicate;
 mod gone;
 mod gossip;
 mod report;
+mod silence;
 mod suspicion;
 mod verdicts;
 mod votes;
@@ -73,6 +74,7 @@ use self::dismissal::RemovalReason;
 pub use self::duplicate::explain_duplicate;
 use self::duplicate::{Duplicates, Role};
 pub use self::report::{MemberReport, MembershipReport, SuspicionReport, Verdict};
+pub use self::silence::{Contact, Witnesses};
 use self::suspicion::{Cause, Suspicion};
 use self::votes::{SuspicionVotes, Votes};
 
@@ -190,6 +192,7 @@ struct LocalKnowledge {
     /// Since when the member's answers contain a later incarnation than gossip does.
     ahead_of_gossip: Option<Moment>,
     later_start: Option<LaterStart>,
+    contact: Contact,
 }
 
 /// A later start of a member at another address, while the current start still answers.
@@ -336,6 +339,7 @@ impl Membership {
             return;
         }
         self.record_contact(now);
+        self.note_heard(now, probe.from);
         if let ProbeBody::IndirectAck { seq, target, generation, .. } = probe.body
             && target == self.me
         {
@@ -361,6 +365,7 @@ impl Membership {
     pub fn handle_refused(&mut self, now: Now, node: NodeId) {
         self.notice_pause(now);
         self.record_contact(now);
+        self.note_refused(node);
         self.detector.handle_refused(now.moment, node);
         self.process_findings(now);
     }
@@ -393,6 +398,7 @@ impl Membership {
     pub fn handle_message_from(&mut self, now: Now, node: NodeId) {
         self.notice_pause(now);
         self.record_contact(now);
+        self.note_heard(now, node);
         self.detector.handle_message_from(now.moment, node);
         if self.probe_if_suspected(now, node) {
             self.process_findings(now);

@@ -4,6 +4,7 @@
 //! - `handle_*` takes an event, `poll_*` returns work to do, and functions named by a noun only read.
 //! - [`peer::Peer`] connects the state machines of one node. Its output is a queue of [`effect::Effect`]s.
 
+pub mod absences;
 pub mod agreement;
 pub mod arrays;
 pub mod autoscale;
@@ -26,6 +27,7 @@ pub mod job_statistics;
 pub mod lifecycle;
 pub mod long_polls;
 pub mod membership;
+pub mod old_copies;
 pub mod ownership;
 pub mod peer;
 pub mod pending_reason;

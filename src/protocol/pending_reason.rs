@@ -3,16 +3,22 @@
 //! Every node can compute the reason from the job's record and its own view of the members. Therefore `job`, `explain`,
 //! the web page and the API all show the same reason.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use serde::Serialize;
 
 use crate::model::attempt::Phase;
+use crate::model::id::NodeId;
 use crate::model::job::{Job, JobState};
 use crate::model::member::{ClusterView, Member};
 use crate::model::resources::Resources;
 use crate::model::shape::Shape;
-use crate::model::time::Timestamp;
+use crate::model::time::{Now, Timestamp};
 
+use super::absences::Absence;
 use super::lifecycle::{must_wait_for_majority, waits_for_jobs};
+use super::old_copies::HoldBack;
 
 /// The condition that a pending job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -28,7 +34,7 @@ pub enum WaitingFor {
     Jobs,
     /// A place in its queue: as many jobs of the queue run as its limit allows.
     Queue,
-    /// The majority of the members, which an exclusive job needs.
+    /// The majority of the members. An exclusive job needs it to start, and a job with a silent node needs it to fail.
     Majority,
 }
 
@@ -74,6 +80,10 @@ pub fn pending_reason(
             record.spec().after.iter().map(|after| format!("{} {}", after.job, after.verb())).collect();
         return because(WaitingFor::Jobs, format!("waits until {}", jobs.join(" and ")));
     }
+    if record.is_out_of_attempts() {
+        let sentence = "waits for a majority of the members: no attempt is left, but one may still run out of reach";
+        return because(WaitingFor::Majority, sentence.to_owned());
+    }
     let shape = Shape::of(record.spec());
     if let Some(sentence) = shape.no_fitting_node(view) {
         return because(WaitingFor::FittingNode, sentence);
@@ -109,6 +119,34 @@ pub fn pending_reason(
         format!("waits for free resources: {why}")
     };
     because(WaitingFor::Resources, sentence)
+}
+
+/// Returns for how long the owner still waits for the down node of the job's current attempt. `None` if that node is not
+/// down, and `Some(None)` if the owner waits until it reaches a majority.
+pub fn time_until_lost(record: &Job, now: Now, down: &BTreeMap<NodeId, Absence>) -> Option<Option<Duration>> {
+    let (claim, attempt) = record.current_attempt().filter(|_| record.state() == JobState::Running)?;
+    let loss = down.get(&attempt.claim.executor.node)?.loss_of(record, claim, attempt);
+    Some(loss.map(|(at, _)| Duration::from_secs(at.since(now.moment).as_millis().div_ceil(1_000).max(1) as u64)))
+}
+
+/// Returns why the job waits for an absent node: the node runs its attempt, or may have a newer copy of its record.
+pub fn wait_for_nodes(
+    record: &Job,
+    view: &ClusterView,
+    now: Now,
+    down: &BTreeMap<NodeId, Absence>,
+    hold_back: Option<&HoldBack>,
+) -> Option<String> {
+    if let Some(hold) = hold_back.filter(|hold| hold.holds(now.moment, record, view)) {
+        return Some(format!("held back after a stop of the cluster: {}", hold.describe(view)));
+    }
+    let end = match time_until_lost(record, now, down)? {
+        Some(left) => format!("in {}", humantime::format_duration(left)),
+        None => "when a majority of the members is in reach".to_owned(),
+    };
+    let (_, attempt) = record.current_attempt()?;
+    let (number, name) = (attempt.claim.number, &view.get(&attempt.claim.executor.node)?.info.name);
+    Some(format!("attempt {number} may still run on {name}, which does not answer; it counts as lost {end}"))
 }
 
 /// Names the GPUs or the named resource that no node has free, or returns `None` if some node has enough of each. `free`

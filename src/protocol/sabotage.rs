@@ -1,8 +1,7 @@
 //! Plants one known bug in a simulated node, to prove that the simulator's checkers can fail.
 //!
 //! A checker that never found anything may be unable to find anything. Each [`Bug`] breaks one rule of the protocol,
-//! and a checker must catch each of them within a few seeds. This command makes the table in
-//! `docs/internals/testing.md`:
+//! and a checker must catch each of them within a few seeds. This command tries all of them:
 //!
 //! ```sh
 //! cargo run --release --features sabotage --example simulate -- --sabotage
@@ -77,11 +76,15 @@ pub enum Bug {
     ForgetNeededFiles,
     /// A node deletes files whose time has passed as soon as it starts.
     DropFilesAtStart,
+    /// A side without a majority marks and replaces attempts as if it had one.
+    TrustMinority,
+    /// A node that is stopped deletes the copies that other nodes have confirmed.
+    DropCopiesAtStop,
 }
 
 impl Bug {
-    /// All bugs, in the order of the table in `docs/internals/testing.md`.
-    pub const ALL: [Self; 31] = [
+    /// All bugs.
+    pub const ALL: [Self; 33] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -113,6 +116,8 @@ impl Bug {
         Self::MarkHandledTooEarly,
         Self::ForgetNeededFiles,
         Self::DropFilesAtStart,
+        Self::TrustMinority,
+        Self::DropCopiesAtStop,
     ];
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A snapshot is a plain value. Taking one changes nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +11,11 @@ use crate::model::member::{ClusterView, Fingerprint, NodeInfo, Status};
 use crate::model::ring::Placement;
 use crate::model::time::{Moment, Now, Timestamp};
 
+use super::absences::Absence;
 use super::autoscale::{ScalingPlan, plan_scaling};
 use super::histogram::Histogram;
 use super::job_statistics::JobStatistics;
+use super::old_copies::HoldBack;
 
 /// The state of a node and what it knows of the cluster.
 #[derive(Debug, Clone)]
@@ -34,6 +36,10 @@ pub struct Snapshot {
     pub local_health: u32,
     /// All members as the node sees them, itself included.
     pub view: ClusterView,
+    /// The members that are down, with what decides how long their attempts are awaited.
+    pub absences: BTreeMap<NodeId, Absence>,
+    /// The jobs that the node holds back, because its copies may be old.
+    pub hold_back: Option<HoldBack>,
     /// The ring that the node computes from `view`, with the preference list and the active replicas of each partition.
     pub placement: Arc<Placement>,
     /// How far the node agrees with the other nodes.

@@ -546,6 +546,7 @@ fn node_info(node: NodeId, name: &str, http_port: u16) -> NodeInfo {
         suspicions: [].into(),
         departed: [].into(),
         dismissed: [].into(),
+        awaited: None,
     }
 }
 
@@ -608,6 +609,8 @@ fn snapshot(state: &State) -> Arc<Snapshot> {
         not_ready: state.not_ready.clone(),
         complaints: vec!["two processes run as node b0b0b0b0".to_owned()],
         seeds_unanswered: 3,
+        absences: BTreeMap::new(),
+        hold_back: None,
         local_health: 1,
         view,
         placement,

@@ -4,20 +4,23 @@
 //! attempts themselves. A job that continued on another node ends even if the report of its first executor is ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork::model::attempt::Attempt;
 use flockwork::model::id::{Dot, ObjectId};
 use flockwork::model::job::Job;
-use flockwork::model::member::MemberState;
+use flockwork::model::member::{MemberState, majority_in_reach};
+use flockwork::model::spec::OnPartition;
 use flockwork::protocol::peer::Peer;
 
 use crate::network::short;
 use crate::pods::Run;
 use crate::world::World;
 
-/// How long after an executor is down its owner may take to mark its attempts as lost.
-const MARK_LOST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after an executor is down its owner may take to mark its attempts as lost, beyond the wait for their work.
+/// In this time the owner finds out whether a majority misses the executor, too.
+const MARK_LOST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the attempts are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,8 +44,13 @@ impl World {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref()).filter(|process| !process.paused);
         let (mut live, mut marked) = (Vec::new(), Vec::new());
         for process in processes {
-            for (job, claim, is_live) in attempts_on_down_nodes(&process.peer) {
-                if is_live { live.push((process.number, job, claim)) } else { marked.push((job, claim)) }
+            let Some(node) = self.place_of(process.peer.membership().me().node) else { continue };
+            for (record, claim) in attempts_on_down_nodes(&process.peer) {
+                if !record.attempts[&claim].is_live() {
+                    marked.push((record.id, claim));
+                } else if !self.may_still_wait(node, &record, claim) {
+                    live.push((process.number, record.id, claim));
+                }
             }
         }
         // Most attempts are marked between two checks, so they are never seen live on a down node.
@@ -62,6 +70,21 @@ impl World {
             );
             self.attempts.on_down_nodes.remove(&one);
         }
+    }
+
+    /// Whether the owner `node` has a reason to leave an attempt on a down node unmarked.
+    fn may_still_wait(&self, node: usize, record: &Job, claim: Dot) -> bool {
+        let (Some(peer), now) = (self.peer(node), self.local_now(node)) else { return false };
+        let (view, attempt) = (peer.membership().view(), &record.attempts[&claim]);
+        let down_for = now.moment.since(view[&attempt.claim.executor.node].since);
+        let for_work = attempt.started_at.map_or(Duration::ZERO, |started_at| now.wall.since(started_at) / 10);
+        let for_majority = match record.spec().on_partition {
+            _ if majority_in_reach(view) => Duration::ZERO,
+            OnPartition::Pause => Duration::MAX,
+            OnPartition::Run => self.options.repair_after,
+        };
+        let has_old_copies = view.values().any(|member| member.is_live() && member.info.awaited.is_some());
+        has_old_copies || down_for < record.spec().lost_after.unwrap_or(for_work).max(for_majority)
     }
 
     /// Checks that every executor which is still the same process has reported how its attempts ended, whatever other
@@ -89,9 +112,8 @@ impl World {
     }
 }
 
-/// The attempts without a report for which this node decides, and whose executors it knows to be down. The last value
-/// is true if the attempt is live, and false if the node has marked it as lost.
-fn attempts_on_down_nodes(peer: &Peer) -> impl Iterator<Item = (ObjectId, Dot, bool)> {
+/// The attempts without a report for which this node decides, and whose executors it knows to be down.
+fn attempts_on_down_nodes(peer: &Peer) -> impl Iterator<Item = (Arc<Job>, Dot)> {
     let (records, view) = (peer.records(), peer.membership().view());
     let decided = records.open().iter().filter(|job| peer.decides_for(records.partition_of(**job)));
     let running = decided.filter_map(|job| records.get(*job)).filter(|held| held.summary.has_unreported_attempts());
@@ -100,6 +122,6 @@ fn attempts_on_down_nodes(peer: &Peer) -> impl Iterator<Item = (ObjectId, Dot, b
         let is_unreported = |attempt: &Attempt| attempt.is_live() || !attempt.outcome.reported_by_executor;
         let unreported = record.attempts.iter().filter(|(_, attempt)| is_unreported(attempt));
         let on_down_nodes = unreported.filter(|(_, attempt)| is_down(attempt.claim.executor.node));
-        on_down_nodes.map(|(claim, attempt)| (record.id, *claim, attempt.is_live())).collect::<Vec<_>>()
+        on_down_nodes.map(|(claim, _)| (Arc::clone(&record), *claim)).collect::<Vec<_>>()
     })
 }

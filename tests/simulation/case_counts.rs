@@ -15,11 +15,12 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 54] = [
+const CHECKERS: [(&str, f64); 56] = [
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
     ("a checkpoint is on disk before its attempt starts", 0.0),
     ("a copy is dropped only if enough others exist", 0.0),
+    ("a fault of one machine costs no work on the others", 0.5),
     ("a final state never changes", 2.0),
     ("a key conflicts only with another spec", 0.0),
     ("a node has exactly the blobs of its records", 0.0),
@@ -67,6 +68,7 @@ const CHECKERS: [(&str, f64); 54] = [
     ("records are valid", 0.0),
     ("records in memory are on disk", 0.0),
     ("replicas are equal", 0.0),
+    ("stopping a node deletes none of its copies", 0.0),
     ("stored files are not lost", 0.0),
     ("stored versions are correct", 0.0),
     ("without faults every submit is acknowledged", 5.0),

@@ -105,7 +105,7 @@ impl World {
             self.drain(node, false);
             // If a leaving node could not hand off its records, they are on its disk. The node logs that, so its
             // operator starts it again.
-            if !self.nodes[node].has_left || self.nodes[node].left_with_records {
+            if !self.nodes[node].has_left || self.nodes[node].is_still_needed {
                 self.start(node);
             }
         }
@@ -466,8 +466,17 @@ impl World {
                 .map(|other| &**other)
                 .filter(|other| !other.is_live() && knew(&other.outcome.dot))
                 .collect();
+            // A failure uses no retry if its attempt ran beside another one after a lost mark.
+            let had_rival = |failed: &Attempt| {
+                record.overlaps().iter().any(|overlap| {
+                    let pair = [&record.attempts[&overlap.first], &record.attempts[&overlap.second]];
+                    pair.iter().any(|one| one.claim == failed.claim) && pair.iter().any(|one| one.mark > 0)
+                })
+            };
             let count = |phase| {
-                let numbers = ended.iter().filter(|other| other.outcome.phase == phase).map(|other| other.claim.number);
+                let counts =
+                    |other: &&&Attempt| other.phase() == phase && (phase != Phase::Failed || !had_rival(other));
+                let numbers = ended.iter().filter(counts).map(|other| other.claim.number);
                 numbers.collect::<BTreeSet<u32>>().len() as u32
             };
             let spec = record.spec();
@@ -602,18 +611,15 @@ impl World {
     /// Checks a node that leaves after a complete handoff: other nodes must have all its records. The check does not
     /// apply if all other nodes had left.
     pub fn check_handoff(&mut self, node: usize) {
-        let Some(process) = self.process(node).filter(|process| process.handed_off) else {
+        if !self.process(node).is_some_and(|process| process.handed_off) {
             return;
-        };
-        // If all other nodes that it knew were draining, they received copies, but the node kept its own as well.
-        let others_served = process.others_served && self.another_node_serves(node, Duration::ZERO);
+        }
         let has = |other: usize, job: &ObjectId| other != node && self.nodes[other].disk.records.contains_key(job);
         let is_safe =
             |job: &ObjectId| (0..self.nodes.len()).any(|other| has(other, job)) || self.may_have_expired(*job);
         let left_behind = self.nodes[node].disk.records.keys().filter(|job| !is_safe(job)).count();
         let kept = self.nodes[node].disk.records.len();
-        let is_kept = left_behind == 0 && (kept == 0 || self.disturbances.any || !others_served);
-        self.check("leaving nodes hand off their records", is_kept, || {
+        self.check("leaving nodes hand off their records", left_behind == 0, || {
             format!("n{node} leaves with {kept} records, of which {left_behind} are on no other node")
         });
     }

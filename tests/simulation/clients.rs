@@ -245,6 +245,10 @@ impl World {
         if self.rng.chance(15.0) {
             spec.lost_limit = self.rng.number(0..2) as u32;
         }
+        if ms.is_multiple_of(10) {
+            // With a short wait, both sides of a network partition replace attempts.
+            spec.lost_after = Some(Duration::from_millis(500));
+        }
         if self.rng.chance(60.0) {
             self.clients.next_key += 1;
             let key = format!("key-{}", self.clients.next_key);

@@ -24,6 +24,9 @@ pub struct Tally {
     pub pods: u64,
     pub faults: FaultCounts,
     pub overlaps: u64,
+    /// The time that all pods ran, and the part of it that [`running_work`](crate::running_work) counts as wasted.
+    pub work: Duration,
+    pub wasted_work: Duration,
     pub cases: CaseCounts,
     pub violations: u64,
     pub panics: u64,
@@ -39,6 +42,8 @@ impl Tally {
             pods: world.ledger.runs.len() as u64,
             faults: world.faults,
             overlaps: world.ledger.overlaps.len() as u64,
+            work: world.ledger.runs.iter().filter_map(|run| run.ended?.checked_sub(run.started?)).sum(),
+            wasted_work: world.running_work.wasted,
             cases: world.findings.cases.clone(),
             violations: world.findings.violations.len() as u64,
             panics: 0,
@@ -55,6 +60,8 @@ impl AddAssign for Tally {
         self.pods += other.pods;
         self.faults += other.faults;
         self.overlaps += other.overlaps;
+        self.work += other.work;
+        self.wasted_work += other.wasted_work;
         self.cases += &other.cases;
         self.violations += other.violations;
         self.panics += other.panics;
@@ -78,6 +85,8 @@ impl fmt::Display for Tally {
         let hours = self.simulated.as_secs_f64() / 3_600.0;
         writeln!(f, "{} seeds, {hours:.1} simulated hours, {} events", self.seeds, self.events)?;
         writeln!(f, "{} acknowledged jobs, {} pods, {} overlaps", self.jobs, self.pods, self.overlaps)?;
+        let (work, wasted) = (self.work.as_secs_f64(), self.wasted_work.as_secs_f64());
+        writeln!(f, "{wasted:.0} s of wasted work, {:.2} % of all work", 100.0 * wasted / work.max(1.0))?;
         writeln!(
             f,
             "{crashes} crashes, {network_partitions} network partitions, {one_way_blocks} one-way blocks, \

@@ -14,6 +14,7 @@ mod fleet;
 mod network;
 mod pods;
 mod queues;
+mod running_work;
 mod saved_work;
 mod stories;
 mod world;

@@ -229,6 +229,7 @@ impl World {
             }
             return;
         };
+        self.check_stopped_run(run);
         let process = self.process(node).map_or(0, |process| process.number);
         let takes = self.rng.ms(1.0, 100.0);
         self.schedule(takes, SimEvent::PodEnds { node, process, run, end: Some(PodEnd::Stopped(Exit::Signal(15))) });
@@ -298,6 +299,9 @@ impl World {
         let (job, claim) = (self.ledger.runs[run].job, self.ledger.runs[run].claim);
         if self.ledger.runs[run].ended.is_some() {
             return;
+        }
+        if end.is_none() {
+            self.note_finished_run(run);
         }
         let end = end.unwrap_or(PodEnd::Exited(self.ledger.runs[run].plan.exit));
         self.note(node, || format!("pod: {} ends, {end:?}", short(job.0)));

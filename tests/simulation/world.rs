@@ -43,6 +43,7 @@ use crate::clients::{ClientRequest, Clients};
 use crate::disk::{Disk, Write};
 use crate::network::{Gossip, Network, Packet, describe};
 use crate::pods::Ledger;
+use crate::running_work::RunningWork;
 use crate::saved_work::SavedWork;
 
 /// The most effects that a Peer may return at one instant. A Peer that returns more is in an endless loop.
@@ -155,10 +156,12 @@ pub struct Node {
     pub process: Option<Process>,
     /// True while the machine is off: it does not even refuse connections.
     pub powered_off: bool,
-    /// True after the node left the cluster. It is started again only if it left with records.
+    /// True after the node left the cluster.
     pub has_left: bool,
     /// True if records were left on its disk when it left.
     pub left_with_records: bool,
+    /// True if no serving node had confirmed these records. Its operator then starts it again.
+    pub is_still_needed: bool,
     /// How often its process was killed.
     pub crashes: u32,
     pub slots: u32,
@@ -351,6 +354,7 @@ pub struct World {
     /// while no node with the first seal was in reach.
     pub sealed_again: BTreeSet<ObjectId>,
     pub saved_work: SavedWork,
+    pub running_work: RunningWork,
     pub attempts: Attempts,
     /// The events that nodes published for their clients, with the node.
     pub published_events: Vec<(usize, Event)>,
@@ -382,6 +386,7 @@ impl World {
             sealed_without_absent: BTreeSet::new(),
             sealed_again: BTreeSet::new(),
             saved_work: SavedWork::default(),
+            running_work: RunningWork::default(),
             attempts: Attempts::default(),
             published_events: Vec::new(),
             trace: Trace::Off,
@@ -410,6 +415,7 @@ impl World {
             powered_off: false,
             has_left: false,
             left_with_records: false,
+            is_still_needed: false,
             crashes: 0,
             slots: self.options.slots,
             drift_ppm: around_zero(&mut self.rng, drift),
@@ -469,12 +475,14 @@ impl World {
     /// Runs all events of the next `duration`.
     pub fn run_for(&mut self, duration: Duration) {
         let until = self.now + duration;
+        self.note_nodes_without_majority();
         while let Some((at, what)) = self.queue.pop(until) {
             self.now = at;
             self.steps += 1;
             self.process_event(what);
         }
         self.now = until;
+        self.note_nodes_without_majority();
         self.check_overdue_requests();
         self.check_lost_attempts();
     }
@@ -525,7 +533,11 @@ impl World {
                 if self.process(*node).is_some_and(|up| up.number == *process) {
                     self.note(*node, || "has left".into());
                     self.check_handoff(*node);
-                    self.nodes[*node].left_with_records = !self.nodes[*node].disk.records.is_empty();
+                    self.check_copies_after_stop(*node);
+                    let is_replaced = self.process(*node).is_some_and(|up| up.handed_off && up.others_served);
+                    let machine = &mut self.nodes[*node];
+                    machine.left_with_records = !machine.disk.records.is_empty();
+                    machine.is_still_needed = machine.left_with_records && !is_replaced;
                     self.end_process(*node);
                     self.nodes[*node].has_left = true;
                 }
@@ -779,6 +791,7 @@ impl World {
             suspicions: BTreeMap::new(),
             departed: BTreeMap::new(),
             dismissed: BTreeMap::new(),
+            awaited: None,
         };
         let records: Vec<_> = place.disk.records.values().map(|record| PackedRecord::from(&**record)).collect();
         let known_at = place.disk.known_at.clone();
@@ -899,6 +912,7 @@ impl World {
             process.leave_until = Some(until);
             self.faults.leaves += 1;
             process.peer.leave(now);
+            self.note_copies_at_stop(node);
             self.note(node, || "is asked to leave".into());
             self.pump(node);
         }

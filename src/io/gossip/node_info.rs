@@ -87,6 +87,8 @@ struct CurrentStatus {
     incarnation: Incarnation,
     #[serde(default)]
     revision: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    awaited: Option<BTreeSet<NodeId>>,
 }
 
 /// The values that change when jobs start and end.
@@ -151,7 +153,12 @@ pub(super) fn encode(info: &NodeInfo) -> Result<Keys, EncodeNodeInfoError> {
         feature_level: info.feature_level,
         leaves_when_idle: info.leaves_when_idle,
     };
-    let current = CurrentStatus { status: info.status, incarnation: info.incarnation, revision: info.revision };
+    let current = CurrentStatus {
+        status: info.status,
+        incarnation: info.incarnation,
+        revision: info.revision,
+        awaited: info.awaited.clone(),
+    };
     let mut work = Work { load: info.load.clone(), idle_since: info.idle_since, waiting: info.waiting.clone() };
     // The smallest demands come last. Without them, only the number of needed nodes is less exact.
     while json(LOAD, &work)?.len() > MAX_VALUE_BYTES && work.waiting.pop().is_some() {}
@@ -300,6 +307,7 @@ pub(super) fn decode(node: NodeId, generation: Generation, keys: &Keys) -> Resul
         suspicions,
         departed,
         dismissed,
+        awaited: current.awaited,
     })
 }
 
@@ -338,6 +346,7 @@ pub(super) mod tests {
             http_addr: SocketAddr::from(([127, 0, 0, 1], 8_080)),
             status: Status::Serving,
             revision: 4,
+            awaited: Some(BTreeSet::from([NodeId(8)])),
             capacity: Resources {
                 cpus: Cpus { millis: 1_500 },
                 memory: Memory { bytes: 7_777 },

@@ -101,6 +101,7 @@ fn member(node: u32) -> NodeInfo {
         suspicions: BTreeMap::new(),
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
+        awaited: None,
     }
 }
 

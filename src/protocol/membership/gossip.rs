@@ -17,7 +17,7 @@ use crate::model::time::Now;
 use crate::model::wire::{Probe, ProbeBody};
 
 use super::admission::IncompatibleNode;
-use super::{LaterStart, LocalKnowledge, Membership, MembershipOutput, Opinion, status_name};
+use super::{Contact, LaterStart, LocalKnowledge, Membership, MembershipOutput, Opinion, status_name};
 
 /// The maximum number of nodes with other cluster settings that are kept for warnings.
 const MAX_INCOMPATIBLE_NODES: usize = 64;
@@ -89,7 +89,9 @@ impl Membership {
         self.votes.update(node, &BTreeMap::new(), &node_info.suspicions);
         self.votes.mark_changed(node);
         self.view.insert(node, Member { info: node_info, state: opinion.state(), since: now.moment });
-        self.known.insert(node, LocalKnowledge { opinion, answered: false, ahead_of_gossip: None, later_start: None });
+        let contact = Contact::new(now.moment);
+        let known = LocalKnowledge { opinion, answered: false, ahead_of_gossip: None, later_start: None, contact };
+        self.known.insert(node, known);
         self.epoch += 1;
         self.update_probe_target(node);
         self.report_change(now, node, None, reason);
@@ -162,6 +164,7 @@ impl Membership {
         known.answered = false;
         known.ahead_of_gossip = None;
         known.later_start = None;
+        known.contact = Contact::new(now.moment);
         *member = Member { info: node_info, state: known.opinion.state(), since: now.moment };
         self.epoch += 1;
         self.update_probe_target(node);

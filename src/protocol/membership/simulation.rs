@@ -272,6 +272,7 @@ impl World {
             suspicions: BTreeMap::new(),
             departed: BTreeMap::new(),
             dismissed: BTreeMap::new(),
+            awaited: None,
         };
         let config =
             Config { cluster: this.settings.clone(), timing, ..Config::new(Profile::Local, Resources::default()) };

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::Member;
+use crate::model::member::{Member, MemberState};
 use crate::model::time::{Moment, Now};
 
 use super::super::failure_detector::{DetectorOutput, Finding, Target, Trust};
@@ -20,7 +20,7 @@ use super::{LaterStart, Membership, MembershipOutput, Opinion};
 const MAX_GOSSIPED_VOTES: usize = 128;
 /// A node does not vote against a member that already has this many votes. Further votes would change nothing: in a
 /// cluster of a thousand nodes, they would only be traffic.
-const MAX_VOTES_PER_SUSPECT: usize = 8;
+pub(super) const MAX_VOTES_PER_SUSPECT: usize = 8;
 /// The shortest grace period of an isolated node, in multiples of `suspicion_max`.
 const ISOLATED_GRACE_FACTOR: u32 = 8;
 /// The largest factor by which bad local health extends a grace period.
@@ -160,7 +160,7 @@ impl Membership {
     }
 
     /// The live members that vote against the current generation and incarnation of `node`.
-    fn voters(&self, node: NodeId) -> BTreeSet<NodeId> {
+    pub(super) fn voters(&self, node: NodeId) -> BTreeSet<NodeId> {
         let Some(suspect) = self.view.get(&node) else { return BTreeSet::new() };
         let accused = (suspect.info.generation, suspect.info.incarnation);
         let is_live = |voter: &NodeId| self.view.get(voter).is_some_and(Member::is_live);
@@ -235,6 +235,7 @@ impl Membership {
                     true
                 } else if is_due {
                     let reason = suspicion.explain();
+                    known.contact.has_refused |= suspicion.refused_since.is_some();
                     self.counters.downs += 1;
                     self.cast_vote(node);
                     self.set_opinion(now, node, Opinion::Down, &reason);
@@ -321,7 +322,11 @@ impl Membership {
         let (Some(member), Some(known)) = (self.view.get_mut(&node), self.known.get_mut(&node)) else { return };
         let was = member.state;
         let was_live = member.is_live();
+        if was == MemberState::Alive {
+            known.contact.silent_since = now.moment;
+        }
         member.state = opinion.state();
+        known.contact.has_refused &= member.state != MemberState::Alive;
         member.since = now.moment;
         known.opinion = opinion;
         self.epoch += 1;

@@ -20,7 +20,7 @@ use crate::model::spec::OnPartition;
 use crate::model::time::{Now, Timestamp};
 
 use super::super::effect::{Effect, PodEnd, PodEvent, PodStart};
-use super::super::lifecycle::{ExecutorAction, PodState, executor_decides};
+use super::super::lifecycle::{ExecutorAction, NO_MAJORITY, PodState, executor_decides};
 use super::super::previous_run::PreviousRunEnd;
 use super::super::records::Held;
 use super::super::sabotage::Bug;
@@ -69,11 +69,14 @@ impl Peer {
             }
             if !attempt.is_live() && self.pods.get(*claim).is_none() {
                 self.scheduler.is_due |= self.reservations.release(*claim);
-                if attempt.claim.executor == self.me {
+                if attempt.claim.executor == self.me && attempt.lost_mark().is_none() {
                     continue;
                 }
             }
             let state = self.pods.state(*claim);
+            if state == PodState::Running && self.absences.is_cut_off() && !attempt.was_cut_off() {
+                self.write(now, job, |record, dot| record.note_cut_off(dot, *claim));
+            }
             match executor_decides(&record, *claim, attempt, self.me, state, self.membership.view()) {
                 ExecutorAction::Wait => {
                     if attempt.is_live()
@@ -84,13 +87,14 @@ impl Peer {
                         self.return_attempt(now, job, *claim, NO_FREE_CAPACITY);
                     }
                 }
+                ExecutorAction::EndPod(NO_MAJORITY) if !self.absences.is_cut_off() => {}
                 ExecutorAction::EndPod(reason) => {
                     self.storage_queue.send(Effect::RevokePodAccess(AttemptKey { job, claim: *claim }));
                     self.end_pod(*claim, reason);
                 }
-                ExecutorAction::ReturnAttempt(_) | ExecutorAction::ReportLostInRestart if !self.may_decide(job) => {
-                    return;
-                }
+                _ if !self.may_decide(job) => return,
+                ExecutorAction::Revive => _ = self.write(now, job, |record, dot| record.revive(dot, *claim)),
+                ExecutorAction::ReportNotStarted => self.report_not_started(now, AttemptKey { job, claim: *claim }),
                 ExecutorAction::ReturnAttempt(reason) => self.return_attempt(now, job, *claim, reason),
                 ExecutorAction::ReportLostInRestart => {
                     let key = AttemptKey { job, claim: *claim };
@@ -107,6 +111,16 @@ impl Peer {
             record.advance(claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });
         });
         self.note_end_of_task(now, AttemptKey { job, claim });
+    }
+
+    /// Reports an attempt that was marked as lost before this node could start it.
+    fn report_not_started(&mut self, now: Now, key: AttemptKey) {
+        let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
+        let ending = EndedPod { at: now.wall, end, because: "" };
+        self.write(now, key.job, |record, dot| {
+            let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
+            record.advance(key.claim, outcome);
+        });
     }
 
     /// Reports an attempt of an earlier run of this node as lost, with the time of its end if that is known.
@@ -264,7 +278,7 @@ impl Peer {
 /// although the job is not over is returned: it counts against no limit.
 pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedPod, remark: String) -> AttemptOutcome {
     let EndedPod { at, end, because } = ending;
-    let is_lost = record.attempts.get(&claim).is_some_and(|attempt| attempt.outcome.phase == Phase::Lost);
+    let is_lost = record.attempts.get(&claim).is_some_and(|attempt| attempt.phase() == Phase::Lost);
     // The job failed because this attempt was lost, and must not begin again now that its node is back.
     let has_failed = is_lost && record.stop.is_none() && record.state() == JobState::Failed;
     let (phase, exit, reason) = match end {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::model::id::ObjectId;
 use crate::model::job::{Job, StopKind};
-use crate::model::request::Response;
+use crate::model::request::{ErrorCode, Response};
 use crate::model::time::Now;
 
 use super::super::client_requests::Requester;
@@ -29,6 +29,10 @@ impl Peer {
 
     /// Handles the answer about a job for which others wait.
     pub(super) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
+        // A side without a majority may have no copy of a job that exists.
+        let is_unknown = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
+        let may_exist = self.absences.may_have_other_side() || self.hold_back.is_some();
+        let response = if is_unknown && may_exist { &Response::NotOwner } else { response };
         let (jobs, review_at) = match self.dependencies.handle_response(awaited, response) {
             QuestionOutcome::AskAgain(request) => {
                 return self.request(now.moment, Requester::Dependency(awaited), request, None);

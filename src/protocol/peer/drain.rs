@@ -2,8 +2,8 @@
 //!
 //! - **Drain:** the node accepts no new jobs or copies and hands off its records. Its pods run on. `drain` can be
 //!   undone.
-//! - **Leave:** the node also stops its pods, which continue on other nodes. It may stop when `has_handed_off` is
-//!   true.
+//! - **Leave:** the node also stops its pods, which continue on other nodes. It keeps its copies, because the other
+//!   nodes may be stopped next. It may stop when `has_handed_off` is true.
 //! - A record counts as handed off when a node that sees the same ring has the same copy.
 //! - The node counts the records that have too few copies elsewhere, to warn before it stops.
 
@@ -36,6 +36,7 @@ impl Peer {
     pub fn leave(&mut self, now: Now) {
         self.leaving = Some(Handoff::new(self.find_too_few_copies()));
         self.membership.set_status(now, Status::Draining);
+        self.save_changed_members();
         for AttemptKey { claim, .. } in self.pods.iter().collect::<Vec<_>>() {
             self.end_pod(claim, "the node was shut down");
         }
@@ -87,18 +88,15 @@ impl Peer {
         (self.ring.majority_of(partition) as usize).min(others.count()).max(1)
     }
 
-    /// Returns whether this leaving node may stop: it has no pod, no misplaced copy and no unsaved or unconfirmed
-    /// record, and another node has each of its partitions.
+    /// Returns whether this leaving node may stop: it has no pod and no unsaved or unconfirmed record, and another
+    /// node has each of its partitions.
     pub fn has_handed_off(&self) -> bool {
         if self.sabotage.has(Bug::LeaveWithoutHandoff) {
             return self.pods.iter().next().is_none();
         }
         // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
         // acknowledged know that this node leaves.
-        self.pods.iter().next().is_none()
-            && self.misplaced_copies().next().is_none()
-            && self.is_fully_replicated()
-            && self.is_every_partition_handed_off()
+        self.pods.iter().next().is_none() && self.is_fully_replicated() && self.is_every_partition_handed_off()
     }
 
     /// Returns whether another active replica has the same copy of each partition. A partition without one is ready if
@@ -109,6 +107,8 @@ impl Peer {
             let mut others = self.ring.other_replicas(partition).peekable();
             let holds = |node| self.leaving.as_ref().is_some_and(|leaving| leaving.is_copied_to(ring, partition, node));
             match others.peek() {
+                // This node tracks each misplaced copy until the replicas have confirmed it.
+                Some(_) if !self.ring.is_replica(partition) => true,
                 Some(_) => others.any(holds),
                 None => !self.handoff_may_become_possible(),
             }
@@ -130,7 +130,7 @@ impl Peer {
         let agrees = |member: &&Member| member.state == MemberState::Alive && member.info.ring == ring;
         let agreeing = self.membership.view().values().filter(agrees).map(|member| member.info.node).collect();
         leaving.handle_ring(now, ring, &agreeing);
-        for partition in self.records.partitions_held().iter() {
+        for partition in self.records.partitions_held().iter().filter(|partition| self.ring.is_replica(*partition)) {
             for node in self.ring.other_replicas(partition) {
                 if leaving.needs_comparison(partition, node) && !self.comparison.is_pending(node, partition) {
                     self.comparison.request(node, partition, Purpose::Routine);

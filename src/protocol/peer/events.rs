@@ -104,6 +104,8 @@ impl Peer {
             seeds_unanswered: 0,
             local_health: self.membership.local_health(),
             view: self.membership.view().clone(),
+            absences: self.absences.down().clone(),
+            hold_back: self.hold_back.clone(),
             placement: Arc::clone(self.ring.placement()),
             convergence: self.convergence(now),
             quarantined: self.quarantine.named(),
@@ -215,7 +217,7 @@ pub(super) struct JobEventState {
 }
 
 pub(super) fn event_state(record: &Job) -> JobEventState {
-    let attempt = record.representative_attempt().map(|a| (a.claim.number, a.claim.executor.node, a.outcome.phase));
+    let attempt = record.representative_attempt().map(|a| (a.claim.number, a.claim.executor.node, a.phase()));
     JobEventState { state: record.state(), attempt, overlaps: overlaps_of(record) }
 }
 

@@ -183,18 +183,23 @@ impl Peer {
                         continue;
                     }
                     // This process was paused. Other nodes may have taken over its decisions.
-                    self.ownership.handle_pause();
-                    self.comparison.start_over();
-                    self.ring.handle_pause();
+                    self.take_over_again();
                 }
             }
         }
         progress
     }
 
+    /// Gives up all partitions, and compares with the other nodes before this node decides again.
+    pub(super) fn take_over_again(&mut self) {
+        self.ownership.handle_pause();
+        self.comparison.start_over();
+        self.ring.handle_pause();
+    }
+
     /// Saves the members for the next start of this node, if they have changed.
-    fn save_changed_members(&mut self) {
-        if let Some(members) = self.unlisted_holders.save_members(self.membership.remembered()) {
+    pub(super) fn save_changed_members(&mut self) {
+        if let Some(members) = self.unlisted_holders.save_members(self.members_to_save()) {
             self.storage_queue.save_members(members);
         }
     }
@@ -260,7 +265,9 @@ impl Peer {
             self.waiting_demands(now)
         };
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
+        let awaited = self.old_copies.to_gossip();
         self.membership.update_own(|info| {
+            info.awaited = awaited;
             info.departed = departed;
             info.dismissed = dismissed;
             info.load = load;
@@ -278,10 +285,11 @@ impl Peer {
             self.ask_for_work();
             self.try_to_join(now);
             self.update_convergence(now);
-            let remembered = || self.membership.remembered();
-            if let Some(members) = self.unlisted_holders.save_partitions(now.moment, remembered) {
+            let mut holders = std::mem::take(&mut self.unlisted_holders);
+            if let Some(members) = holders.save_partitions(now.moment, || self.members_to_save()) {
                 self.storage_queue.save_members(members);
             }
+            self.unlisted_holders = holders;
             self.compare_with_handoff_targets(now.moment);
             self.follow_events(now.moment);
         }

@@ -15,6 +15,8 @@
 //! |---|---|
 //! | [`Membership`] | the members of the cluster, and which of them are alive |
 //! | [`Ring`] | the replicas and the owner of each partition |
+//! | [`Absences`] | when the attempts on a down member count as lost |
+//! | [`OldCopies`] | whether the records of this node may be old, after it was stopped |
 //! | [`Ownership`] | for which partitions this node decides |
 //! | [`Records`], [`Blobs`] | the job records of this node, and the contents that belong to them |
 //! | [`Replication`], [`Comparison`] | which other nodes have the same records, and what to send them |
@@ -42,6 +44,7 @@ mod early_claims;
 mod events;
 mod files;
 mod full_disk;
+mod losses;
 mod members;
 mod newer_checkpoints;
 mod node_impact;
@@ -77,6 +80,7 @@ use crate::model::wire::Message;
 use self::files::KeptFiles;
 use self::full_disk::{FullDisk, FullDiskStep};
 use self::newer_checkpoints::NewerCheckpoint;
+use super::absences::Absences;
 use super::agreement::Agreement;
 use super::arrays::Arrays;
 use super::blobs::Blobs;
@@ -93,6 +97,7 @@ use super::heavy_requests::HeavyRequests;
 use super::job_statistics::JobStatistics;
 use super::long_polls::LongPolls;
 use super::membership::Membership;
+use super::old_copies::{HoldBack, OldCopies};
 use super::ownership::Ownership;
 use super::pending_submits::PendingSubmits;
 use super::pods::Pods;
@@ -131,7 +136,7 @@ pub struct PeerStart {
     /// For jobs that wait for a time: when this node learned of them, by its own wall clock.
     pub known_at: BTreeMap<ObjectId, Timestamp>,
     pub blobs: Vec<BlobRef>,
-    /// The members that this node knew when it last ran.
+    /// The members that this node knew when it last ran. Its own info is among them if it was stopped before others.
     pub members: Vec<NodeInfo>,
     /// How the pods of this node's earlier runs ended, as far as that is known.
     pub previous_run: PreviousRunOutcomes,
@@ -150,6 +155,10 @@ pub struct Peer {
 
     membership: Membership,
     ring: Ring,
+    absences: Absences,
+    old_copies: OldCopies,
+    /// The jobs that `old_copies` holds back.
+    hold_back: Option<HoldBack>,
     records: Records,
     blobs: Blobs,
     storage_queue: StorageQueue,
@@ -300,6 +309,9 @@ impl Peer {
         for job in lacking {
             records.set_lacks_blobs(job, true);
         }
+        let outlasting = members.iter().find(|member| member.node == me.node).and_then(|own| own.awaited.clone());
+        let old_copies = OldCopies::new(outlasting.unwrap_or_default(), moment + timing.repair_after);
+        node_info.awaited = old_copies.to_gossip();
         let membership = Membership::new(now, &config, node_info, members, rng.next_u64());
         Self {
             me,
@@ -307,6 +319,9 @@ impl Peer {
             started: moment,
             has_seeds,
             ring: Ring::new(me.node, &config, membership.view()),
+            absences: Absences::default(),
+            hold_back: old_copies.hold_back(),
+            old_copies,
             storage_queue,
             blobs,
             replication: Replication::new(me.generation, timing.resend_after),
@@ -564,6 +579,7 @@ impl Peer {
             self.client_requests.poll_timeout(),
             self.ownership.poll_timeout(),
             self.ring.poll_timeout(),
+            self.absences.poll_timeout(),
             self.records.next_review_at().map(|due| self.review_batch.next_begins_at(due)),
             self.long_polls.poll_timeout(),
             self.blobs.poll_timeout(),
@@ -643,7 +659,9 @@ impl Peer {
     /// Passes the outputs of each state machine to the others. Returns whether there were any.
     fn run_internal_steps(&mut self, now: Now) -> bool {
         let mut progress = self.drain_membership(now);
+        self.refresh_hold_back();
         progress |= self.refresh_ring(now);
+        progress |= self.refresh_absences(now);
         while let Some(step) = self.comparison.poll_action() {
             progress = true;
             match step {

@@ -117,12 +117,14 @@ impl Peer {
 
     /// Writes the claim of the job's next attempt. Returns the ID of the claim.
     pub(super) fn write_claim(&mut self, now: Now, job: ObjectId, executor: Actor) -> Dot {
-        let queue = self.records.get(job).and_then(|held| held.record().spec().queue.clone());
+        let record = self.records.get(job).map(|held| held.record());
+        let majority = record.as_ref().and_then(|record| self.majority_for_claim(record));
+        let queue = record.as_ref().and_then(|record| record.spec().queue.as_ref());
         let queue_fence = queue.map(|queue| self.records.queues().next_fence(&queue.name, now.wall));
         self.scheduler.remove(job);
         self.counters.claimed += 1;
         self.write(now, job, |record, dot| {
-            record.claim_in_queue(dot, executor, now.wall, queue_fence);
+            record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
         })
     }
 

@@ -83,10 +83,16 @@ impl Peer {
         let Some(claim) = record.as_ref().and_then(|record| record.attempts.get(&key.claim)) else {
             return self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
         };
+        // The pod may have started with a newer checkpoint than the one known at the claim.
+        let chain = claim.claim.chain().max(resumed.map_or(0, |chain| chain.saturating_add(1)));
+        // An attempt that outlasts a rival saves above the rival's checkpoints.
+        let awaited = self.newer_checkpoints.get(&key.job).map(|awaited| &**awaited.checkpoint);
+        let known = awaited.into_iter().chain(record.as_ref().and_then(|record| record.checkpoint()));
+        let above = known.map(|known| known.chain.saturating_add(u32::from(known.claim != key.claim)));
+        let chain = above.filter(|_| claim.is_protected()).fold(chain, u32::max);
         let claim = &claim.claim;
         let checkpoint = Checkpoint {
-            // The pod may have started with a newer checkpoint than the one known at the claim.
-            chain: claim.chain().max(resumed.map_or(0, |chain| chain.saturating_add(1))),
+            chain,
             number: claim.number,
             node: self.me.node,
             serial,
@@ -175,7 +181,7 @@ impl Peer {
     }
 
     /// Returns whether checkpoints and progress of the attempt are ignored: it does not run here, or its job was
-    /// stopped, has ended or has a newer attempt.
+    /// stopped, has ended or continues in another attempt.
     fn is_stale(&self, key: AttemptKey) -> bool {
         let is_ours = match self.pods.state(key.claim) {
             // While this node leaves, pods that are being stopped may still save a checkpoint.

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::attempt::{AttemptOutcome, Phase};
+use crate::model::attempt::{LostMark, Phase};
 use crate::model::id::{Dot, KeyId, NodeId, ObjectId};
 use crate::model::job::{Job, JobState, StopKind, StopRequest, Version};
 use crate::model::request::EventKind;
@@ -247,6 +247,11 @@ impl Peer {
         self.reconcile_own_attempts(now, job);
         if self.ownership.is_caught_up(self.records.partition_of(job)) {
             self.decide_as_owner(now, job);
+            let has_open_attempts =
+                |held: &Held<'_>| held.summary.has_unreported_attempts() && !held.state().is_terminal();
+            if let Some(record) = self.records.get(job).filter(has_open_attempts).map(|held| held.record()) {
+                self.inquire_about_executors(now, &record);
+            }
         } else {
             self.stop_deciding(job);
         }
@@ -277,21 +282,8 @@ impl Peer {
                 self.pending_claims.remove(&job);
                 self.records.schedule_review(job, at);
             }
-            OwnerAction::MarkLost(lost) => {
-                self.counters.lost += lost.len() as u64;
-                for (claim, reason) in lost {
-                    if !self.may_decide(job) {
-                        return;
-                    }
-                    self.write(now, job, |record, dot| {
-                        let (phase, at, exit) = (Phase::Lost, now.wall, None);
-                        record.advance(
-                            claim,
-                            AttemptOutcome { phase, reported_by_executor: false, dot, at, exit, reason },
-                        );
-                    });
-                }
-            }
+            OwnerAction::MarkLost(lost) => self.mark_lost(now, job, lost, LostMark::Firm),
+            OwnerAction::MarkLostProvisionally(lost) => self.mark_lost(now, job, lost, LostMark::Provisional),
             OwnerAction::TimeOut(reason) => self.stop_job(now, job, StopKind::TimedOut, reason, false),
             OwnerAction::CancelForToken => {
                 self.stop_job(now, job, StopKind::Cancelled, TOKEN_REVOKED.to_owned(), false);
@@ -368,6 +360,9 @@ impl Peer {
             unknown_nodes_until: self.started + self.config.timing.suspicion_max * 2,
             undisputed_since: owned_since.unwrap_or(now).max(self.ring.majority_since().unwrap_or(now)),
             exclusive_start_delay: self.exclusive_start_delay(),
+            absences: &self.absences,
+            hold_back: self.hold_back.as_ref(),
+            refutation_timeout: self.config.timing.suspicion_max * 2,
         }
     }
 
@@ -405,7 +400,7 @@ impl Peer {
     }
 
     /// Ends the replication of a record when all its targets have confirmed it. Also drops this node's copy if the ring
-    /// gives the record to other nodes, they have enough copies, and no attempt runs here.
+    /// gives the record to other nodes, they have enough copies, no attempt runs here, and this node is not stopping.
     fn drop_if_confirmed(&mut self, now: Now, job: ObjectId) {
         if !self.replication.is_spreading(job) || !self.replication.is_complete(job) {
             return;
@@ -425,7 +420,7 @@ impl Peer {
             return;
         }
         self.replication.forget(job);
-        if !keep {
+        if !keep && (self.leaving.is_none() || self.sabotage.has(Bug::DropCopiesAtStop)) {
             if held.summary.has_attempts() && !held.is_final() {
                 self.reported_outcomes.remember(&held.record(), self.me.node);
             }

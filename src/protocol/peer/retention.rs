@@ -38,6 +38,7 @@ use crate::model::member::{Member, MemberState};
 use crate::model::time::Now;
 use crate::model::wire::Message;
 
+use super::super::membership::wall_time;
 use super::super::sabotage::Bug;
 use super::Peer;
 
@@ -190,7 +191,7 @@ impl Peer {
     fn seal(&mut self, now: Now, job: ObjectId) {
         self.agreement.forget(job);
         let keep = self.records.get(job).and_then(|held| held.record().spec().ttl).unwrap_or(self.config.retention);
-        let keep_also = if self.absent_node_may_hold(job) {
+        let keep_also = if self.absent_node_may_hold(now, job) {
             self.config.cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
         } else {
             Duration::ZERO
@@ -201,8 +202,8 @@ impl Peer {
     }
 
     /// Returns whether a node that is no member now may hold a copy of the record. Such a node was on the preference
-    /// list of the submit, was the coordinator or an executor, or held records of the partition when it was forgotten.
-    fn absent_node_may_hold(&self, job: ObjectId) -> bool {
+    /// list of the submit, was the coordinator or an executor, or held records of the partition when it was stopped or forgotten.
+    fn absent_node_may_hold(&self, now: Now, job: ObjectId) -> bool {
         let Some(held) = self.records.get(job) else {
             return false;
         };
@@ -210,8 +211,15 @@ impl Peer {
         let is_absent = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
         let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
         let submission = &record.submission;
+        let partition = self.records.partition_of(job);
+        let was_stopped_with_it = |member: &Member| {
+            member.state == MemberState::Left
+                && member.info.held_partitions.contains(partition)
+                && (held.known_since <= member.since || submission.submitted_at <= wall_time(now, member.since))
+        };
         submission.preference_list.iter().copied().chain([submission.coordinator]).chain(executors).any(is_absent)
-            || self.membership.has_forgotten_a_holder(self.records.partition_of(job), held.known_since)
+            || view.values().any(was_stopped_with_it)
+            || self.membership.has_forgotten_a_holder(partition, held.known_since)
     }
 
     /// Deletes the sealed records that have expired by this node's clock.

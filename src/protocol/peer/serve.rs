@@ -28,7 +28,7 @@ use super::super::heavy_requests::MAX_WEIGHT_PER_STEP;
 use super::super::lifecycle::{OwnerAction, due_at, owner_decides};
 use super::super::long_polls::Topic;
 use super::super::membership::Protocol;
-use super::super::pending_reason::{obstacle_of_tasks, pending_reason};
+use super::super::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
 use super::super::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
 use super::super::records::{Held, Records};
 use super::super::ring::majority;
@@ -432,7 +432,14 @@ impl Peer {
     }
 
     pub(super) fn copies_wanted(&self, durability: Durability, partition: Partition) -> u32 {
-        let replicas = self.ring.preference_list(partition).len();
+        // A member that is still joining has no place on the ring, but soon takes copies.
+        let preferred = self.ring.preference_list(partition);
+        let joins = |member: &&Member| {
+            member.is_live() && member.info.status == Status::Joining && !preferred.contains(&member.info.node)
+        };
+        let most = self.config.cluster.replicas as usize;
+        let joining = self.membership.view().values().take_while(|_| preferred.len() < most).filter(joins).count();
+        let replicas = most.min(preferred.len() + joining);
         match durability {
             Durability::One => 1,
             Durability::Majority => majority(replicas.max(1)),
@@ -517,6 +524,9 @@ impl Peer {
         {
             return reason.into();
         }
+        if let Some(reason) = wait_for_nodes(record, view, now, self.absences.down(), self.hold_back.as_ref()) {
+            return reason;
+        }
         if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
             return reason.sentence;
         }
@@ -533,7 +543,9 @@ impl Peer {
                 }
                 None => "the job waits for its next attempt".into(),
             },
-            OwnerAction::MarkLost(_) => "the node that ran the job is down; another node will run it".into(),
+            OwnerAction::MarkLost(_) | OwnerAction::MarkLostProvisionally(_) => {
+                "the node that ran the job is down; another node will run it".into()
+            }
             OwnerAction::TimeOut(reason) => reason,
             OwnerAction::CancelForToken => TOKEN_REVOKED.into(),
             OwnerAction::RunTasks(_) => {

@@ -33,7 +33,8 @@ fn leaving_node_hands_off_all_records() {
     world.run_for(SECOND * 5);
     world.leave(1);
     world.wait_until("the node has left", |world| world.nodes[1].has_left);
-    assert!(world.nodes[1].disk.records.is_empty(), "other nodes have all its records");
+    let kept = &world.nodes[1].disk.records;
+    assert!(!kept.is_empty() && kept.keys().all(|job| world.disks_with(*job).len() == 4), "the others have copies");
     let world = world.assert_recovers();
     assert!(world.ledger.overlaps.is_empty());
 }

@@ -11,10 +11,12 @@ mod files;
 mod jobs;
 mod members;
 mod on_partition;
+mod outages;
 mod partitions;
 mod queues;
 mod schedules;
 mod seals;
+mod stops;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,0 +1,116 @@
+//! `Peer` marks attempts on absent nodes as lost, and holds back jobs whose copies may be old.
+//!
+//! [`Absences`](super::super::absences::Absences) and [`OldCopies`](super::super::old_copies::OldCopies) decide. This
+//! file passes the members to them, and carries out what follows.
+
+use std::collections::BTreeSet;
+
+use crate::model::attempt::LostMark;
+use crate::model::features::{PROTECTED_ATTEMPTS_LEVEL, lowest_level_of_all};
+use crate::model::id::{Dot, NodeId, ObjectId};
+use crate::model::job::Job;
+use crate::model::member::NodeInfo;
+use crate::model::spec::OnPartition;
+use crate::model::time::Now;
+
+use super::super::absences::{Concerned, Evidence};
+use super::super::lifecycle::returned_executors;
+use super::super::sabotage::Bug;
+use super::Peer;
+
+impl Peer {
+    /// Updates what this node knows about absent members. Returns whether jobs must be reconciled.
+    pub(super) fn refresh_absences(&mut self, now: Now) -> bool {
+        let concerned = self.absences.update(now, &self.membership, &self.ring, &self.config.timing);
+        if let Some(concerned) = concerned {
+            self.reconcile_open_jobs(concerned);
+        }
+        concerned.is_some()
+    }
+
+    fn reconcile_open_jobs(&mut self, concerned: Concerned) {
+        let has_run = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.summary.has_attempts());
+        let is_concerned = |job: &ObjectId| concerned == Concerned::AllJobs || has_run(job);
+        self.jobs_to_reconcile.extend(self.records.open().iter().copied().filter(is_concerned));
+    }
+
+    /// Updates whether this node holds back jobs from before its start.
+    pub(super) fn refresh_hold_back(&mut self) {
+        let is_released = self.old_copies.update(self.me.node, self.membership.view());
+        let hold_back = self.old_copies.hold_back();
+        if hold_back == self.hold_back {
+            return;
+        }
+        self.hold_back = hold_back;
+        self.reconcile_open_jobs(Concerned::AllJobs);
+        self.save_changed_members();
+        if is_released && !self.status().is_starting() {
+            // The newer copies may be on nodes that are no replicas. A takeover compares with those, too.
+            self.take_over_again();
+        }
+    }
+
+    /// Returns the members to save for the next start. If this node must await members then, its own info names them.
+    pub(super) fn members_to_save(&self) -> Vec<NodeInfo> {
+        let mut members = self.membership.remembered();
+        let live = members.iter().map(|member| member.node).filter(|node| self.membership.is_live(*node));
+        let outlasting = live.filter(|_| self.leaving.is_some());
+        let awaited: BTreeSet<NodeId> = self.old_copies.own().chain(outlasting).collect();
+        if !awaited.is_empty() {
+            members.push(NodeInfo { awaited: Some(awaited), ..self.membership.me().clone() });
+        }
+        members
+    }
+
+    /// Returns [`Claim::majority`](crate::model::attempt::Claim::majority) for the next attempt of the job.
+    pub(super) fn majority_for_claim(&self, record: &Job) -> Option<bool> {
+        let spec = record.spec();
+        let is_protected = spec.on_partition == OnPartition::Run
+            && spec.lost_after.is_none_or(|wait| !wait.is_zero())
+            && lowest_level_of_all(self.membership.view()) >= PROTECTED_ATTEMPTS_LEVEL;
+        let has_majority = self.absences.has_majority() && !record.has_provisional_loss();
+        is_protected.then_some(has_majority || self.sabotage.has(Bug::TrustMinority))
+    }
+
+    pub(super) fn mark_lost(&mut self, now: Now, job: ObjectId, lost: Vec<(Dot, String)>, mark: LostMark) {
+        for (claim, reason) in lost {
+            if !self.may_decide(job) {
+                return;
+            }
+            let record = self.records.get(job).map(|held| held.record());
+            let is_live = record.is_some_and(|record| record.attempts.get(&claim).is_some_and(|it| it.is_live()));
+            self.counters.lost += u64::from(is_live);
+            let mark = if self.sabotage.has(Bug::TrustMinority) { LostMark::Firm } else { mark };
+            self.write(now, job, |record, dot| record.mark_lost(dot, claim, mark, now.wall, reason));
+        }
+    }
+
+    /// Collects what the owner needs to decide about the attempts without a report:
+    ///
+    /// - An executor that is back gets the record, so that it can refute its mark.
+    /// - An executor that is down is probed more often than other down members, so that its return is noticed in time.
+    /// - Members are asked whether they are in reach, if too few are known to miss an executor.
+    pub(super) fn inquire_about_executors(&mut self, now: Now, record: &Job) {
+        let returned: Vec<NodeId> = returned_executors(record, self.membership.view()).collect();
+        for node in returned.iter().filter(|node| **node != self.me.node) {
+            self.replication.push_once(record.id, *node);
+        }
+        let mut is_waiting = !returned.is_empty();
+        for attempt in record.unreported_attempts() {
+            let node = attempt.claim.executor.node;
+            let Some(evidence) = self.absences.down().get(&node).map(|absence| absence.evidence) else { continue };
+            if attempt.is_live() {
+                self.membership.probe_soon(now, node);
+                is_waiting = true;
+            }
+            if evidence == Evidence::OwnSide && self.ring.majority_since().is_some() {
+                self.membership.call_witnesses(now, node);
+            }
+        }
+        if is_waiting {
+            let again_at = now.moment + self.config.timing.probe_interval;
+            let review_at = self.records.review_at(record.id).map_or(again_at, |at| at.min(again_at));
+            self.records.schedule_review(record.id, Some(review_at));
+        }
+    }
+}
