@@ -7,7 +7,8 @@
 //! - If a test fails, it prints the end of each node's log.
 //!
 //! Helpers: [`cluster`] controls nodes and sends requests, [`program`] runs the command line, [`processes`] finds
-//! processes on this machine, [`docker`] starts a Docker daemon, and [`browser`] starts Chromium.
+//! processes on this machine, [`machines`] runs nodes in network namespaces, [`docker`] starts a Docker daemon,
+//! and [`browser`] starts Chromium.
 //!
 //! `FLOCKWORK_TEST_PATIENCE=full` runs long waits in full: a node then stays frozen for 30 s instead of 10 s.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests may read the clock and panic")]
@@ -16,6 +17,7 @@
 mod browser;
 mod cluster;
 mod docker;
+mod machines;
 mod processes;
 mod program;
 #[path = "../common/skip.rs"]
@@ -41,6 +43,7 @@ mod limits;
 mod local_clusters;
 mod misbehaving_jobs;
 mod old_behaviour;
+mod outages;
 mod output;
 mod parallel;
 mod partitions;

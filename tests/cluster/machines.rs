@@ -1,0 +1,200 @@
+//! Runs nodes with default settings in network namespaces, and cuts their network for real.
+//!
+//! Each machine is a namespace with one link to a bridge, which has a namespace of its own. A cut takes the link off the
+//! bridge: packets vanish, and neither side gets an error. No traffic leaves these namespaces.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, ChildStdin, Command};
+use tokio::time::timeout;
+
+use crate::program::{CommandResult, Running, program_at};
+use crate::skip::skip;
+use crate::{eventually, processes, seconds};
+
+/// Longest time until a node is ready or has exited, or until the nodes agree.
+const NODE_TIMEOUT: Duration = seconds(60);
+
+/// The machines of one test. They are named `m0`, `m1`, and so on.
+pub struct Machines {
+    /// The namespace of the bridge. The names of the other namespaces begin with it.
+    network: String,
+    slots: u32,
+    /// The running nodes. Each shuts down when its standard input closes.
+    nodes: Vec<Option<(Child, ChildStdin)>>,
+    dir: TempDir,
+}
+
+impl Machines {
+    /// Connects machines without starting their nodes. Returns `None` if this user cannot create namespaces.
+    pub fn connect(count: usize, slots: u32) -> Option<Self> {
+        static NETWORKS: AtomicU32 = AtomicU32::new(0);
+        let network = format!("flockwork-{}-{}", std::process::id(), NETWORKS.fetch_add(1, Ordering::Relaxed));
+        if let Err(error) = try_ip(&format!("netns add {network}")) {
+            skip(format!("network namespaces need root and the program `ip`: {error}"));
+            return None;
+        }
+        let machines = Self { network, slots, nodes: (0..count).map(|_| None).collect(), dir: TempDir::new().unwrap() };
+        let network = &machines.network;
+        ip(&format!("-n {network} link add bridge0 up type bridge"));
+        for machine in 0..count {
+            let namespace = machines.namespace(machine);
+            ip(&format!("netns add {namespace}"));
+            ip(&format!("-n {network} link add m{machine} up type veth peer name eth0 netns {namespace}"));
+            ip(&format!("-n {namespace} address add {}/24 dev eth0", address(machine)));
+            ip(&format!("-n {namespace} link set eth0 up"));
+            ip(&format!("-n {namespace} link set lo up"));
+            machines.reconnect(machine);
+        }
+        Some(machines)
+    }
+
+    /// Connects machines, starts their nodes, and waits until they agree.
+    pub async fn start_all(count: usize, slots: u32) -> Option<Self> {
+        let mut machines = Self::connect(count, slots)?;
+        for machine in 0..count {
+            machines.start(machine).await;
+        }
+        machines.agree().await;
+        Some(machines)
+    }
+
+    /// Starts the node of a machine, and waits until it is ready.
+    pub async fn start(&mut self, machine: usize) {
+        self.spawn(machine);
+        let stdout = self.nodes[machine].as_mut().unwrap().0.stdout.as_mut().unwrap();
+        let line = timeout(NODE_TIMEOUT, BufReader::new(stdout).lines().next_line()).await;
+        assert!(matches!(line, Ok(Ok(Some(_)))), "m{machine} did not become ready: {line:?}");
+    }
+
+    /// Starts the node of a machine. The nodes find the invite that they share in their common home directory.
+    pub fn spawn(&mut self, machine: usize) {
+        let log = File::options().create(true).append(true).open(self.log_path(machine)).unwrap();
+        let mut command = self.program(machine);
+        command.args(["node", "--config", "/dev/null", "--output", "json", "--until-stdin-closes"]);
+        command.args(["--name", &format!("m{machine}"), "--slots", &self.slots.to_string()]);
+        command.args(["--listen", &format!("{}:7071", address(machine)), "--data-dir"]);
+        command.arg(self.dir().join(format!("data-{machine}")));
+        if machine > 0 {
+            command.args(["--seed", &format!("{}:7071", address(0))]);
+        }
+        let mut child = command.stdin(Stdio::piped()).stderr(log).process_group(0).spawn().unwrap();
+        let lifeline = child.stdin.take().unwrap();
+        self.nodes[machine] = Some((child, lifeline));
+    }
+
+    /// Sends SIGTERM to a node, and waits for its exit.
+    pub async fn stop(&mut self, machine: usize) {
+        let (mut child, _lifeline) = self.nodes[machine].take().expect("the node runs");
+        processes::signal(child.id().unwrap(), Signal::TERM);
+        assert!(timeout(NODE_TIMEOUT, child.wait()).await.unwrap().unwrap().success());
+    }
+
+    pub fn disconnect(&self, machine: usize) {
+        ip(&format!("-n {} link set m{machine} nomaster", self.network));
+    }
+
+    pub fn reconnect(&self, machine: usize) {
+        ip(&format!("-n {} link set m{machine} master bridge0", self.network));
+    }
+
+    /// Takes the network away from a machine for this time.
+    pub async fn cut_off_for(&self, machine: usize, outage: Duration) {
+        self.disconnect(machine);
+        tokio::time::sleep(outage).await;
+        self.reconnect(machine);
+    }
+
+    /// Waits until each running node sees all running nodes, and reports that they agree.
+    pub async fn agree(&self) {
+        let running: Vec<usize> = (0..self.nodes.len()).filter(|machine| self.nodes[*machine].is_some()).collect();
+        for machine in &running {
+            eventually("the nodes agree", NODE_TIMEOUT, async || {
+                let (alive, debug) = (self.alive(*machine).await, self.flockwork(*machine, &["debug"]).await);
+                if alive == running.len() && debug.code == Some(0) { Ok(()) } else { Err(format!("{debug:?}")) }
+            })
+            .await;
+        }
+    }
+
+    /// Returns how many members the node of `machine` sees alive.
+    pub async fn alive(&self, machine: usize) -> usize {
+        let nodes = self.json(machine, &["nodes"]).await;
+        let nodes = nodes.get("nodes").unwrap_or(&nodes).as_array().unwrap();
+        nodes.iter().filter(|node| node["state"] == "alive").count()
+    }
+
+    /// Runs a `flockwork` command on a machine, with that machine's node.
+    pub async fn flockwork(&self, machine: usize, arguments: &[&str]) -> CommandResult {
+        self.begin(machine, arguments).finish().await
+    }
+
+    pub fn begin(&self, machine: usize, arguments: &[&str]) -> Running {
+        let mut command = self.program(machine);
+        command.env("FLOCKWORK_ADDR", "127.0.0.1:7070").current_dir(self.dir());
+        Running::start(command, arguments)
+    }
+
+    /// Runs a command that must succeed, and returns its answer.
+    pub async fn json(&self, machine: usize, arguments: &[&str]) -> Value {
+        let arguments = [&arguments[..1], &["-o", "json"], &arguments[1..]].concat();
+        serde_json::from_str(&self.flockwork(machine, &arguments).await.success()).unwrap()
+    }
+
+    /// The directory in which commands run. All machines share it.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    fn program(&self, machine: usize) -> Command {
+        let mut command = program_at("ip".as_ref(), self.dir());
+        command.args(["netns", "exec", &self.namespace(machine), env!("CARGO_BIN_EXE_flockwork")]);
+        command
+    }
+
+    fn namespace(&self, machine: usize) -> String {
+        format!("{}-m{machine}", self.network)
+    }
+
+    fn log_path(&self, machine: usize) -> PathBuf {
+        self.dir().join(format!("node-{machine}.log"))
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        // Each node is killed when its handle is dropped, and its guard ends its pods.
+        let count = std::mem::take(&mut self.nodes).len();
+        for namespace in (0..count).map(|machine| self.namespace(machine)).chain([self.network.clone()]) {
+            // Ignore errors: the test may have failed before it created the namespace.
+            let _ = try_ip(&format!("netns delete {namespace}"));
+        }
+        for machine in (0..count).filter(|_| std::thread::panicking()) {
+            let log = std::fs::read_to_string(self.log_path(machine)).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            eprintln!("--- m{machine}, the end of its log:\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
+        }
+    }
+}
+
+fn address(machine: usize) -> String {
+    format!("10.77.0.{}", machine + 1)
+}
+
+fn ip(arguments: &str) {
+    try_ip(arguments).unwrap_or_else(|error| panic!("ip {arguments}: {error}"));
+}
+
+fn try_ip(arguments: &str) -> Result<(), String> {
+    let output =
+        std::process::Command::new("ip").args(arguments.split(' ')).output().map_err(|error| error.to_string())?;
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}
