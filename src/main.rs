@@ -2,11 +2,8 @@
 
 use std::process::ExitCode;
 
+mod allocator;
 mod cli;
-
-// glibc's allocator took 30% of the processor time for long lists. That of musl uses one lock for all threads.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     cli::main()

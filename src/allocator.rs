@@ -1,0 +1,29 @@
+//! Makes mimalloc the allocator of the program, and lets it claim memory in small pieces.
+//!
+//! The setting is made when the program starts, and not when it is built. So `cargo install --git` gets it, too.
+
+use std::ffi::{c_int, c_long};
+
+// glibc's allocator took 30% of the processor time for long lists. That of musl uses one lock for all threads.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// `mi_option_arena_eager_commit` in `mimalloc.h`. The crate has no constant for it.
+const ARENA_EAGER_COMMIT: c_int = 4;
+
+#[expect(unsafe_code, reason = "the crate mimalloc has no function that sets an option")]
+unsafe extern "C" {
+    /// Sets an option unless its environment variable has set it. Ignores an unknown option.
+    safe fn mi_option_set_default(option: c_int, value: c_long);
+}
+
+/// The C library calls this function before `main`. Rust's runtime may allocate before the first line of `main`.
+#[used]
+#[expect(unsafe_code, reason = "the option counts only before the first allocation")]
+#[unsafe(link_section = ".init_array")]
+static BEFORE_MAIN: extern "C" fn() = commit_memory_on_demand;
+
+/// By default, mimalloc commits a whole arena at once, and the kernel backs each touched part with a huge page.
+extern "C" fn commit_memory_on_demand() {
+    mi_option_set_default(ARENA_EAGER_COMMIT, 0);
+}
