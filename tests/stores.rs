@@ -1,11 +1,13 @@
 //! Tests that this version can read stores and frames of earlier versions.
 //!
-//! Each file of `tests/fixtures` is the database of a node as an earlier version left it. `tests/fixtures/make-store`
+//! Each `.db` file of `tests/fixtures` is the database of a node as an earlier version left it. `tests/fixtures/make-store`
 //! created it. `frames-0.1.0.bin` contains one frame of each kind as version 0.1.0 sent it, each after its length.
+//! `data-VERSION.tar.gz` is a whole data directory, from `tests/releases/record.py`.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it cannot do")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::Command;
 
 use flockwork::io::store::Store;
 use flockwork::model::attempt::{Exit, Phase};
@@ -71,6 +73,35 @@ fn assert_store_can_be_read(expected: &ExpectedStore) {
         assert_eq!((reads.key.as_deref(), reads.env["COLOUR"].as_str()), (Some("once"), "green"));
         assert_eq!(format!("{:032x}", records["reads"].id.0), expected.with_key);
         store.close();
+    }
+}
+
+/// A field with a new name is unknown to this version, or it is written with other bytes. Old and new nodes would then
+/// disagree about the record.
+#[test]
+fn records_of_each_release_are_understood_and_written_back_unchanged() {
+    /// The length of the format byte and the checksum before each value.
+    const HEADER_BYTES: usize = 5;
+    let fixtures = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")).unwrap();
+    let paths = fixtures.map(|entry| entry.unwrap().path());
+    let archives: Vec<_> = paths.filter(|path| path.extension().is_some_and(|ending| ending == "gz")).collect();
+    assert!(!archives.is_empty());
+    for archive in archives {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Command::new("tar").arg("-xf").arg(&archive).current_dir(&dir).status().unwrap().success());
+        let database = rusqlite::Connection::open(dir.path().join("kept/node.db")).unwrap();
+        let mut query = database.prepare("SELECT value FROM record").unwrap();
+        let values: Vec<Vec<u8>> = query.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect();
+        assert!(values.len() > 20, "{archive:?} has {} records", values.len());
+        for stored in values.iter().map(|value| &value[HEADER_BYTES..]) {
+            let record: Job = rmp_serde::from_slice(stored).unwrap_or_else(|error| panic!("{archive:?}: {error}"));
+            // Unknown fields can lie in any struct of a record. Its debug text shows all of them.
+            let text = format!("{record:?}");
+            let unknown = text.split("UnknownFields(Some({").nth(1).and_then(|rest| rest.split(':').next());
+            assert_eq!(unknown, None, "{archive:?} has a stored field that this version does not know");
+            let written = rmp_serde::to_vec_named(&record).unwrap();
+            assert_eq!(written.escape_ascii().to_string(), stored.escape_ascii().to_string(), "{archive:?}");
+        }
     }
 }
 

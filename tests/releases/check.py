@@ -1,0 +1,89 @@
+#!/usr/bin/env python3
+"""Checks that this checkout breaks no program and no stored data of a release: `tests/releases/check.py [PART...]`.
+
+The parts are `interfaces`, `rust`, `examples` and `data`. An addition passes. A removal fails with its name, unless
+`VERSION/removed.txt` lists it. docs/internals/versions.md explains the files.
+"""
+
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+
+import builds
+import interfaces
+import rust_items
+import stored_data
+from builds import HERE, Build
+
+import examples
+
+# Some fields appear only in some states of a cluster. So a line counts as removed if this many runs all lack it.
+RUNS = 3
+
+library_options = cache(builds.library_options)
+
+
+def removed(version: str) -> set[str]:
+    """Returns what a release had and a later release has taken away."""
+    return interfaces.read_lines(HERE / version / "removed.txt")
+
+
+def check_interfaces(build: Build) -> Iterator[str]:
+    missing = {
+        version: interfaces.read_lines(HERE / version / "interfaces.txt") - removed(version)
+        for version in builds.versions()
+    }
+    for run in range(RUNS):
+        if lacking := set().union(*missing.values()):
+            if run > 0:
+                print(f"note: run {run} lacks {len(lacking)} lines, such as {sorted(lacking)[:5]}", file=sys.stderr)
+            found = interfaces.describe(build)
+            missing = {version: lines - found for version, lines in missing.items()}
+    for version, lines in missing.items():
+        yield from (f"{version} had: {line}" for line in sorted(lines))
+
+
+def check_rust(build: Build) -> Iterator[str]:
+    for version in builds.versions():
+        broken = rust_items.broken((HERE / version / "items.rs").read_text(), library_options(build))
+        for name in sorted(broken.keys() - removed(version)):
+            yield f"{version} had: {name}\n    {broken[name]}"
+
+
+def check_examples(build: Build) -> Iterator[str]:
+    for version in builds.versions():
+        source = builds.release(version, "--source").source
+        for name, error in examples.broken(source, build, library_options(build), removed(version)).items():
+            yield f"{version} had: {name}\n    {error}"
+
+
+def check_data(build: Build) -> Iterator[str]:
+    for version in builds.versions():
+        if stored_data.has_fixture(version):
+            lost = set(stored_data.check(build.program, stored_data.fixture(version)))
+            yield from (f"{version} stored: {difference}" for difference in sorted(lost))
+
+
+PARTS = {"interfaces": check_interfaces, "rust": check_rust, "examples": check_examples, "data": check_data}
+
+
+def main(names: list[str]) -> int:
+    """Runs the parts, and returns the exit code."""
+    if not PARTS.keys() >= set(names):
+        print(f"error: unknown part in {' '.join(names)}: allowed are {', '.join(PARTS)}", file=sys.stderr)
+        return 2
+    build = builds.checkout()
+    library_options(build)
+    # The interfaces mostly wait for nodes, so a second thread does the other parts meanwhile.
+    with ThreadPoolExecutor(2) as threads:
+        results = list(threads.map(lambda name: (name, list(PARTS[name](build))), names or PARTS))
+    for name, breaks in results:
+        for text in breaks:
+            print(text)
+        print(f"{name}: {f'{len(breaks)} BROKEN' if breaks else 'ok'}")
+    return int(any(breaks for _, breaks in results))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
