@@ -105,9 +105,9 @@ impl Cluster {
         Self::start(nodes, settings, 1, None).await
     }
 
-    /// Starts a cluster of nodes that run another version's program. Version 0.1.0 knows no encryption.
-    pub async fn of_program(nodes: usize, program: &OsStr) -> Self {
-        Self::start(nodes, |_| "--slots 8 --insecure".to_owned(), 1, Some(program)).await
+    /// Starts a cluster of nodes that run another version's program, each with these arguments.
+    pub async fn of_program(nodes: usize, program: &OsStr, settings: &str) -> Self {
+        Self::start(nodes, |_| settings.to_owned(), 1, Some(program)).await
     }
 
     /// Starts a cluster while no other test cluster runs.
@@ -396,7 +396,8 @@ impl Cluster {
             let in_step = view["converged"] == true
                 && partitions["total"] == partitions["in_sync"]
                 && partitions["behind"] == json!([])
-                && view["misplaced_copies"] == 0
+                // Version 0.1.0 has only the second name.
+                && view.get("misplaced_copies").unwrap_or(&view["strays"]) == 0
                 && view["missing_copies"]["copied_from"].is_null();
             if in_step { Ok(()) } else { Err(view.to_string()) }
         })

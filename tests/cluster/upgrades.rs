@@ -1,28 +1,243 @@
-//! Tests of clusters in which nodes of an older version and of this version run together.
+//! Tests of clusters in which nodes of an earlier release and of this version run together.
 //!
-//! `FLOCKWORK_OLD_PROGRAM` is the path of the older program. Without this variable the tests are skipped. Tests that name
-//! version 0.1.0 need a program of that version.
+//! `tests/releases/build.sh` builds each release from the history when a test needs it first.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use serde_json::json;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::sync::watch;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, JOB_TIMEOUT, text};
 use crate::peer_input::{Peer, assert_quarantined, invalid_record};
+use crate::program::{CommandResult, Running, program_at};
 use crate::{eventually, seconds};
 
-fn old_program() -> Option<OsString> {
-    let old = std::env::var_os("FLOCKWORK_OLD_PROGRAM");
-    if old.is_none() {
-        eprintln!("skipped: set FLOCKWORK_OLD_PROGRAM to the path of a flockwork program of version 0.1.0");
+/// The release that users upgrade from.
+const PREVIOUS: &str = "0.2.0";
+
+const SECRET: &str = "set before the upgrade";
+
+/// Builds a release unless it is built already, and returns its directory.
+fn release(version: &str) -> PathBuf {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/build.sh");
+    let built = Command::new(script).arg(version).stdin(Stdio::null()).output().unwrap();
+    assert!(built.status.success(), "cannot build {version}: {}", String::from_utf8_lossy(&built.stderr));
+    String::from_utf8(built.stdout).unwrap().trim_end().into()
+}
+
+fn program_of(version: &str) -> OsString {
+    release(version).join("flockwork").into()
+}
+
+/// A person who still has the command and the Python package of the previous release.
+struct OldClient {
+    release: PathBuf,
+    addresses: String,
+    home: TempDir,
+}
+
+/// A job, and the output that it must have.
+struct Submitted {
+    id: String,
+    output: String,
+}
+
+impl OldClient {
+    fn of(cluster: &Cluster) -> Self {
+        let addresses: Vec<&str> = cluster.live().into_iter().map(|node| cluster.node(node).http_addr()).collect();
+        Self { release: release(PREVIOUS), addresses: addresses.join(","), home: TempDir::new().unwrap() }
     }
-    old
+
+    /// Runs a program of the release. An empty token means none.
+    async fn run(&self, program: &str, token: &str, arguments: &[&str]) -> CommandResult {
+        let mut command = program_at(self.release.join(program).as_os_str(), self.home.path());
+        command.current_dir(self.home.path()).env("FLOCKWORK_ADDR", &self.addresses).env("FLOCKWORK_TOKEN", token);
+        Running::start(command, arguments).finish().await
+    }
+
+    async fn flockwork(&self, arguments: &[&str]) -> String {
+        self.run("flockwork", "", arguments).await.success()
+    }
+
+    async fn json(&self, arguments: &[&str]) -> Value {
+        serde_json::from_str(&self.flockwork(&[&["-o", "json"], arguments].concat()).await).unwrap()
+    }
+
+    /// Submits a shell script. Repeats the submit while it gets no answer or too few copies, because a node stops.
+    async fn submit(&self, token: &str, key: &str, options: &[&str], script: &str) -> String {
+        let arguments = [&["submit", "-o", "id", "--key", key], options, &["--", "sh", "-c", script]].concat();
+        eventually("a submit is acknowledged", JOB_TIMEOUT, async || {
+            let result = self.run("flockwork", token, &arguments).await;
+            if matches!(result.code, Some(5 | 6)) { Err(result.err) } else { Ok(result.success().trim().to_owned()) }
+        })
+        .await
+    }
+
+    /// Sets the secret and the queue, and returns a token: all that [`Self::submit_round`] needs.
+    async fn prepare(&self) -> String {
+        std::fs::write(self.home.path().join("secret"), SECRET).unwrap();
+        let mut shell = program_at("sh".as_ref(), self.home.path());
+        shell.current_dir(self.home.path()).env("FLOCKWORK_ADDR", &self.addresses);
+        let program = self.release.join("flockwork");
+        let set = ["-c", "$0 secret set PASSWORD < secret", program.to_str().unwrap()];
+        Running::start(shell, set).finish().await.success();
+        self.flockwork(&["queue", "set", "single", "--limit", "1"]).await;
+        self.create_token("ana").await
+    }
+
+    async fn create_token(&self, name: &str) -> String {
+        text(&self.json(&["token", "create", name]).await["login"])
+    }
+
+    /// Submits an array, jobs of a queue, jobs that pass a file on, and a job with a token and a secret.
+    async fn submit_round(&self, round: usize, token: &str) -> Vec<Submitted> {
+        let submit = async |token: &str, name: &str, options: &[&str], script: &str, output: &str| {
+            let id = self.submit(token, &format!("{name} {round}"), options, script).await;
+            Submitted { id, output: output.to_owned() }
+        };
+        let (file, content) = (format!("file-{round}"), format!("round {round}\n"));
+        std::fs::write(self.home.path().join(&file), &content).unwrap();
+        let copies = submit("", "copy", &["--in", &file, "--out", "copy"], "cp file-* copy", "").await;
+        // This fails if another job of the queue runs at the same time.
+        let alone = format!("flock --nonblock {}/lock sleep 0.1", self.home.path().display());
+        vec![
+            submit("", "read", &["--files-from", &format!("from={}", copies.id)], "cat from/copy", &content).await,
+            copies,
+            submit("", "array", &["--array", "1-3", "--parallel", "2"], "sleep 0.5; echo {}", "1\n2\n3\n").await,
+            submit("", "first", &["--queue", "single"], &alone, "").await,
+            submit("", "second", &["--queue", "single"], &alone, "").await,
+            submit(token, "secret", &["--secret", "PASSWORD"], "echo $PASSWORD", &format!("{SECRET}\n")).await,
+        ]
+    }
+
+    async fn assert_all_succeed(&self, jobs: &[Submitted]) {
+        for job in jobs {
+            let ended = self.run("flockwork", "", &["wait", "-o", "json", &job.id]).await;
+            assert_eq!(ended.code, Some(0), "{ended:?}");
+            assert_eq!(self.flockwork(&["logs", &job.id]).await, job.output, "{}", ended.out);
+        }
+    }
+
+    /// Returns the planned times of the runs of a schedule that have succeeded. Each run prints its own.
+    async fn planned_times(&self, schedule: &str) -> Vec<String> {
+        let runs = self.flockwork(&["ps", schedule, "--state", "succeeded", "-o", "id"]).await;
+        let mut times = Vec::new();
+        for run in runs.lines() {
+            times.push(self.flockwork(&["logs", run]).await);
+        }
+        times
+    }
 }
 
 #[tokio::test]
+async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
+    let mut cluster = Cluster::of_program(3, &program_of(PREVIOUS), "--slots 8").await;
+    let client = OldClient::of(&cluster);
+    let token = client.prepare().await;
+    let revoked = client.create_token("bob").await;
+    client.flockwork(&["token", "revoke", "bob"]).await;
+    let schedule = client.submit("", "schedule", &["--every", "2s"], "echo $FLOCKWORK_PLANNED_AT").await;
+
+    // The load goes on until the upgrade has dropped its receiver.
+    let (rounds, mut finished_rounds) = watch::channel(0);
+    let load = async {
+        let mut jobs = Vec::new();
+        for round in (0..).take_while(|_| !rounds.is_closed()) {
+            let submitted = client.submit_round(round, &token).await;
+            // The previous round ends first. So jobs are always under way, and their number stays bounded.
+            client.assert_all_succeed(&jobs[jobs.len().saturating_sub(submitted.len())..]).await;
+            jobs.extend(submitted);
+            rounds.send_replace(round + 1);
+        }
+        jobs
+    };
+    let upgrade = async {
+        finished_rounds.changed().await.unwrap();
+        for node in 0..3 {
+            // Without `drain`, the jobs of the node start again on other nodes. Both ways must work.
+            if node != 1 {
+                client.flockwork(&["drain", &cluster.node(node).name]).await;
+            }
+            cluster.leave(node).await;
+            cluster.use_program(node, None);
+            cluster.restart(&[node]).await;
+            cluster.agree().await;
+            let next = *finished_rounds.borrow() + 2;
+            finished_rounds.wait_for(|finished| *finished >= next).await.unwrap();
+        }
+        drop(finished_rounds);
+    };
+    let (jobs, ()) = tokio::join!(load, upgrade);
+
+    for node in client.json(&["nodes"]).await.as_array().unwrap() {
+        assert_eq!(node["version"], env!("CARGO_PKG_VERSION"), "{node}");
+    }
+    client.assert_all_succeed(&jobs).await;
+    client.flockwork(&["fetch", &jobs[1].id]).await;
+    assert_eq!(std::fs::read_to_string(client.home.path().join("copy")).unwrap(), "round 0\n");
+    let refused = client.run("flockwork", &revoked, &["ps"]).await;
+    assert_eq!(refused.code, Some(4), "{refused:?}");
+
+    let newest = async || client.flockwork(&["ps", &schedule, "--state", "succeeded", "-o", "id"]).await;
+    let before = newest().await;
+    eventually("the schedule goes on", JOB_TIMEOUT, async || {
+        if newest().await == before { Err(before.clone()) } else { Ok(()) }
+    })
+    .await;
+    client.flockwork(&["pause", &schedule]).await;
+    let times = client.planned_times(&schedule).await;
+    assert_eq!(times.iter().collect::<BTreeSet<_>>().len(), times.len(), "a time has two runs: {times:?}");
+    cluster.converge().await;
+}
+
+#[tokio::test]
+async fn command_and_python_package_of_the_previous_release_work_with_new_nodes() {
+    const PROGRAM: &str = "
+import flockrun
+
+@flockrun.job(retries=1)
+def resume():
+    if flockrun.load_checkpoint(None) is None:
+        flockrun.save_checkpoint('saved')
+        raise RuntimeError('the first attempt fails')
+    return flockrun.load_checkpoint(None)
+
+with flockrun.Client() as client, flockrun.Executor(client) as executor:
+    print(client.run(['tr', 'a-z', 'A-Z'], stdin='hello').stdout)
+    print(sum(executor.map(pow, range(10), [2] * 10)), resume.submit().result())
+    job = client.submit(['sleep', '3600'], name='slow')
+    job.cancel('enough')
+    print(job.wait().state, [job.name for job in client.jobs(name='slow')], len(client.nodes()))
+";
+    release(PREVIOUS);
+    let cluster = Cluster::of(2).await;
+    let client = OldClient::of(&cluster);
+    let token = client.prepare().await;
+    client.assert_all_succeed(&client.submit_round(0, &token).await).await;
+    assert_eq!(client.flockwork(&["run", "--", "echo", "hi"]).await, "hi\n");
+    assert_eq!(client.flockwork(&["parallel", "-k", "echo", ":::", "a", "b"]).await, "a\nb\n");
+    // The old command must understand each answer, to print it as a table.
+    for line in ["ps", "nodes", "status", "version", "merges", "autoscale", "queue ls", "token ls", "secret ls"]
+        .into_iter()
+        .chain(["job last", "explain last", "where last", "impact node-1"])
+    {
+        assert_ne!(client.flockwork(&line.split(' ').collect::<Vec<_>>()).await, "", "{line}");
+    }
+    let printed = client.run("venv/bin/python", "", &["-c", PROGRAM]).await.success();
+    assert_eq!(printed, "HELLO\n285 saved\ncancelled ['slow'] 2\n");
+}
+
+/// Version 0.1.0 knows no encryption.
+const INSECURE: &str = "--slots 8 --insecure";
+
+#[tokio::test]
 async fn record_that_hangs_version_0_1_0_is_quarantined() {
-    let Some(old) = old_program() else { return };
-    let mut cluster = Cluster::of_program(1, &old).await;
+    let old = program_of("0.1.0");
+    let mut cluster = Cluster::of_program(1, &old, INSECURE).await;
     let mut peer = Peer::connect(cluster.node(0)).await;
     let record = invalid_record(&peer);
     assert!(peer.push(&record).await.is_some(), "version 0.1.0 must store the record");
@@ -35,9 +250,9 @@ async fn record_that_hangs_version_0_1_0_is_quarantined() {
 }
 
 #[tokio::test]
-async fn rolling_upgrade_under_load_loses_no_job() {
-    let Some(old) = old_program() else { return };
-    let mut cluster = Cluster::of_program(3, &old).await;
+async fn rolling_upgrade_from_version_0_1_0_under_load_loses_no_job() {
+    let old = program_of("0.1.0");
+    let mut cluster = Cluster::of_program(3, &old, INSECURE).await;
     let spec = json!({"command": ["sleep", "1"], "lost_limit": 0});
     let mut ids = Vec::new();
     for upgraded in 0..3 {
@@ -54,8 +269,8 @@ async fn rolling_upgrade_under_load_loses_no_job() {
 
 #[tokio::test]
 async fn rolling_upgrade_from_version_0_1_0() {
-    let Some(old) = old_program() else { return };
-    let mut cluster = Cluster::of_program(3, &old).await;
+    let old = program_of("0.1.0");
+    let mut cluster = Cluster::of_program(3, &old, INSECURE).await;
     // `flockwork run` sends these fields. Nodes of version 0.1.0 know neither `cwd_optional` nor `submitter_env`.
     let hints = json!({"cwd_optional": true, "submitter_env": {"PATH": "/opt/ana/bin:/usr/bin:/bin"}, "cwd": "/tmp"});
     let mut spec = hints.clone();
@@ -80,6 +295,10 @@ async fn rolling_upgrade_from_version_0_1_0() {
         cluster.converge().await;
     }
 
+    // With this many jobs, the old node almost always owns some of them.
+    let with_hints = cluster.submit_all(1, &vec![spec; 12], false).await;
+    cluster.all_ended(1, &with_hints).await;
+
     // A node of version 0.1.0 returns. It drops the fields that it does not know, and its copies must not replace
     // others.
     cluster.leave(0).await;
@@ -102,6 +321,10 @@ async fn rolling_upgrade_from_version_0_1_0() {
         if now >= compared + 5.0 { Ok(()) } else { Err(now.to_string()) }
     })
     .await;
-    let job = cluster.job(1, ids.last().unwrap()).await;
-    assert_eq!(job["spec"]["cwd_optional"], true, "{job}");
+    // The old node would answer for the jobs that it owns.
+    cluster.leave(0).await;
+    cluster.agree().await;
+    for job in cluster.all_ended(1, &with_hints).await {
+        assert_eq!(job["spec"]["cwd_optional"], true, "{job}");
+    }
 }
