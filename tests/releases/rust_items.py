@@ -121,7 +121,7 @@ class Library:
             if kind == "function":
                 yield path, self.call(path, inner, [])
             elif kind in ("constant", "static"):
-                yield path, f"fn _() {{ let _: &{self.inferred(inner['type'])} = &{path}; }}"
+                yield path, f"fn _() {{ let _: &{self.of_constant(inner['type'])} = &{path}; }}"
             else:
                 yield path, f"use {path};" if path in self.imports else f"use {path} as _;"
             if kind in ("struct", "enum"):
@@ -185,7 +185,7 @@ class Library:
             if "function" in item["inner"]:
                 yield name, self.call(used, item["inner"]["function"], outer)
             elif "assoc_const" in item["inner"]:
-                kind = self.inferred(item["inner"]["assoc_const"]["type"])
+                kind = self.of_constant(item["inner"]["assoc_const"]["type"])
                 yield name, f"{self.head(outer, [])} {{ let _: {kind} = {used}; }}"
 
     def call(self, path: str, function: Json, outer: list[Json]) -> str:
@@ -221,6 +221,10 @@ class Library:
                 bounds.append(f"{self.type(bound['type'])}: {self.bounds(bound['bounds'])}")
         declared = f"<{', '.join(lifetimes + names)}>" if lifetimes or names else ""
         return f"fn _{declared}({', '.join(parameters)})" + (f" where {', '.join(bounds)}" if bounds else "")
+
+    def of_constant(self, kind: Json) -> str:
+        """Returns the type of a constant. An array may grow, such as the list of all variants of an enum."""
+        return re.sub(r"; \d+\]$", "; _]", self.inferred(kind))
 
     def inferred(self, kind: Json) -> str:
         """Returns a type for a `let`. The compiler infers a type that cannot be written there."""

@@ -897,7 +897,7 @@ fn _894(it: &InvalidField) { let _: &String = &it.field; } // flockwork::model::
 fn _895(it: &InvalidField) { let _: &String = &it.message; } // flockwork::model::spec::InvalidField.message
 fn _896(a0: impl std::convert::Into<String>, a1: impl std::convert::Into<String>) { let _: InvalidField = <InvalidField>::new(a0, a1); } // flockwork::model::spec::InvalidField::new
 use flockwork::model::spec::Limit; // flockwork::model::spec::Limit
-fn _898() { let _: [Limit; 6] = <Limit>::ALL; } // flockwork::model::spec::Limit::ALL
+fn _898() { let _: [Limit; _] = <Limit>::ALL; } // flockwork::model::spec::Limit::ALL
 fn _899(it: &Limit) { if let Limit::AddressSpace = it {} } // flockwork::model::spec::Limit::AddressSpace
 fn _900(it: &Limit) { if let Limit::CoreSize = it {} } // flockwork::model::spec::Limit::CoreSize
 fn _901(it: &Limit) { if let Limit::CpuTime = it {} } // flockwork::model::spec::Limit::CpuTime
@@ -1781,7 +1781,7 @@ fn _1778(a0: &Room) { let _: Resources = <Room>::used(a0); } // flockwork::proto
 fn _1779(a0: &mut Room, a1: JobId) { let _: () = <Room>::withdraw(a0, a1); } // flockwork::protocol::room::Room::withdraw
 use flockwork::protocol::sabotage as _; // flockwork::protocol::sabotage
 use flockwork::protocol::sabotage::Bug; // flockwork::protocol::sabotage::Bug
-fn _1782() { let _: [Bug; 25] = <Bug>::ALL; } // flockwork::protocol::sabotage::Bug::ALL
+fn _1782() { let _: [Bug; _] = <Bug>::ALL; } // flockwork::protocol::sabotage::Bug::ALL
 fn _1783(it: &Bug) { if let Bug::AcknowledgeBeforeSync = it {} } // flockwork::protocol::sabotage::Bug::AcknowledgeBeforeSync
 fn _1784(it: &Bug) { if let Bug::AcknowledgeWithTooFew = it {} } // flockwork::protocol::sabotage::Bug::AcknowledgeWithTooFew
 fn _1785(it: &Bug) { if let Bug::ActBeforeComparing = it {} } // flockwork::protocol::sabotage::Bug::ActBeforeComparing

@@ -40,7 +40,7 @@ fn _37() { let _: Generation = flockwork::io::clock::latest_generation(); } // f
 fn _38() { let _: Timestamp = flockwork::io::clock::wall(); } // flockwork::io::clock::wall
 use flockwork::io::crash_points as _; // flockwork::io::crash_points
 use flockwork::io::crash_points::CrashPoint; // flockwork::io::crash_points::CrashPoint
-fn _41() { let _: [CrashPoint; 8] = <CrashPoint>::ALL; } // flockwork::io::crash_points::CrashPoint::ALL
+fn _41() { let _: [CrashPoint; _] = <CrashPoint>::ALL; } // flockwork::io::crash_points::CrashPoint::ALL
 fn _42(it: &CrashPoint) { if let CrashPoint::Claim = it {} } // flockwork::io::crash_points::CrashPoint::Claim
 fn _43(it: &CrashPoint) { if let CrashPoint::Exit = it {} } // flockwork::io::crash_points::CrashPoint::Exit
 fn _44(it: &CrashPoint) { if let CrashPoint::Launch = it {} } // flockwork::io::crash_points::CrashPoint::Launch
@@ -1381,7 +1381,7 @@ fn _1378(it: &Permission) { let _: &Option<String> = &it.os_user; } // flockwork
 fn _1379(it: &Permission) { let _: &Role = &it.role; } // flockwork::model::roster::Permission.role
 fn _1380(it: &Permission) { let _: &Option<KeyId> = &it.token_id; } // flockwork::model::roster::Permission.token_id
 use flockwork::model::roster::Role; // flockwork::model::roster::Role
-fn _1382() { let _: [Role; 3] = <Role>::ALL; } // flockwork::model::roster::Role::ALL
+fn _1382() { let _: [Role; _] = <Role>::ALL; } // flockwork::model::roster::Role::ALL
 fn _1383(it: &Role) { if let Role::Admin = it {} } // flockwork::model::roster::Role::Admin
 fn _1384(it: &Role) { if let Role::Read = it {} } // flockwork::model::roster::Role::Read
 fn _1385(it: &Role) { if let Role::Submit = it {} } // flockwork::model::roster::Role::Submit
@@ -1504,7 +1504,7 @@ fn _1501(it: &InvalidField) { let _: &String = &it.field; } // flockwork::model:
 fn _1502(it: &InvalidField) { let _: &String = &it.message; } // flockwork::model::spec::InvalidField.message
 fn _1503(a0: impl std::convert::Into<String>, a1: impl std::convert::Into<String>) { let _: InvalidField = <InvalidField>::new(a0, a1); } // flockwork::model::spec::InvalidField::new
 use flockwork::model::spec::Limit; // flockwork::model::spec::Limit
-fn _1505() { let _: [Limit; 6] = <Limit>::ALL; } // flockwork::model::spec::Limit::ALL
+fn _1505() { let _: [Limit; _] = <Limit>::ALL; } // flockwork::model::spec::Limit::ALL
 fn _1506(it: &Limit) { if let Limit::AddressSpace = it {} } // flockwork::model::spec::Limit::AddressSpace
 fn _1507(it: &Limit) { if let Limit::CoreSize = it {} } // flockwork::model::spec::Limit::CoreSize
 fn _1508(it: &Limit) { if let Limit::CpuTime = it {} } // flockwork::model::spec::Limit::CpuTime
@@ -1521,8 +1521,8 @@ use flockwork::model::spec::Pull; // flockwork::model::spec::Pull
 fn _1519(it: &Pull) { if let Pull::Always = it {} } // flockwork::model::spec::Pull::Always
 fn _1520(it: &Pull) { if let Pull::Missing = it {} } // flockwork::model::spec::Pull::Missing
 fn _1521(it: &Pull) { if let Pull::Never = it {} } // flockwork::model::spec::Pull::Never
-fn _1522() { let _: &[&str; 16] = &flockwork::model::spec::SEARCH_PATH_VARIABLES; } // flockwork::model::spec::SEARCH_PATH_VARIABLES
-fn _1523() { let _: &[&str; 3] = &flockwork::model::spec::SUBMITTER_VARIABLES; } // flockwork::model::spec::SUBMITTER_VARIABLES
+fn _1522() { let _: &[&str; _] = &flockwork::model::spec::SEARCH_PATH_VARIABLES; } // flockwork::model::spec::SEARCH_PATH_VARIABLES
+fn _1523() { let _: &[&str; _] = &flockwork::model::spec::SUBMITTER_VARIABLES; } // flockwork::model::spec::SUBMITTER_VARIABLES
 use flockwork::model::spec::Spec; // flockwork::model::spec::Spec
 fn _1525(it: &Spec) { let _: &Vec<Dependency> = &it.after; } // flockwork::model::spec::Spec.after
 fn _1526(it: &Spec) { let _: &Option<Role> = &it.api; } // flockwork::model::spec::Spec.api
@@ -1807,7 +1807,7 @@ fn _1804(it: &ProbeBody) { if let ProbeBody::PingReq { seq: x, .. } = it { let _
 fn _1805(it: &ProbeBody) { if let ProbeBody::PingReq { target: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::wire::ProbeBody::PingReq.target
 fn _1806(it: &ProbeBody) { if let ProbeBody::PingReq { target_addr: x, .. } = it { let _: &std::net::SocketAddr = x; } } // flockwork::model::wire::ProbeBody::PingReq.target_addr
 use flockwork::model::wire::Stream; // flockwork::model::wire::Stream
-fn _1808() { let _: [Stream; 2] = <Stream>::BOTH; } // flockwork::model::wire::Stream::BOTH
+fn _1808() { let _: [Stream; _] = <Stream>::BOTH; } // flockwork::model::wire::Stream::BOTH
 fn _1809(it: &Stream) { if let Stream::Stderr = it {} } // flockwork::model::wire::Stream::Stderr
 fn _1810(it: &Stream) { if let Stream::Stdout = it {} } // flockwork::model::wire::Stream::Stdout
 fn _1811() { let _: &usize = &flockwork::model::wire::TYPICAL_RECORD_BYTES; } // flockwork::model::wire::TYPICAL_RECORD_BYTES
@@ -2819,7 +2819,7 @@ fn _2816(it: &ViewChange) { let _: &bool = &it.has_majority_changed; } // flockw
 fn _2817(a0: usize) { let _: u32 = flockwork::protocol::ring::majority(a0); } // flockwork::protocol::ring::majority
 use flockwork::protocol::sabotage as _; // flockwork::protocol::sabotage
 use flockwork::protocol::sabotage::Bug; // flockwork::protocol::sabotage::Bug
-fn _2820() { let _: [Bug; 31] = <Bug>::ALL; } // flockwork::protocol::sabotage::Bug::ALL
+fn _2820() { let _: [Bug; _] = <Bug>::ALL; } // flockwork::protocol::sabotage::Bug::ALL
 fn _2821(it: &Bug) { if let Bug::AcceptOlderCheckpoint = it {} } // flockwork::protocol::sabotage::Bug::AcceptOlderCheckpoint
 fn _2822(it: &Bug) { if let Bug::AcknowledgeBeforeSync = it {} } // flockwork::protocol::sabotage::Bug::AcknowledgeBeforeSync
 fn _2823(it: &Bug) { if let Bug::AcknowledgeWithTooFew = it {} } // flockwork::protocol::sabotage::Bug::AcknowledgeWithTooFew
