@@ -27,11 +27,10 @@ use tempfile::TempDir;
 use super::{Block, Page, ShellCommand, calls, pages};
 
 /// Beginnings of the commands that the test does not run, and why.
-const NOT_RUN: [(&str, &str); 8] = [
+const NOT_RUN: [(&str, &str); 7] = [
     ("curl -fsSL https://", "downloads flockwork; packaging/test runs it with a local web server"),
     ("cargo ", "builds from source; .ci/run and tests/examples.rs run most of them"),
     ("FLOCKWORK_BENCH_PYTHON=", "takes an hour"),
-    ("FLOCKWORK_OLD_PROGRAM=", "needs a program of version 0.1.0"),
     ("apt-get install", "changes the machine"),
     ("python3 -m venv", "downloads programs"),
     ("systemd-run ", "needs systemd"),
