@@ -224,7 +224,7 @@ fn every_example_succeeds() {
             // `last` must be a job that has succeeded.
             cluster.succeed(match command.as_str() {
                 "fetch" => "flockwork run --out plots -- sh -c 'mkdir -p plots && echo > plots/a.png'",
-                "pause" | "resume" => "flockwork submit --every 1h -- true",
+                "pause" | "resume" | "trigger" => "flockwork submit --every 1h -- true",
                 _ => "flockwork run -- true",
             });
             let example = example.replace("127.0.0.1:7080", here).replace("127.0.0.1:40001", here);

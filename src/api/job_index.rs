@@ -251,6 +251,9 @@ impl Jobs {
     }
 
     fn insert(&mut self, record: &Job, view: &ClusterView, now: Timestamp) {
+        if !record.kind().is_listed() {
+            return;
+        }
         let cursor = ListCursor { submitted_at: record.submission.submitted_at, job: record.id };
         self.entries.insert(cursor, (self.round, IndexedJob::new(record, view, now)));
     }

@@ -80,7 +80,7 @@ enum Fields {
 #[derive(Default)]
 struct WrittenJobs {
     json: Vec<u8>,
-    /// The number of jobs that were written, or left out because of their name.
+    /// The number of jobs that were written, or left out because of their name or kind.
     count: usize,
 }
 
@@ -227,7 +227,7 @@ fn write_jobs(
     while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
         let record = record.decode()?;
         written.count += 1;
-        if exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name)) {
+        if !record.kind().is_listed() || exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name)) {
             continue;
         }
         let view = match fields {
@@ -501,7 +501,9 @@ fn view(app: &App, answer: &JobSnapshot) -> JobView {
 async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
     let view = view(app, answer);
     let Some((_, result)) = answer.record.result() else {
-        return view;
+        let Ok(Some(large)) = super::files::large_result(app, &answer.record).await else { return view };
+        let result_attempt = answer.record.representative_attempt().map(|attempt| attempt.claim.number);
+        return JobView { result_bytes: Some(large.size), result_attempt, ..view };
     };
     match app.answer(app.handle().read_blob(result.blob(), holders_of(answer))).await {
         Ok(blob) => JobView { result: Some(Content(blob.bytes().clone())), ..view },

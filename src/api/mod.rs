@@ -47,6 +47,7 @@ mod queues;
 mod reason;
 mod remotes;
 mod requester;
+mod schedules;
 mod secrets;
 mod sentence;
 mod server;
@@ -468,6 +469,8 @@ fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(bulk::cancel))
         .routes(routes!(bulk::retry))
         .routes(routes!(jobs::pause))
+        .routes(routes!(schedules::trigger))
+        .routes(routes!(schedules::retire))
         .routes(routes!(jobs::resume))
         .routes(routes!(jobs::locate))
         .routes(routes!(jobs::explain))

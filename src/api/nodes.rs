@@ -75,6 +75,8 @@ pub(super) struct NodeView {
     weight: u16,
     /// Version of flockwork on the node.
     version: String,
+    /// A number that grows with each version that older nodes cannot fully work with. Version 0.2.0 has 1.
+    feature_level: u16,
 }
 
 /// The addresses of a node.
@@ -204,6 +206,7 @@ impl NodeView {
             drivers: drivers.into_iter().collect(),
             weight,
             version,
+            feature_level: member.info.feature_level,
         }
     }
 }

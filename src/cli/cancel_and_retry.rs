@@ -108,7 +108,7 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
             Some(OpenState::Running) => &[JobState::Running],
             None => &[JobState::Pending, JobState::Running],
         };
-        ids = matching(&client, states, args.name.as_deref(), args.exact).await?;
+        ids = matching(&client, states, args.name.as_deref(), args.exact, args.state.is_none()).await?;
         if ids.is_empty() {
             note("no job matches: nothing was cancelled");
             return Ok(exit::SUCCESS);
@@ -185,7 +185,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             Some(EndedState::Cancelled) => JobState::Cancelled,
             Some(EndedState::Failed) | None => JobState::Failed,
         };
-        ids = matching(&client, &[state], args.name.as_deref(), args.exact).await?;
+        ids = matching(&client, &[state], args.name.as_deref(), args.exact, false).await?;
         if ids.is_empty() {
             note("no job matches: nothing was submitted");
             return Ok(exit::SUCCESS);
@@ -273,14 +273,16 @@ async fn ask_for_many(client: &Client, request: Request) -> Result<Vec<Value>, F
     Ok(client.read::<Answers>(&request.answer_within(ANSWER_TIMEOUT)).await?.jobs)
 }
 
-/// Returns the ids of all jobs that are in one of the states and whose name matches.
+/// Returns the ids of all jobs that are in one of the states and whose name matches. A schedule is in a state
+/// also between its runs, so it counts only `with_schedules`.
 async fn matching(
     client: &Client,
     states: &[JobState],
     name: Option<&str>,
     is_exact: bool,
+    with_schedules: bool,
 ) -> Result<Vec<String>, Failure> {
-    let mut ids = Vec::new();
+    let (mut ids, mut schedules) = (Vec::new(), 0);
     for state in states {
         let mut list = Request::get("/v1/jobs").query("state", state.as_str());
         if let Some(name) = name {
@@ -289,7 +291,19 @@ async fn matching(
         if is_exact {
             list = list.query("exact", true);
         }
-        note_missing_jobs(&for_each_job(client, list, |job: Job| ids.push(job.id)).await?);
+        let take = |job: Job| match &job.spec {
+            // Nodes of version 0.2.0 list the settings of queues.
+            spec if spec["queue"]["for_all"] == true => {}
+            spec if spec["schedule"].is_object() && !with_schedules => schedules += 1,
+            _ => ids.push(job.id),
+        };
+        note_missing_jobs(&for_each_job(client, list, take).await?);
+    }
+    if schedules > 0 {
+        note(&format!(
+            "left out {schedules} schedule{}: name a schedule by its id",
+            if schedules == 1 { "" } else { "s" }
+        ));
     }
     // A job that starts between the two requests is in both lists.
     ids.sort();

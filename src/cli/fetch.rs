@@ -125,6 +125,14 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
+/// Shows the notes about files that the tasks of an array did not keep. The array has succeeded, so an error is a note too.
+pub(super) async fn show_notes_of_tasks(client: &Client, array: &str) {
+    match tasks_of(client, array).await {
+        Ok(tasks) => show_notes(&tasks),
+        Err(failure) => note(&format!("cannot tell whether all tasks have left their files: {failure}")),
+    }
+}
+
 fn show_notes(sources: &[Source]) {
     let mut notes = sources.iter().filter_map(|source| source.note.as_deref());
     notes.by_ref().take(MAX_SHOWN_NOTES).for_each(note);

@@ -139,7 +139,8 @@ Examples:
   flockwork queue set db --limit 20             # whatever its jobs say
   flockwork queue set api --limit 9 --rate 10/1m  # and 10 starts a minute
   flockwork queue pause db
-  flockwork queue resume db                     # undo the last set or pause";
+  flockwork queue resume db
+  flockwork queue unset db                      # as its jobs say again";
 
 pub(crate) const SERVICES: &str = "\
 Examples:
@@ -149,6 +150,12 @@ Examples:
   flockwork services web -o id         # only addresses of healthy ones
 
 A service is listed while its job runs. If the node of the job fails, the service disappears, and returns with the next attempt.";
+
+pub(crate) const TRIGGER: &str = "\
+Examples:
+  flockwork trigger last   # prints the id of the run
+
+A paused schedule begins no run, and its --overlap applies.";
 
 pub(crate) const PAUSE: &str = "\
 Examples:

@@ -32,6 +32,12 @@ const MAX_PARALLEL_FILES: usize = 8;
 #[derive(Debug, Clone)]
 pub(crate) struct InputFile(String);
 
+impl InputFile {
+    pub(crate) fn is_for_each_task(&self) -> bool {
+        has_placeholder(&self.0)
+    }
+}
+
 impl FromStr for InputFile {
     type Err = String;
 
@@ -50,7 +56,7 @@ enum Form {
 }
 
 /// Stores the files, and returns the field `files_in` of the job. A path with `{}` stands for one file or directory for
-/// each of `lines`. Nothing is sent unless all inputs can be read and are within the limits.
+/// each of `tasks`. Nothing is sent unless all inputs can be read and are within the limits.
 ///
 /// A `program` with a relative path is sent too, because the job starts in an empty directory. Without a client, nothing
 /// is stored, and the result is the same.
@@ -58,11 +64,10 @@ pub(crate) async fn store(
     client: Option<&Client>,
     inputs: &[InputFile],
     program: Option<&str>,
-    lines: &[String],
+    tasks: &[Task],
 ) -> Result<BTreeMap<String, FileRef>, Failure> {
     let values: Vec<&str> = inputs.iter().map(|input| input.0.as_str()).collect();
-    let tasks: Vec<Task> = (1..).zip(lines.iter().cloned()).collect();
-    let mut places = places_of(&values, &tasks)?;
+    let mut places = places_of(&values, tasks)?;
     if let Some(program) = program.map(plain_path)
         && check_path("in", &program).is_ok()
         && Path::new(&program).is_file()

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use flockwork::model::dependency::Dependency;
-use flockwork::model::file::FileRef;
+use flockwork::model::file::{FileRef, plain_path, plain_pattern};
 use flockwork::model::id::ObjectId;
 use flockwork::model::queue::Queue;
 use flockwork::model::resources::{Cpus, Gpus, Memory};
@@ -23,7 +23,7 @@ use serde_json::Value;
 
 use super::Session;
 use super::failure::Failure;
-use super::input_files::{self, InputFile};
+use super::input_files::{self, InputFile, Task};
 use super::render::shortened;
 use super::submit_context::SubmitContext;
 
@@ -68,7 +68,7 @@ pub(crate) struct JobOptions {
     #[arg(short = 'i', conflicts_with = "stdin")]
     pass_input: bool,
     /// Send a file or directory to the job, which then starts in a directory of its own. NAME is its path there. With
-    /// --arg-file, {} stands for the file of each task. May be repeated
+    /// --arg-file or --array, {} stands for the file or directory of each task. May be repeated
     #[arg(long = "in", value_name = "[NAME=]PATH")]
     inputs: Vec<InputFile>,
     #[arg(skip)]
@@ -188,8 +188,12 @@ impl JobOptions {
             let (job, condition) = text.split_once(':').unwrap_or((text, "ok"));
             *text = format!("{}:{condition}", session.resolve(&session.client()?, job).await?);
         }
-        for (_, job) in &mut self.files_from {
-            *job = session.resolve(&session.client()?, job).await?;
+        let mut sources = BTreeMap::new();
+        for (name, job) in &mut self.files_from {
+            (*name, *job) = (plain_path(name), session.resolve(&session.client()?, job).await?);
+            if sources.insert(name.clone(), job.clone()).is_some_and(|other| other != *job) {
+                return Err(Failure::usage(format!("--files-from: two jobs have the NAME `{name}`")));
+            }
             if !self.after.iter().any(|after| after.starts_with(&*job)) {
                 self.after.push(format!("{job}:ok"));
             }
@@ -197,18 +201,23 @@ impl JobOptions {
         Ok(())
     }
 
-    /// Stores the files of `--in`, or only computes their ids for a dry run. `lines` are the inputs of the tasks, for an array with one task for each line.
+    /// Whether a value of `--in` has `{}` or `{#}`.
+    pub(crate) fn has_inputs_for_tasks(&self) -> bool {
+        self.inputs.iter().any(InputFile::is_for_each_task)
+    }
+
+    /// Stores the files of `--in`, or only computes their ids for a dry run. `tasks` are those of an array.
     pub(crate) async fn store_inputs(
         &mut self,
         session: &Session,
         is_dry_run: bool,
         command: &[String],
-        lines: &[String],
+        tasks: &[Task],
     ) -> Result<(), Failure> {
         if !self.inputs.is_empty() {
             let client = if is_dry_run { None } else { Some(session.client()?) };
             let program = command.first().map(String::as_str);
-            self.files_in = input_files::store(client.as_ref(), &self.inputs, program, lines).await?;
+            self.files_in = input_files::store(client.as_ref(), &self.inputs, program, tasks).await?;
         }
         Ok(())
     }
@@ -293,7 +302,7 @@ impl JobOptions {
             payload: None,
             files_from: self.files_from.iter().map(source).collect::<Result<_, _>>()?,
             files_in: self.files_in.clone(),
-            files_out: self.files_out.iter().map(|pattern| pattern.trim_end_matches('/').to_owned()).collect(),
+            files_out: self.files_out.iter().map(|pattern| plain_pattern(pattern)).collect(),
             keep_output: self.keep_output.clone(),
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
             ..Spec::default()

@@ -102,7 +102,7 @@ impl StateName {
 pub(crate) struct JobArgs {
     /// ID of the job, its beginning, or `last`
     #[arg(value_name = "ID")]
-    job: String,
+    pub(crate) job: String,
 }
 
 /// `flockwork wait`.
@@ -363,6 +363,9 @@ fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
     let result = match (&job.result, job.result_bytes) {
         (Some(Value::String(text)), _) => shortened(text.trim_end(), MAX_RESULT_CHARS),
         (Some(_), Some(bytes)) => format!("{bytes} bytes; -o json shows them"),
+        (None, Some(bytes)) if bytes > flockwork::model::blob::MAX_RESULT_BYTES => {
+            format!("{bytes} bytes; GET /v1/jobs/{}/result reads them", job.short_id())
+        }
         (None, Some(bytes)) => format!("{bytes} bytes; no node that has them can be reached now"),
         (_, None) => String::new(),
     };

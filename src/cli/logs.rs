@@ -6,7 +6,7 @@
 //! - Missing output is an error. The reader says on standard error which bytes are missing and why, and the command
 //!   does not exit with 0.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -16,10 +16,10 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::Session;
-use super::answers::{Job, JobsPage, RefusedJob};
+use super::answers::{Job, JobsPage, ListedJob, RefusedJob};
 use super::client::{Client, Request};
 use super::failure::{Failure, Kind, Outcome, exit};
-use super::jobs::wait_once;
+use super::jobs::{for_each_job, note_missing_jobs, wait_once};
 use super::render::{OutputForm, note, now, printable};
 use super::submit::show_status;
 
@@ -101,8 +101,9 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
                 OutputForm::Id => {}
             }
         }
-        let tasks = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await?.tasks;
-        let shown = match tasks {
+        let job: Job = client.read(&Request::get(format!("/v1/jobs/{id}"))).await?;
+        let shown = match job.tasks {
+            _ if job.spec["schedule"].is_object() => logs_of_runs(session, args, &client, &id).await?,
             Some(_) => logs_of_tasks(session, args, &client, &id).await?,
             None => logs_of(session, args, &client, id, None).await?,
         };
@@ -150,6 +151,29 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
             Some(next) => cursor = Some(next),
             None if has_ended || !args.follow => return Ok(code),
             None => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Shows the output of all runs of a schedule, the oldest first. The tag of a run is its planned time.
+async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, schedule: &str) -> Outcome {
+    let (mut code, mut shown) = (exit::SUCCESS, BTreeSet::new());
+    let read = async || client.read::<Job>(&Request::get(format!("/v1/jobs/{schedule}"))).await;
+    loop {
+        let (before, mut runs) = (read().await?, Vec::new());
+        let list = Request::get("/v1/jobs").query("array", schedule).query("fields", "row");
+        note_missing_jobs(&for_each_job(client, list, |run: ListedJob| runs.push((run.number, run.id))).await?);
+        runs.sort();
+        for (number, id) in runs.into_iter().filter(|(number, _)| shown.insert(*number)) {
+            let tag = args.tag.then(|| format!("{}\t", Timestamp::from_secs(number.unwrap_or_default().into())));
+            code = code.max(logs_of(session, args, client, id, tag).await?);
+        }
+        if before.state.is_terminal() || !args.follow {
+            return Ok(code);
+        }
+        // The list can be long, so it is read again only after a change.
+        while read().await.map(|now| (now.tasks, now.state) == (before.tasks, before.state))? {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

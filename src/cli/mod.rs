@@ -62,6 +62,7 @@ mod status;
 mod submit;
 mod submit_context;
 mod traces;
+mod trigger;
 mod waiting;
 
 use std::io::{IsTerminal, Write};
@@ -178,6 +179,9 @@ enum ClusterCommand {
     /// Let a paused schedule begin runs again
     #[command(after_help = help::PAUSE)]
     Resume(jobs::JobArgs),
+    /// Begin a run of a schedule now
+    #[command(after_help = help::TRIGGER)]
+    Trigger(jobs::JobArgs),
     /// Submit ended jobs again, as new jobs that refer to the old ones
     #[command(after_help = help::RETRY)]
     Retry(cancel_and_retry::RetryArgs),
@@ -489,6 +493,7 @@ async fn perform(session: &Session, command: ClusterCommand, matches: &ArgMatche
         ClusterCommand::Wait(args) => until_ctrl_c(jobs::wait(session, &args)).await,
         ClusterCommand::Cancel(args) => cancel_and_retry::cancel(session, &args).await,
         ClusterCommand::Pause(args) => jobs::pause(session, &args, true).await,
+        ClusterCommand::Trigger(args) => trigger::trigger(session, &args).await,
         ClusterCommand::Resume(args) => jobs::pause(session, &args, false).await,
         ClusterCommand::Retry(args) => cancel_and_retry::retry(session, &args).await,
         ClusterCommand::Where(args) => jobs::locate(session, &args).await,

@@ -1,7 +1,9 @@
 //! `flockwork queue` lists the queues, and sets how many of their jobs run at once.
 //!
-//! A limit for all jobs of a queue is itself a job, which never runs. So it needs no storage of its own, and cancelling
-//! it brings back the previous limit.
+//! A limit for all jobs of a queue is stored like a job that never runs, and so is a pause. A pause has the higher priority,
+//! so the limit stays below it, and counts again when the pause is cancelled.
+//!
+//! Each command first reads the queue, so repeating it has no further effect.
 
 use clap::Subcommand;
 use flockwork::model::queue::{self, Rate};
@@ -10,12 +12,16 @@ use flockwork::model::time::Timestamp;
 use serde::Deserialize;
 
 use super::Session;
+use super::answers::Job;
 use super::client::{Client, Request, RetrySafety};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::job_options::check;
 use super::jobs::cancel_request;
-use super::render::{OutputForm, now, span};
+use super::render::{OutputForm, note, now, span};
 use super::replace::Replaced;
+
+/// The priority of a pause. Limits have 0, and so have the pauses of version 0.2.0.
+const PAUSE_PRIORITY: i32 = 1;
 
 /// `flockwork queue`.
 #[derive(Debug, Clone, Subcommand)]
@@ -44,7 +50,13 @@ pub(crate) enum QueueCommand {
         /// Name of the queue
         queue: String,
     },
-    /// Undo the last `set` or `pause`
+    /// Remove the limit and the rate of `set`
+    #[command(after_help = super::help::QUEUE)]
+    Unset {
+        /// Name of the queue
+        queue: String,
+    },
+    /// Start the jobs of a paused queue again
     #[command(after_help = super::help::QUEUE)]
     Resume {
         /// Name of the queue
@@ -80,53 +92,127 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Outcome 
             return Err(Failure::usage("the limit must be 1 or more").with_hint(hint));
         }
         QueueCommand::Set { queue, limit, rate, replace } => {
-            let previous = set_by(&client, queue).await?;
             let replaced = match replace {
                 Some(id) => Some(Replaced::find(session, id).await?),
                 None => None,
             };
-            let starts = rate.map(|rate| format!(", {rate}")).unwrap_or_default();
-            let title = format!("queue {queue}: {limit} at once{starts}");
-            let key = replaced.as_ref().map(Replaced::key);
-            let set = set_limit(&client, queue, *limit, *rate, title, key).await;
-            set.map_err(|refused| match replaced {
-                Some(replaced) => replaced.explain(refused),
-                None => refused,
-            })?;
-            if let Some(previous) = previous {
-                client.ask(&cancel_request(&previous, Some("a new limit was set"))).await?;
-            }
+            set(&client, queue, *limit, *rate, replaced).await?;
         }
         QueueCommand::Pause { queue } => {
-            set_limit(&client, queue, 0, None, format!("queue {queue}: paused"), None).await?;
+            if setting_of(&client, queue).await?.is_none_or(|setting| !setting.is_pause()) {
+                submit_setting(&client, queue, 0, None, None).await?;
+            }
         }
         QueueCommand::Resume { queue } => {
-            let Some(job) = set_by(&client, queue).await? else {
-                return Err(Failure::new(Kind::NotFound, format!("queue {queue} is not paused, and has no set limit")));
-            };
-            client.ask(&cancel_request(&job, Some("flockwork queue resume"))).await?;
+            if !cancel_settings(&client, queue, Setting::is_pause, "flockwork queue resume").await? {
+                note(&format!("queue {queue} is not paused; `flockwork queue unset {queue}` removes a limit"));
+            }
+        }
+        QueueCommand::Unset { queue } => {
+            if setting_of(&client, queue).await?.is_some_and(|setting| setting.is_pause()) {
+                return Err(Failure::new(Kind::Refused, format!("queue {queue} is paused"))
+                    .with_hint(format!("`flockwork queue resume {queue}` first")));
+            }
+            if !cancel_settings(&client, queue, |setting| !setting.is_pause(), "flockwork queue unset").await? {
+                note(&format!("queue {queue} has no set limit"));
+            }
         }
     }
     Ok(exit::SUCCESS)
 }
 
-/// Returns the job that sets the limit of the queue, if there is one.
-async fn set_by(client: &Client, queue: &str) -> Result<Option<String>, Failure> {
-    let Queues { queues } = client.read(&Request::get("/v1/queues")).await?;
-    Ok(queues.into_iter().find(|other| other.name == queue).and_then(|queue| queue.set_by))
+/// The limit or pause that counts for a queue.
+#[derive(Debug)]
+struct Setting {
+    /// The id of its record.
+    id: String,
+    limit: u32,
+    rate: Option<Rate>,
 }
 
-/// Submits the job that sets the limit. Only one job can have the idempotency key `key`.
-async fn set_limit(
+impl Setting {
+    fn is_pause(&self) -> bool {
+        self.limit == 0
+    }
+}
+
+async fn setting_of(client: &Client, queue: &str) -> Result<Option<Setting>, Failure> {
+    let Queues { queues } = client.read(&Request::get("/v1/queues")).await?;
+    let queue = queues.into_iter().find(|other| other.name == queue);
+    Ok(queue.and_then(|Queue { set_by, limit, rate, .. }| Some(Setting { id: set_by?, limit, rate })))
+}
+
+async fn set(
+    client: &Client,
+    queue: &str,
+    limit: u32,
+    rate: Option<Rate>,
+    replaced: Option<Replaced>,
+) -> Result<(), Failure> {
+    let previous = setting_of(client, queue).await?;
+    if replaced.is_none() && previous.as_ref().is_some_and(|setting| (setting.limit, setting.rate) == (limit, rate)) {
+        return Ok(());
+    }
+    let pause = previous.as_ref().filter(|setting| setting.is_pause());
+    if let Some(pause) = pause {
+        let record: Job = client.read(&Request::get(format!("/v1/jobs/{}", pause.id))).await?;
+        if record.spec["priority"] != PAUSE_PRIORITY {
+            submit_setting(client, queue, 0, None, None).await?;
+        }
+    }
+    let submitted = submit_setting(client, queue, limit, rate, replaced.as_ref().map(Replaced::key)).await;
+    submitted.map_err(|refused| match replaced {
+        Some(replaced) => replaced.explain(refused),
+        None => refused,
+    })?;
+    if pause.is_some() {
+        // So `set_by` changes for the next `--replace`. And an owner of version 0.2.0 follows the newest setting.
+        submit_setting(client, queue, 0, None, None).await?;
+        note(&format!("queue {queue} stays paused: the limit counts after `flockwork queue resume {queue}`"));
+    }
+    if let Some(previous) = previous {
+        client.ask(&cancel_request(&previous.id, Some("a new limit was set"))).await?;
+        if let Some(dropped) = previous.rate.filter(|_| rate.is_none()) {
+            note(&format!("queue {queue} no longer has the rate {dropped}: --rate sets one"));
+        }
+    }
+    Ok(())
+}
+
+/// Cancels the setting that counts, and those below it, as long as `is_meant` accepts them. Returns whether there was one.
+async fn cancel_settings(
+    client: &Client,
+    queue: &str,
+    is_meant: impl Fn(&Setting) -> bool,
+    reason: &str,
+) -> Result<bool, Failure> {
+    let mut last = None;
+    while let Some(setting) = setting_of(client, queue).await?.filter(&is_meant) {
+        // A replica that is out of date can name a cancelled setting again.
+        if last.as_ref() == Some(&setting.id) {
+            break;
+        }
+        client.ask(&cancel_request(&setting.id, Some(reason))).await?;
+        last = Some(setting.id);
+    }
+    Ok(last.is_some())
+}
+
+/// Stores a limit, or a pause for the limit 0. Only one record can have the idempotency key `key`.
+async fn submit_setting(
     client: &Client,
     name: &str,
     limit: u32,
     rate: Option<Rate>,
-    title: String,
     key: Option<String>,
 ) -> Result<(), Failure> {
-    let queue = queue::Queue { name: name.to_owned(), limit, for_all: true, rate };
-    let spec = Spec { command: vec!["true".to_owned()], name: Some(title), queue: Some(queue), ..Spec::default() };
+    let starts = rate.map(|rate| format!(", {rate}")).unwrap_or_default();
+    let (title, priority) = match limit {
+        0 => (format!("queue {name}: paused"), PAUSE_PRIORITY),
+        _ => (format!("queue {name}: {limit} at once{starts}"), 0),
+    };
+    let queue = Some(queue::Queue { name: name.to_owned(), limit, for_all: true, rate });
+    let spec = Spec { command: vec!["true".to_owned()], name: Some(title), queue, priority, ..Spec::default() };
     check(&spec)?;
     let request = Request::post("/v1/jobs", RetrySafety::OnlyIfUnsent).json(&serde_json::to_value(&spec)?);
     let request = match key {

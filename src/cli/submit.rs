@@ -28,6 +28,7 @@ use super::client::{Client, Request, RetrySafety, random_key};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::failures::Failures;
 use super::flow::Flow;
+use super::input_files::Task;
 use super::job_options::{JobOptions, check, read_stdin};
 use super::jobs::{cancel_request, wait_once};
 use super::logs::{LogReader, show_output_with_tags};
@@ -452,7 +453,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
-    let replaced = match &args.replace {
+    let mut replaced = match &args.replace {
         Some(old) if !args.dry_run => Some(Replaced::find(session, old).await?),
         Some(_) | None => None,
     };
@@ -460,7 +461,8 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         args.options.key = Some(old.key());
     }
     let lines = args.arg_file.as_deref().map(read_lines).transpose()?.unwrap_or_default();
-    args.options.store_inputs(session, args.dry_run, &args.command, &lines).await?;
+    let tasks = if args.options.has_inputs_for_tasks() { tasks_of(&args, &lines)? } else { Vec::new() };
+    args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await?;
     let args = &args;
     if let Some(file) = args.file.as_ref().filter(|file| file.ends_with(".toml")) {
         return submit_flow(session, args, file).await;
@@ -486,6 +488,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
                 return Err(Failure::usage("--tasks-per-job needs the tasks of --array or --arg-file"));
             }
             spec.schedule = schedule(args).map(Box::new);
+            if let Some(old) = &mut replaced {
+                old.prepare(&mut spec);
+            }
             check(&spec)?;
             vec![serde_json::to_value(&spec)?]
         }
@@ -555,11 +560,22 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
 }
 
+/// The numbers and inputs of the tasks, from `--array` or from the lines of `--arg-file`.
+fn tasks_of(args: &SubmitArgs, lines: &[String]) -> Result<Vec<Task>, Failure> {
+    let Some(text) = &args.array else { return Ok((1..).zip(lines.iter().cloned()).collect()) };
+    let numbers = Array::of_range(text.split('%').next().unwrap_or_default()).numbers();
+    let numbers = numbers.map_err(|invalid| Failure::usage(format!("--array: {}", invalid.message)))?;
+    Ok(numbers.into_iter().map(|number| (number, number.to_string())).collect())
+}
+
 /// Waits until the arrays have ended, and reports how. `code` is the exit code if all of them succeed.
 async fn report_arrays(client: &Client, arrays: &[String], mut code: u8) -> Outcome {
     for id in arrays {
         let (job, _) = wait_for_array(client, id, None).await?;
         note(&format!("{} {}: {}", short_id(id), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
+        if job.state == JobState::Succeeded && job.spec.get("files_out").is_some() {
+            super::fetch::show_notes_of_tasks(client, id).await;
+        }
         if job.state != JobState::Succeeded {
             Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;
             code = job.exit_code_for_shell();

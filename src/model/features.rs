@@ -50,6 +50,18 @@ const FEATURES: &[Feature] = &[
         is_used: |spec| spec.user.as_deref() == Some(ISOLATED_USER),
         leave_out: None,
     },
+    Feature {
+        level: 2,
+        name: "after in a schedule",
+        is_used: |spec| spec.schedule.is_some() && !spec.after.is_empty(),
+        leave_out: None,
+    },
+    Feature {
+        level: 2,
+        name: "a cron pattern whose two day fields must both match",
+        is_used: |spec| spec.schedule.as_ref().is_some_and(|schedule| schedule.needs_both_days()),
+        leave_out: None,
+    },
     Feature { level: 2, name: "`.` in files_in", is_used: fills_working_directory, leave_out: None },
     Feature {
         level: 2,
@@ -88,6 +100,19 @@ pub fn require_content(content: &super::file::FileContent, view: &ClusterView) -
     let refusal =
         |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "links, empty directories and modes") };
     old.map(refusal).map_or(Ok(()), Err)
+}
+
+/// The lowest feature level of nodes that know a [`ScheduleAction`](super::schedule::ScheduleAction).
+pub const SCHEDULE_ACTIONS_LEVEL: u16 = 2;
+
+/// Checks that all live members can trigger and retire schedules.
+///
+/// # Errors
+/// A live member cannot. The message names the member and its version.
+pub fn require_schedule_actions(view: &ClusterView) -> Result<(), RequestError> {
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "this request for a schedule") };
+    live.find(|info| info.feature_level < SCHEDULE_ACTIONS_LEVEL).map(refusal).map_or(Ok(()), Err)
 }
 
 fn fills_working_directory(spec: &Spec) -> bool {

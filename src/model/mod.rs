@@ -15,6 +15,7 @@ pub mod gpu;
 pub mod id;
 pub mod invite;
 pub mod job;
+pub mod kind;
 pub mod member;
 pub mod output_order;
 pub mod packed;

@@ -34,7 +34,8 @@ pub struct Queue {
     #[schema(example = 5)]
     pub limit: u32,
     /// If `true`, this job never runs. Until it is cancelled, its limit replaces the limits of all other jobs in the
-    /// queue. A limit of 0 pauses the queue.
+    /// queue. A limit of 0 pauses the queue. Of several such jobs, the newest one with the highest `priority` counts. Lists
+    /// of jobs leave them out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub for_all: bool,
     /// How many jobs of the queue may start within a time, such as `10/1m`. Allowed only with `for_all`.

@@ -14,6 +14,7 @@ use super::id::{JobIdPrefix, NodeId, ObjectId};
 use super::job::{Job, JobState, Submission, Version};
 use super::member::{MemberState, PartitionSet, Status};
 use super::queue::QueueStatus;
+use super::schedule::ScheduleAction;
 use super::spec::{InvalidField, Spec};
 use super::time::Timestamp;
 use super::wire::{
@@ -81,6 +82,13 @@ pub enum Request {
         job: JobIdPrefix,
         /// Whether the schedule is paused from now on.
         is_paused: bool,
+    },
+    /// Trigger or retire a schedule. The answer is [`Response::Job`], with the new run or the changed schedule.
+    Schedule {
+        /// The id of the schedule.
+        job: JobIdPrefix,
+        /// What to do.
+        action: ScheduleAction,
     },
     /// Explain why a job runs or does not run. The answer is [`Response::Explanation`].
     Explain(JobIdPrefix),
@@ -229,6 +237,7 @@ impl Request {
             | Self::Job(_)
             | Self::Cancel { .. }
             | Self::Pause { .. }
+            | Self::Schedule { .. }
             | Self::Explain(_)
             | Self::List { .. }
             | Self::NodeImpact(_)

@@ -54,7 +54,7 @@ pub enum Overlap {
     /// No new run begins.
     #[default]
     Skip,
-    /// The earlier run is cancelled, and the new one begins.
+    /// The earlier run is cancelled. The new one begins when it has ended.
     Replace,
     /// Both run.
     Allow,
@@ -67,10 +67,25 @@ pub enum Missed {
     /// The last missed run begins.
     #[default]
     Last,
-    /// All missed runs begin, at most 1,000.
+    /// All missed runs begin, at most 1,000. Unless overlaps are allowed, they run one after the other.
     All,
     /// No missed run begins.
     None,
+}
+
+/// What a client can ask of a schedule, besides a pause.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScheduleAction {
+    /// Begin a run now.
+    Trigger {
+        /// The time of the request. A repeated request has the same one, and finds its run.
+        at: Timestamp,
+    },
+    /// Begin no further run, and end when the runs have ended.
+    Retire {
+        /// The reason, as text for users.
+        reason: String,
+    },
 }
 
 /// The planned times of a valid [`Schedule`].
@@ -83,6 +98,14 @@ pub enum Times {
 }
 
 impl Schedule {
+    /// Whether a day must match both day fields of the pattern. As in cronie, this is so if one of them begins with `*`,
+    /// as in `0 9 1-7 * */7`. If one of them is only `*`, the rule makes no difference, and the result is `false`.
+    pub(super) fn needs_both_days(&self) -> bool {
+        let fields: Vec<&str> = self.cron.as_deref().unwrap_or_default().split_whitespace().collect();
+        let [_, _, day, _, weekday] = fields[..] else { return false };
+        [day, weekday].iter().any(|field| field.starts_with('*')) && day != "*" && weekday != "*"
+    }
+
     /// Returns the planned times of a schedule that was submitted at `start`.
     ///
     /// # Errors
@@ -97,7 +120,11 @@ impl Schedule {
                 })?;
                 // A fixed time runs once on the day when the clocks change, as people expect of a nightly job.
                 let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-                let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(pattern);
+                let cron = parser
+                    .fixed_time_rule(FixedTimeRule::NoWildcard)
+                    .dom_and_dow(self.needs_both_days())
+                    .build()
+                    .parse(pattern);
                 let cron = cron.map_err(|error| {
                     let message = "is no cron pattern with minute, hour, day of month, month and day of week";
                     wrong("cron", format!("`{pattern}` {message}: {error}"))
@@ -134,6 +161,7 @@ impl Times {
     /// Returns the first planned time after `time`, or `None` if the pattern never matches again.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         match self {
+            Self::Cron(cron, _) if lacks_common_day(&cron.pattern) => None,
             Self::Cron(cron, zone) => {
                 let next = cron.find_next_occurrence(&zoned(time, zone)?, false).ok()?;
                 u64::try_from(next.timestamp().as_millisecond()).ok().map(Timestamp)
@@ -149,6 +177,7 @@ impl Times {
     /// Returns the last planned time at or before `time`, or `None` if there is none.
     pub fn last_until(&self, time: Timestamp) -> Option<Timestamp> {
         match self {
+            Self::Cron(cron, _) if lacks_common_day(&cron.pattern) => None,
             Self::Cron(cron, zone) => {
                 let last = cron.find_previous_occurrence(&zoned(time, zone)?, true).ok()?;
                 u64::try_from(last.timestamp().as_millisecond()).ok().map(Timestamp)
@@ -182,26 +211,35 @@ pub(super) fn validate(spec: &Spec) -> Result<(), InvalidField> {
     if spec.delay.is_some() {
         return Err(InvalidField::new("delay", "is not allowed with a schedule"));
     }
-    if !spec.after.is_empty() {
-        return Err(InvalidField::new("after", "is not allowed with a schedule"));
+    if !spec.files_from.is_empty() {
+        return Err(InvalidField::new("files_from", "is not allowed with a schedule, because the other job expires"));
     }
     match schedule.times(Timestamp(0))? {
         // Such a pattern may match only once in centuries, and the search takes long.
-        Times::Cron(cron, _) if cron.pattern.matches_dom_and_dow() => {
+        Times::Cron(..)
+            if schedule.cron.as_ref().is_some_and(|pattern| {
+                pattern.split_whitespace().nth(4).is_some_and(|weekday| weekday.starts_with('+'))
+            }) =>
+        {
             Err(InvalidField::new("schedule.cron", "must not contain `+`"))
         }
-        Times::Cron(cron, _) if !has_day(&cron.pattern) => {
+        Times::Cron(cron, _) if cron.pattern.is_dow_wildcard() && !has_day(&cron.pattern) => {
             Err(InvalidField::new("schedule.cron", "has no day that exists"))
         }
         Times::Cron(..) | Times::Every(..) => Ok(()),
     }
 }
 
+/// Whether both day fields must match, and the day of the month does not exist. Version 0.2.0 stored such patterns.
+fn lacks_common_day(pattern: &CronPattern) -> bool {
+    pattern.matches_dom_and_dow() && !has_day(pattern)
+}
+
 /// Whether a month of the pattern has one of its days. A search in the calendar would need milliseconds to find none.
 fn has_day(pattern: &CronPattern) -> bool {
     let first = pattern.days.values().into_iter().chain(pattern.days.get_set_values(NEAREST_WEEKDAY)).min();
     // Without a number, the day of the month is `L`, which every month has.
-    let Some(first) = first.filter(|_| pattern.is_dow_wildcard()) else { return true };
+    let Some(first) = first else { return true };
     pattern.months.values().into_iter().any(|month| match month {
         2 => first <= 29,
         4 | 6 | 9 | 11 => first <= 30,
@@ -211,7 +249,7 @@ fn has_day(pattern: &CronPattern) -> bool {
 
 /// Returns the spec of the run that is planned for `at`. The environment has this time, too.
 pub fn run_spec(schedule: &Spec, at: Timestamp) -> Spec {
-    let mut spec = Spec { schedule: None, key: None, ..schedule.clone() };
+    let mut spec = Spec { schedule: None, key: None, after: Vec::new(), ..schedule.clone() };
     spec.env.insert("FLOCKWORK_PLANNED_AT".to_owned(), at.to_string());
     spec
 }
@@ -245,6 +283,16 @@ mod tests {
         assert_eq!(following(&nightly, "2027-03-27T20:00:00Z", 3), march, "2:30 does not exist, so it runs at 3:00");
         let october = ["2027-10-31T00:30", "2027-10-31T13:30", "2027-11-01T01:30"];
         assert_eq!(following(&nightly, "2027-10-30T20:00:00Z", 3), october, "2:30 exists twice");
+    }
+
+    #[test]
+    fn day_field_with_a_star_joins_both_day_fields() {
+        let next = |pattern| following(&cron(pattern, "UTC"), "2027-01-01T12:00:00Z", 2);
+        assert_eq!(next("0 9 1-7 * */7"), ["2027-01-03T09:00", "2027-02-07T09:00"], "the first Sundays");
+        assert_eq!(next("0 9 */2 * 1"), ["2027-01-11T09:00", "2027-01-25T09:00"], "Mondays with an odd date");
+        assert_eq!(next("0 9 2 * 1"), ["2027-01-02T09:00", "2027-01-04T09:00"], "the second day, or Mondays");
+        assert_eq!(next("0 9 */2 * *"), ["2027-01-03T09:00", "2027-01-05T09:00"]);
+        assert!(!cron("0 9 30 2 */7", "UTC").times(Timestamp(0)).unwrap().recurs());
     }
 
     #[test]

@@ -22,6 +22,7 @@ use crate::model::request::{
     Request, RequestError, Response, SubmitOutcome, Submitted,
 };
 use crate::model::roster::Permission;
+use crate::model::schedule::ScheduleAction;
 use crate::model::time::Timestamp;
 use crate::model::wire::{LogChunk, LogRequest};
 use crate::protocol::membership::MembershipReport;
@@ -201,6 +202,18 @@ impl Handle {
     /// As [`job`](Self::job). Also if the job is no schedule.
     pub async fn pause(&self, prefix: JobIdPrefix, is_paused: bool) -> Result<JobSnapshot, RequestError> {
         self.ask_about_job(Request::Pause { job: prefix, is_paused }).await
+    }
+
+    /// Triggers or retires a schedule. Returns the new run, or the changed schedule.
+    ///
+    /// # Errors
+    /// As [`pause`](Self::pause). Also if the schedule may begin no run now.
+    pub async fn act_on_schedule(
+        &self,
+        prefix: JobIdPrefix,
+        action: ScheduleAction,
+    ) -> Result<JobSnapshot, RequestError> {
+        self.ask_about_job(Request::Schedule { job: prefix, action }).await
     }
 
     /// Explains why the job runs or does not run.

@@ -102,9 +102,11 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
             let outcomes = vec![SubmitOutcome::NotOwner; jobs.len()];
             (Part::Jobs((0..jobs.len()).collect()), SUBMIT_TIMEOUT, Some(Response::Submitted(outcomes)))
         }
-        Request::Job(job) | Request::Cancel { job, .. } | Request::Pause { job, .. } | Request::Explain(job) => {
-            owner(job.low)
-        }
+        Request::Job(job)
+        | Request::Cancel { job, .. }
+        | Request::Pause { job, .. }
+        | Request::Schedule { job, .. }
+        | Request::Explain(job) => owner(job.low),
         Request::Watch { job, .. } => owner(*job),
         // One owner has all tasks of an array.
         Request::List { filter: JobFilter { array: Some(array), .. }, .. } => owner(*array),
@@ -406,6 +408,7 @@ impl ClientRequests {
             | Request::Watch { .. }
             | Request::Cancel { .. }
             | Request::Pause { .. }
+            | Request::Schedule { .. }
             | Request::Explain(_)
             | Request::Copy(_)
             | Request::Events { .. } => request.patience(),

@@ -68,7 +68,7 @@ pub fn pending_reason(
     if record.is_paused() {
         return because(WaitingFor::Time, "paused until it is resumed".to_owned());
     }
-    if let Some(next) = record.next_runs(now, 1).first() {
+    if let Some(next) = record.next_runs(now, 1).first().filter(|_| !waits_for_jobs(record)) {
         return because(WaitingFor::Time, format!("the next run begins at {next}"));
     }
     if let Some(field) = record.submission.first_unknown() {

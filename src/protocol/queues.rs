@@ -47,8 +47,9 @@ struct Members {
     uncertain: BTreeSet<ObjectId>,
     /// Pending jobs by the time of their submit.
     waiting: BTreeSet<(Timestamp, ObjectId)>,
-    /// The limits and rates for all jobs, by the time of their submit. The last one counts.
-    set_limits: BTreeMap<(Timestamp, ObjectId), (u32, Option<Rate>)>,
+    /// The limits and rates for all jobs, by their priority and the time of their submit. The last one counts. So a pause
+    /// with a higher priority outlasts a new limit.
+    set_limits: BTreeMap<(i32, Timestamp, ObjectId), (u32, Option<Rate>)>,
     /// Each limit that a job names which has not ended, with the number of such jobs.
     limits: BTreeMap<u32, u32>,
     last_fence: u64,
@@ -57,7 +58,7 @@ struct Members {
 impl Members {
     /// The limit for all jobs, and the job that set it.
     fn set_limit(&self) -> Option<(ObjectId, u32)> {
-        self.set_limits.last_key_value().map(|((_, job), (limit, _))| (*job, *limit))
+        self.set_limits.last_key_value().map(|((.., job), (limit, _))| (*job, *limit))
     }
 
     /// How many jobs may start within a time.
@@ -123,6 +124,10 @@ impl Members {
     }
 }
 
+fn order_of_setting(record: &Job) -> (i32, Timestamp, ObjectId) {
+    (record.spec().priority, record.submission.submitted_at, record.id)
+}
+
 fn live_attempts(record: &Job) -> impl Iterator<Item = (Timestamp, Dot)> {
     let live = record.attempts.iter().filter(|(_, attempt)| attempt.is_live());
     live.map(|(dot, attempt)| (attempt.claim.at, *dot))
@@ -140,7 +145,7 @@ impl Queues {
         let state = record.state();
         if queue.for_all {
             if !state.is_terminal() {
-                members.set_limits.insert((record.submission.submitted_at, record.id), (queue.limit, queue.rate));
+                members.set_limits.insert(order_of_setting(record), (queue.limit, queue.rate));
             }
             return;
         }
@@ -173,7 +178,7 @@ impl Queues {
         }
         members.uncertain.remove(&record.id);
         members.waiting.remove(&(record.submission.submitted_at, record.id));
-        members.set_limits.remove(&(record.submission.submitted_at, record.id));
+        members.set_limits.remove(&order_of_setting(record));
         if !queue.for_all
             && !record.state().is_terminal()
             && let Some(count) = members.limits.get_mut(&queue.limit)

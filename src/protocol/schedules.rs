@@ -43,9 +43,43 @@ pub fn due_runs(
     let begin = match schedule.overlap {
         Overlap::Skip if has_unfinished => Vec::new(),
         Overlap::Allow if !only_last => due,
+        Overlap::Skip | Overlap::Replace if schedule.missed == Missed::All => due.into_iter().take(1).collect(),
         Overlap::Skip | Overlap::Replace | Overlap::Allow => last.into_iter().collect(),
     };
     DueRuns { begin, last }
+}
+
+/// What an owner does about the planned times that have passed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ScheduleStep {
+    /// Begin these runs, and leave out the other times.
+    Handle(DueRuns),
+    /// Keep the times until the earlier runs have ended.
+    AwaitRuns,
+    /// Cancel the earlier runs, and keep the times until these runs have ended.
+    StopRuns,
+}
+
+/// Returns what to do about the planned times after `handled_until`, up to `now`. If an earlier run has not ended,
+/// `unfinished_since` is the time at which the runs were last counted. A planned time before it was already waiting then.
+pub(super) fn next_step(
+    schedule: &Schedule,
+    times: &Times,
+    handled_until: Timestamp,
+    now: Timestamp,
+    unfinished_since: Option<Timestamp>,
+) -> ScheduleStep {
+    let due = due_runs(schedule, times, handled_until, now, unfinished_since.is_some());
+    let (Some(since), Some(last)) = (unfinished_since, due.last) else { return ScheduleStep::Handle(due) };
+    let catches_up = schedule.missed == Missed::All;
+    let is_only_new_time =
+        last > since && now.since(last) <= MISSED_AFTER && times.next_after(handled_until) == Some(last);
+    match schedule.overlap {
+        Overlap::Skip if catches_up && !is_only_new_time => ScheduleStep::AwaitRuns,
+        Overlap::Replace if catches_up && last <= since => ScheduleStep::AwaitRuns,
+        Overlap::Replace if !due.begin.is_empty() => ScheduleStep::StopRuns,
+        Overlap::Skip | Overlap::Replace | Overlap::Allow => ScheduleStep::Handle(due),
+    }
 }
 
 /// Returns how far the clock of this node is ahead of the median of all clocks, in milliseconds. `others` contains how
@@ -78,6 +112,24 @@ mod tests {
         assert_eq!(begin(Overlap::Skip, Missed::Last, 100, 131, true), [0; 0]);
         assert_eq!(begin(Overlap::Replace, Missed::Last, 100, 131, true), [130]);
         assert_eq!(begin(Overlap::Allow, Missed::Last, 100, 131, true), [110, 120, 130]);
+    }
+
+    #[test]
+    fn only_missed_times_wait_for_an_unfinished_run() {
+        let step = |overlap, missed, now: u64, since: u64| {
+            let schedule = Schedule { every: Some(Duration::from_secs(10)), overlap, missed, ..Schedule::default() };
+            let [handled, now, since] = [100, now, since].map(Timestamp::from_secs);
+            next_step(&schedule, &schedule.times(Timestamp(0)).unwrap(), handled, now, Some(since))
+        };
+        let skipped = ScheduleStep::Handle(DueRuns { begin: Vec::new(), last: Some(Timestamp::from_secs(110)) });
+        assert_eq!(step(Overlap::Skip, Missed::All, 110, 100), skipped);
+        assert_eq!(step(Overlap::Skip, Missed::Last, 112, 111), skipped);
+        assert_eq!(step(Overlap::Skip, Missed::All, 112, 111), ScheduleStep::AwaitRuns);
+        assert_eq!(step(Overlap::Skip, Missed::All, 400, 100), ScheduleStep::AwaitRuns);
+        assert_eq!(step(Overlap::Replace, Missed::All, 112, 111), ScheduleStep::AwaitRuns);
+        assert_eq!(step(Overlap::Replace, Missed::All, 120, 111), ScheduleStep::StopRuns);
+        assert_eq!(step(Overlap::Replace, Missed::Last, 112, 111), ScheduleStep::StopRuns);
+        assert_eq!(begin(Overlap::Skip, Missed::All, 100, 400, false), [110]);
     }
 
     #[test]

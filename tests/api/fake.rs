@@ -379,6 +379,7 @@ impl State {
                 self.records.get_mut(&id).expect("it was found above").set_paused(dot, is_paused, at);
                 self.find(job).map(Response::Job)
             }
+            Request::Schedule { job, .. } => self.find(job).map(Response::Job),
             Request::Explain(job) => self.explain(job).map(Response::Explanation),
             Request::List { filter, after, limit, .. } => Ok(Response::Jobs(self.list(&filter, after, limit))),
             Request::Copy(job) => {

@@ -83,6 +83,8 @@ async fn everything_that_a_job_left_survives_its_node_and_its_disk() {
     let both = cluster.flockwork(&[via], &["logs", &id]).await;
     assert!(both.code == Some(0) && both.err.contains("problem"), "{}", both.err);
 
+    let job = cluster.job(via, &id).await;
+    assert_eq!((&job["result_bytes"], &job["result_attempt"]), (&json!(6_000_000), &json!(1)));
     let end = cluster.request(via, Method::GET, &format!("/v1/jobs/{id}/result")).header("Range", "bytes=5999990-");
     let end = end.send().await.unwrap();
     assert_eq!(
@@ -290,6 +292,16 @@ async fn each_line_of_find_gets_its_file_or_directory() {
         flockwork fetch last './a/song [live].gz' key.gz; stat -c %a key.gz
         flockwork run --in key -- stat -c %a key";
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "a/song [live].gz\nkey.gz\n600\n600\n");
+}
+
+#[tokio::test]
+async fn numbered_tasks_get_their_files_and_name_missing_outputs() {
+    let cluster = Cluster::of(1).await;
+    let script = "mkdir day=3 day=5; touch day=3/rows day=5/other
+        flockwork submit --array 3,5 --in day={} --out ./day={}/rows --wait -- test -d day={} > /dev/null
+        flockwork fetch last --to copies 2> /dev/null";
+    let run = Desk::at(&cluster).shell(script).await;
+    assert!(run.out == "copies/day=3/rows\n" && run.err.contains(".5: --out `day=5/rows` matched no file"), "{run:?}");
 }
 
 #[tokio::test]

@@ -55,6 +55,7 @@ mod scheduling;
 mod security;
 mod service_manager;
 mod services;
+mod settings;
 mod slurm;
 mod specs;
 mod thousand_jobs;

@@ -276,7 +276,9 @@ fn example_value(word: &str) -> &str {
         "SHELL" => "bash",
         "STATE" => "running",
         "COMMAND" => "run",
-        "$minute $hour $day $month $weekday" => "* * * * *",
+        "$times" => "* * * * *",
+        "$zone" => "UTC",
+        "$@" => "--env=A=b",
         word => word,
     }
 }

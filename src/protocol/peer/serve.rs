@@ -80,9 +80,11 @@ impl Peer {
     fn weight_if_heavy(&self, request: &Request) -> Option<usize> {
         let job = match request {
             Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => return Some(MAX_WEIGHT_PER_STEP),
-            Request::Job(job) | Request::Cancel { job, .. } | Request::Pause { job, .. } | Request::Explain(job) => {
-                self.find(*job).ok()?
-            }
+            Request::Job(job)
+            | Request::Cancel { job, .. }
+            | Request::Pause { job, .. }
+            | Request::Schedule { job, .. }
+            | Request::Explain(job) => self.find(*job).ok()?,
             Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
             Request::Watch { job, .. } => *job,
             Request::Submit { .. } | Request::Events { .. } => {
@@ -114,6 +116,7 @@ impl Peer {
                 self.job_answer(now, job)
             }),
             Request::Pause { job, is_paused } => self.find(job).map(|job| self.pause_schedule(now, job, is_paused)),
+            Request::Schedule { job, action } => self.find(job).map(|job| self.act_on_schedule(now, job, action)),
             Request::Explain(prefix) => self.find(prefix).map(|job| self.explain(now, job)),
             Request::List { filter, after, limit, partitions, accepts_encoded } => {
                 let limit = (limit as usize).min(MAX_LIST_RECORDS);

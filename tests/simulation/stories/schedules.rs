@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use flockwork::model::dependency::{Condition, Dependency};
 use flockwork::model::id::ObjectId;
 use flockwork::model::job::{Job, JobState};
 use flockwork::model::request::{Request, Response};
-use flockwork::model::schedule::{Missed, Overlap, Schedule};
+use flockwork::model::schedule::{Missed, Overlap, Schedule, ScheduleAction};
 use flockwork::model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
@@ -35,6 +36,82 @@ fn planned_seconds(world: &World, schedule: ObjectId) -> Vec<u32> {
 #[track_caller]
 fn assert_complete(times: &[u32], interval: u32) {
     assert!(times.windows(2).all(|pair| pair[1] - pair[0] == interval), "{times:?}");
+}
+
+/// Checks that each run started after the end of the one before.
+#[track_caller]
+fn assert_no_overlap(runs: &[Job]) {
+    let attempts: Vec<_> =
+        runs.iter().flat_map(|run| run.attempts.values()).filter(|run| run.started_at.is_some()).collect();
+    assert!(attempts.len() >= 2, "{} runs have started", attempts.len());
+    for pair in attempts.windows(2) {
+        assert!(!pair[0].is_live() && Some(pair[0].outcome.at) <= pair[1].started_at, "{pair:?}");
+    }
+}
+
+fn act(world: &mut World, job: ObjectId, action: ScheduleAction) -> Result<ObjectId, String> {
+    let request = world.ask(0, Request::Schedule { job: job.into(), action }).unwrap();
+    let Response::Job(answer) = world.answer(request).map_err(|refusal| refusal.message)? else { panic!("no job") };
+    Ok(answer.record.id)
+}
+
+fn trigger(world: &mut World, schedule: ObjectId) -> Result<ObjectId, String> {
+    act(world, schedule, ScheduleAction::Trigger { at: world.local_now(0).wall })
+}
+
+#[test]
+fn all_missed_runs_follow_each_other() {
+    let mut world = cluster_of(Options { skew_ms: 0, ..Options::new(1, 3) });
+    let id = world.submit(0, every(10, 700, Overlap::Skip, Missed::All));
+    world.run_for(SECOND * 5);
+    (0..3).for_each(|node| world.kill(node));
+    world.run_for(SECOND * 100);
+    (0..3).for_each(|node| world.start(node));
+    world.run_for(SECOND * 60);
+    let times = planned_seconds(&world, id);
+    assert!(times.len() >= 15, "{times:?}");
+    assert_complete(&times[..11], 10);
+    assert_no_overlap(&runs(&world, id));
+    world.cancel(0, id).unwrap();
+    world.assert_recovers();
+}
+
+#[test]
+fn triggered_and_planned_runs_keep_the_rule_for_overlaps() {
+    let mut world = cluster_of(Options { skew_ms: 0, ..Options::new(1, 3) });
+    let [skip, replace] =
+        [Overlap::Skip, Overlap::Replace].map(|rule| world.submit(0, every(20, 60_000, rule, Missed::Last)));
+    for schedule in [skip, replace] {
+        trigger(&mut world, schedule).unwrap();
+    }
+    world.run_for(SECOND * 5);
+    assert!(trigger(&mut world, skip).unwrap_err().contains("has not ended"));
+    trigger(&mut world, replace).unwrap();
+    world.run_for(SECOND * 25);
+    assert_eq!([skip, replace].map(|schedule| runs(&world, schedule).len()), [1, 3]);
+    assert_no_overlap(&runs(&world, replace));
+    for id in [skip, replace] {
+        world.cancel(0, id).unwrap();
+    }
+    world.assert_recovers();
+}
+
+#[test]
+fn successor_of_a_retired_schedule_begins_after_its_last_run() {
+    let mut world = cluster_of(Options { skew_ms: 0, ..Options::new(1, 3) });
+    let old = world.submit(0, every(5, 20_000, Overlap::Skip, Missed::Last));
+    world.run_for(SECOND * 7);
+    let after = vec![Dependency { job: old, condition: Condition::Ended }];
+    let new = world.submit(0, Spec { after, ..every(2, 100, Overlap::Skip, Missed::All) });
+    act(&mut world, old, ScheduleAction::Retire { reason: "replaced".into() }).unwrap();
+    world.wait_for(old, JobState::Cancelled);
+    world.run_for(SECOND * 5);
+    let (of_old, of_new) = (runs(&world, old), runs(&world, new));
+    assert_eq!(of_old.iter().map(Job::state).collect::<Vec<_>>(), [JobState::Succeeded]);
+    assert!((2..=3).contains(&of_new.len()), "{} runs", of_new.len());
+    assert_no_overlap(&[of_old, of_new].concat());
+    world.cancel(0, new).unwrap();
+    world.assert_recovers();
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -138,8 +138,21 @@ impl JobInputs {
 /// Creates a directory and those above it, with the usual mode.
 fn create_directories(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.is_dir()).collect();
-    fs::create_dir_all(path)?;
-    missing.into_iter().try_for_each(|path| fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE)))
+    let mut is_masked = None;
+    for path in missing.into_iter().rev() {
+        match fs::DirBuilder::new().mode(DIRECTORY_MODE).create(path) {
+            // Another input of the job was faster.
+            Err(_) if path.is_dir() => continue,
+            created => created?,
+        }
+        // The umask of the node must not change the mode. Each call walks the whole path, so the first directory decides.
+        let has_other_mode =
+            || !fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o777 == DIRECTORY_MODE);
+        if *is_masked.get_or_insert_with(has_other_mode) {
+            fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
