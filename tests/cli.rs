@@ -11,6 +11,8 @@
 mod many;
 #[path = "cli/terminal.rs"]
 mod terminal;
+#[path = "cli/text.rs"]
+mod text;
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;

@@ -35,8 +35,9 @@ use serde::{Deserialize, Serialize};
 
 use super::failure::Failure;
 use super::login::Login;
-use super::render::OutputForm;
+use super::render::{OutputForm, note};
 use super::state::{StateFolder, user_folder};
+use super::text::{self, one_line};
 
 /// The settings file.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -201,17 +202,21 @@ impl<'a> Sources<'a> {
 
 fn read_file(path: &Path) -> Result<SettingsFile, Failure> {
     let wrong = |why: String| Failure::usage(format!("cannot use the settings file {}: {why}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+    let file = std::fs::File::open(path).map_err(|error| wrong(error.to_string()))?;
+    let text = text::read_from(&path.to_string_lossy(), file, text::SMALL)?.text()?;
     toml::from_str(&text).map_err(|error| wrong(one_line(&error.to_string())))
 }
 
-/// Shortens an error of the TOML parser to one line. The parser shows the source text on several lines.
-fn one_line(text: &str) -> String {
-    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    match (lines.first(), lines.last()) {
-        (Some(first), Some(last)) if lines.len() > 1 => format!("{}: {last}", first.trim_start_matches("TOML parse ")),
-        _ => lines.concat(),
+/// Replaces `~` at the beginning of a path by the home directory. No shell does this in a file, or after `=`.
+///
+/// Version 0.2.0 created a directory with the name `~`. If the path exists in this sense, it stays.
+pub(crate) fn with_home(path: PathBuf) -> PathBuf {
+    let (Ok(rest), Some(home)) = (path.strip_prefix("~"), std::env::home_dir()) else { return path };
+    if path.exists() {
+        note(&format!("warning: {} is used below the current directory, because it exists there", path.display()));
+        return path;
     }
+    home.join(rest)
 }
 
 /// Returns the timings of `profile`, changed by those of the settings file.

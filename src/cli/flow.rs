@@ -3,10 +3,11 @@
 //! The nodes know no flows. Each step becomes a job that waits for others, as with `--after`. The command submits the
 //! steps in an order in which each job exists before another one names it.
 
+mod shell_line;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork::model::dependency::Condition;
-use flockwork::model::spec::Spec;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -14,7 +15,10 @@ use super::Session;
 use super::client::{Client, Request, RetrySafety};
 use super::failure::Failure;
 use super::job_options::JobOptions;
+use super::spec_file::check_spec;
 use super::submit::{accepted, submit_all};
+use super::text::one_line;
+use super::warnings::has_shell_characters;
 
 /// The steps of a flow in the order of their submit. No step depends on a later one.
 #[derive(Debug)]
@@ -55,7 +59,7 @@ impl Flow {
             Failure::usage(format!("{file}: {why}"))
                 .with_hint("a step looks like this: [steps.report] run = \"./report\" after = [\"train\"]")
         };
-        let flow: FlowFile = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
+        let flow: FlowFile = toml::from_str(text).map_err(|error| wrong(one_line(&error.to_string())))?;
         let base = serde_json::to_value(options.spec(Vec::new())?.without_submitter_context())?;
         let mut steps = BTreeMap::new();
         for (name, mut fields) in flow.steps {
@@ -63,6 +67,11 @@ impl Flow {
             if let Some(run) = fields.remove("run") {
                 if fields.contains_key("command") {
                     return Err(wrong("`run` and `command` exclude each other".to_owned()));
+                }
+                let mut run: String = serde_json::from_value(run).map_err(|error| wrong(format!("run: {error}")))?;
+                let lines = fields.get("array").and_then(|array| array["lines"].as_array());
+                if lines.into_iter().flatten().filter_map(Value::as_str).any(has_shell_characters) {
+                    run = shell_line::with_variable(&run).map_err(|why| wrong(format!("run: {why}")))?;
                 }
                 fields.insert("command".to_owned(), json!(["sh", "-c", run]));
             }
@@ -90,8 +99,7 @@ impl Flow {
                 }
                 all.extend(fields);
             }
-            let read: Spec = serde_json::from_value(spec.clone()).map_err(|error| wrong(error.to_string()))?;
-            read.validate().map_err(|invalid| wrong(invalid.to_string()))?;
+            check_spec(&spec).map_err(wrong)?;
             steps.insert(name.clone(), Step { name, spec, after, files_from });
         }
         in_order(steps).map(|steps| Self { steps }).map_err(wrong)

@@ -1,7 +1,6 @@
 //! Commands that admit machines to a cluster and remove them for ever: `invite` and `revoke`. Also reads the invite of
 //! a node that joins.
 
-use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -128,9 +127,7 @@ pub(crate) fn hide_from_arguments() -> Result<(), Failure> {
         None => return Err(Failure::usage("--join needs an invite")),
     };
     if invite == "-" {
-        invite.clear();
-        let read = std::io::stdin().read_to_string(&mut invite);
-        read.map_err(|error| Failure::usage(format!("--join -: cannot read standard input: {error}")))?;
+        invite = super::text::read("-", super::text::SMALL)?.text()?;
     }
     let program = std::env::current_exe();
     let program =

@@ -5,7 +5,6 @@
 //!   of a stopped node never gets it.
 
 use std::collections::BTreeSet;
-use std::io::Read;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -66,12 +65,7 @@ pub(crate) struct LoginArgs {
 pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
     let text = match &args.token {
         Some(text) if text != "-" => text.clone(),
-        _ => {
-            let mut text = String::new();
-            let read = std::io::stdin().read_to_string(&mut text);
-            read.map_err(|error| Failure::usage(format!("cannot read the token from standard input: {error}")))?;
-            text
-        }
+        _ => super::text::read("-", super::text::SMALL)?.text()?,
     };
     let mut token: Token = text.parse().map_err(|error| Failure::usage(format!("{error}")))?;
     if token.addresses.is_empty() {

@@ -57,13 +57,16 @@ mod services;
 mod show_config;
 mod signals;
 mod slurm;
+mod spec_file;
 mod state;
 mod status;
 mod submit;
 mod submit_context;
+mod text;
 mod traces;
 mod trigger;
 mod waiting;
+mod warnings;
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;

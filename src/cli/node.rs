@@ -181,7 +181,9 @@ impl NodePlan {
         let was_typed = matches.value_source("insecure") != Some(clap::parser::ValueSource::DefaultValue);
         let plan = Self {
             name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
-            data_dir: sources.settle("data_dir", flags.data_dir, file.data_dir, data_dir.unwrap_or_default()),
+            data_dir: sources
+                .settle("data_dir", flags.data_dir, file.data_dir, data_dir.unwrap_or_default())
+                .map(super::config::with_home),
             own_hosts: [&listen, &http].map(|setting| host_in(&setting.value).to_owned()),
             listen: address("listen", listen)?,
             http: address("http", http)?,
@@ -228,6 +230,8 @@ impl NodePlan {
             insecure: sources.settle("insecure", insecure.filter(|_| was_typed), file.insecure, false),
         };
         plan.check()?;
+        super::warnings::of_memory("memory", plan.memory.value.unwrap_or_default());
+        super::warnings::of_memory("log_limit", plan.log_limit.value);
         Ok(plan)
     }
 

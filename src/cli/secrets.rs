@@ -1,9 +1,8 @@
 //! `flockwork secret` sets, lists and removes values that jobs get as environment variables.
 
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 
 use clap::Subcommand;
-use flockwork::model::roster::MAX_SECRET_BYTES;
 use flockwork::model::time::Timestamp;
 use serde::Deserialize;
 use serde_json::json;
@@ -80,8 +79,7 @@ fn read_value(name: &str) -> Result<String, Failure> {
         terminal.write_str(&format!("value of {}: ", printable(name))).map_err(unreadable)?;
         return terminal.read_secure_line().map_err(unreadable);
     }
-    let mut value = String::new();
-    std::io::stdin().take(MAX_SECRET_BYTES as u64 + 2).read_to_string(&mut value).map_err(unreadable)?;
+    let mut value = super::text::read("-", super::text::SMALL)?.exact_text()?;
     if let Some(line) = value.strip_suffix('\n') {
         value.truncate(line.strip_suffix('\r').unwrap_or(line).len());
     }

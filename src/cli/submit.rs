@@ -7,12 +7,12 @@
 mod line_jobs;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, IsTerminal, Read};
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use flockwork::model::array::{Array, MAX_TASKS, fill_text, task_spec};
+use flockwork::model::array::{Array, MAX_TASKS, fill_text, range_text, task_spec};
 use flockwork::model::id::ObjectId;
 use flockwork::model::job::JobState;
 use flockwork::model::schedule::{Missed, Overlap, Schedule};
@@ -37,7 +37,9 @@ use super::own_input;
 use super::process::quoted;
 use super::render::{OutputForm, add_bar, note, now, printable, short_id};
 use super::replace::Replaced;
+use super::spec_file::{self, SpecFile};
 use super::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
+use super::{text, warnings};
 
 /// The maximum number of jobs in one request. With so many, the cost of the request itself does not matter.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
@@ -47,6 +49,9 @@ const MAX_BYTES_PER_REQUEST: usize = 4 << 20;
 
 /// The space for the names of an array's fields in a spec, in bytes.
 const ARRAY_BYTES: usize = 128;
+
+/// The space that a gap in the numbers of lines takes in the range of an array, in bytes.
+const GAP_BYTES: usize = 22;
 
 /// How long a task of `run --each-node` waits for its node by default.
 const EACH_NODE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,7 +96,7 @@ pub(crate) struct SubmitArgs {
     #[command(flatten)]
     options: JobOptions,
     /// Submit the specs in this file (- for standard input): a JSON object, an array, or one object per line. A file
-    /// that ends with .toml is a flow of steps that start after each other. Job options apply to all fields that a spec
+    /// in TOML is a flow of steps that start after each other. Job options apply to all fields that a spec
     /// does not set
     #[arg(short = 'f', long, value_name = "FILE|-", conflicts_with_all = ["command", "arg_file"])]
     file: Option<String>,
@@ -160,6 +165,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
     let spec = args.options.spec(args.command.clone())?;
     check(&spec)?;
+    warnings::of_spec(&spec);
     if args.each_node {
         return run_on_each_node(session, spec).await;
     }
@@ -461,14 +467,18 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         args.options.key = Some(old.key());
     }
     let lines = args.arg_file.as_deref().map(read_lines).transpose()?.unwrap_or_default();
+    if args.arg_file.is_some() && lines.iter().all(|line| line.trim().is_empty()) {
+        note("nothing to submit: the input is empty");
+        return Ok(exit::SUCCESS);
+    }
     let tasks = if args.options.has_inputs_for_tasks() { tasks_of(&args, &lines)? } else { Vec::new() };
     args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await?;
     let args = &args;
-    if let Some(file) = args.file.as_ref().filter(|file| file.ends_with(".toml")) {
-        return submit_flow(session, args, file).await;
-    }
     let specs = match (&args.file, &args.arg_file) {
-        (Some(file), _) => specs_of_file(args, file)?,
+        (Some(file), _) => match spec_file::read(file)? {
+            SpecFile::Flow(flow) => return submit_flow(session, args, text::name_of(file), &flow).await,
+            SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs)?,
+        },
         (None, Some(_)) => specs_of_lines(session, args, lines).await?,
         (None, None) => {
             let mut spec = with_limits(args, args.options.spec(args.command.clone())?);
@@ -492,6 +502,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
                 old.prepare(&mut spec);
             }
             check(&spec)?;
+            warnings::of_spec(&spec);
             vec![serde_json::to_value(&spec)?]
         }
     };
@@ -562,7 +573,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
 
 /// The numbers and inputs of the tasks, from `--array` or from the lines of `--arg-file`.
 fn tasks_of(args: &SubmitArgs, lines: &[String]) -> Result<Vec<Task>, Failure> {
-    let Some(text) = &args.array else { return Ok((1..).zip(lines.iter().cloned()).collect()) };
+    let Some(text) = &args.array else { return Ok(numbered(lines.to_vec()).collect()) };
     let numbers = Array::of_range(text.split('%').next().unwrap_or_default()).numbers();
     let numbers = numbers.map_err(|invalid| Failure::usage(format!("--array: {}", invalid.message)))?;
     Ok(numbers.into_iter().map(|number| (number, number.to_string())).collect())
@@ -618,11 +629,8 @@ async fn report_many(
 }
 
 /// Submits the steps of a flow, and prints the id and the name of each.
-async fn submit_flow(session: &Session, args: &SubmitArgs, file: &str) -> Outcome {
-    let mut text = String::new();
-    let unreadable = |error| Failure::usage(format!("cannot read {file}: {error}"));
-    open(file)?.read_to_string(&mut text).map_err(unreadable)?;
-    let flow = Flow::read(file, &text, &args.options)?;
+async fn submit_flow(session: &Session, args: &SubmitArgs, file: &str, text: &str) -> Outcome {
+    let flow = Flow::read(file, text, &args.options)?;
     if args.dry_run {
         return dry_run(session, &flow.specs());
     }
@@ -848,27 +856,17 @@ fn batches(specs: Vec<Value>) -> Vec<Vec<Value>> {
 }
 
 /// Reads the specs of a JSON file. Fields that a spec does not set come from the options.
-fn specs_of_file(args: &SubmitArgs, file: &str) -> Result<Vec<Value>, Failure> {
+fn specs_of_file(args: &SubmitArgs, file: &str, text: &str) -> Result<Vec<Value>, Failure> {
     let wrong = |place: &str, why: &dyn std::fmt::Display| {
-        Failure::usage(format!("{file}{place}: {why}"))
+        Failure::usage(format!("{file}, {place}{why}"))
             .with_hint("`flockwork submit --dry-run -- CMD` prints a spec; write one per line, or an array")
     };
-    let mut text = String::new();
-    open(file)?.read_to_string(&mut text).map_err(|error| wrong("", &error))?;
-    let documents: Vec<Value> = match serde_json::from_str::<Value>(&text) {
-        Ok(Value::Array(specs)) => specs,
-        Ok(spec) => vec![spec],
-        Err(_) => {
-            let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-            let parse = |(at, line)| serde_json::from_str(line).map_err(|e| wrong(&format!(", line {}", at + 1), &e));
-            lines.map(parse).collect::<Result<_, _>>()?
-        }
-    };
+    let documents = spec_file::documents(text).map_err(|error| wrong("", &error))?;
     // A job from a file must not depend on the directory and the environment in which it is submitted.
     let base = serde_json::to_value(args.options.spec(Vec::new())?.without_submitter_context())?;
     let mut specs = Vec::with_capacity(documents.len());
-    for (at, document) in documents.into_iter().enumerate() {
-        let place = format!(", spec {}", at + 1);
+    for (at, (line, document)) in documents.into_iter().enumerate() {
+        let place = format!("line {line}, spec {}: ", at + 1);
         let Value::Object(fields) = document else {
             return Err(wrong(&place, &"not an object such as {\"command\": [\"echo\", \"hi\"]}"));
         };
@@ -880,8 +878,7 @@ fn specs_of_file(args: &SubmitArgs, file: &str) -> Result<Vec<Value>, Failure> {
                 all.insert("key".to_owned(), Value::String(format!("{key}/{}", at + 1)));
             }
         }
-        let read: Spec = serde_json::from_value(spec.clone()).map_err(|error| wrong(&place, &error))?;
-        read.validate().map_err(|invalid| wrong(&place, &invalid))?;
+        spec_file::check_spec(&spec).map_err(|error| wrong(&place, &error))?;
         specs.push(spec);
     }
     Ok(specs)
@@ -893,8 +890,12 @@ fn with_limits(args: &SubmitArgs, spec: Spec) -> Spec {
 }
 
 fn read_lines(file: &str) -> Result<Vec<String>, Failure> {
-    let lines = BufReader::new(open(file)?).lines().enumerate();
-    lines.map(|(at, line)| line.map_err(|error| Failure::usage(format!("{file}, line {}: {error}", at + 1)))).collect()
+    Ok(text::read(file, text::LIST)?.text()?.lines().map(str::to_owned).collect())
+}
+
+/// The lines that are not blank, with their numbers in the file. A blank line would turn `rm -r work/{}` into `rm -r work/`.
+fn numbered(lines: Vec<String>) -> impl Iterator<Item = Task> {
+    (1..).zip(lines).filter(|(_, line)| !line.trim().is_empty())
 }
 
 /// Creates an array with a task for each line of a file. If the lines do not fit into one array, creates several.
@@ -905,6 +906,8 @@ async fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>
     let mut options = args.options.clone();
     let input_of_each = options.stdin.take_if(|file| fill_text(file, "", "") != *file);
     let mut template = with_limits(args, options.spec(args.command.clone())?);
+    warnings::of_spec(&template);
+    warnings::of_shell_command(&template.command, &lines);
     if args.job_per_line {
         if input_of_each.is_some() {
             return Err(Failure::usage("--job-per-line cannot be used with {} in the file name of --stdin")
@@ -928,53 +931,48 @@ async fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>
     if args.tasks_per_job.is_some() {
         return Err(Failure::usage("--tasks-per-job cannot be used with {} in --stdin: each line is a job of its own"));
     }
-    let with_input = |(at, line): (usize, String)| {
-        let number = u32::try_from(at + 1).unwrap_or(u32::MAX);
+    let with_input = |(number, line): Task| {
         let mut spec = task_spec(&template, number, &line);
         spec.key = template.key.as_ref().map(|key| format!("{key}/{number}"));
         spec.stdin = Some(read_stdin(&fill_text(&file, &line, &number.to_string()))?);
         check(&spec)?;
         Ok(serde_json::to_value(&spec)?)
     };
-    lines.into_iter().enumerate().map(with_input).collect()
+    numbered(lines).map(with_input).collect()
 }
 
 /// Returns the specs of the fewest arrays that hold these lines.
 fn arrays_of(template: &Spec, lines: Vec<String>, tasks_per_job: Option<u32>) -> Result<Vec<Value>, Failure> {
     let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(template)?.len() + ARRAY_BYTES);
-    let (mut arrays, mut bytes): (Vec<Vec<String>>, usize) = (Vec::new(), 0);
-    for line in lines {
+    let (mut arrays, mut bytes, mut previous): (Vec<Vec<Task>>, usize, u32) = (Vec::new(), 0, 0);
+    for (number, line) in numbered(lines) {
         // A line is written with its quotes and a comma.
-        let size = serde_json::to_string(&line)?.len() + 1;
+        let size = serde_json::to_string(&line)?.len() + 1 + if number > previous + 1 { GAP_BYTES } else { 0 };
         match arrays.last_mut().filter(|array| array.len() < MAX_TASKS && bytes + size <= space) {
-            Some(array) => array.push(line),
+            Some(array) => array.push((number, line)),
             None => {
-                arrays.push(vec![line]);
+                arrays.push(vec![(number, line)]);
                 bytes = 0;
             }
         }
-        bytes += size;
+        (bytes, previous) = (bytes + size, number);
     }
-    let (count, mut first) = (arrays.len(), 1);
+    let count = arrays.len();
     let mut specs = Vec::with_capacity(count);
-    for lines in arrays {
-        let last = first + lines.len() - 1;
-        let range = (count > 1).then(|| format!("{first}-{last}"));
+    for tasks in arrays {
+        let (numbers, lines): (Vec<u32>, Vec<String>) = tasks.into_iter().unzip();
+        let (first, last) = (numbers[0], numbers[numbers.len() - 1]);
+        let range = match last as usize == lines.len() {
+            true if count == 1 => None,
+            _ if first == last => Some(format!("{first}-{last}")),
+            _ => Some(range_text(&numbers)),
+        };
         let key = template.key.as_ref().map(|key| if count > 1 { format!("{key}/{first}") } else { key.clone() });
-        first = last + 1;
         let spec = Spec { array: Some(Box::new(Array { range, lines, tasks_per_job })), key, ..template.clone() };
         check(&spec)?;
         specs.push(serde_json::to_value(&spec)?);
     }
     Ok(specs)
-}
-
-fn open(file: &str) -> Result<Box<dyn Read>, Failure> {
-    if file == "-" {
-        return Ok(Box::new(std::io::stdin()));
-    }
-    let opened = std::fs::File::open(file).map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))?;
-    Ok(Box::new(opened))
 }
 
 #[cfg(test)]

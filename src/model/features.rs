@@ -62,6 +62,12 @@ const FEATURES: &[Feature] = &[
         is_used: |spec| spec.schedule.as_ref().is_some_and(|schedule| schedule.needs_both_days()),
         leave_out: None,
     },
+    Feature {
+        level: 2,
+        name: "this spelling of the unit in keep_output",
+        is_used: |spec| spec.keep_output.as_deref().is_some_and(super::resources::Memory::has_newer_unit),
+        leave_out: None,
+    },
     Feature { level: 2, name: "`.` in files_in", is_used: fills_working_directory, leave_out: None },
     Feature {
         level: 2,

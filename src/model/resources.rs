@@ -126,6 +126,12 @@ impl fmt::Display for Memory {
 }
 
 impl Memory {
+    /// Whether version 0.2.0 refuses the unit of this text, which this version reads.
+    pub(super) fn has_newer_unit(text: &str) -> bool {
+        let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').trim_start();
+        text.parse::<Self>().is_ok() && !matches!(unit, "" | "B") && MEMORY_UNITS.iter().all(|(name, _)| *name != unit)
+    }
+
     /// The amount with one decimal, for example `23.5GiB`.
     pub fn rounded(self) -> String {
         match MEMORY_UNITS[..4].iter().rev().find(|(_, size)| self.bytes >= *size) {
@@ -144,9 +150,14 @@ impl FromStr for Memory {
         let wrong = || format!("`{text}` is not an amount of memory, such as 512MiB, 2GB or a number of bytes");
         let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, unit) = (&text[..number_end], text[number_end..].trim_start());
+        // `4g`, `4Gi` and `4gib` are binary, as in Docker and Kubernetes. `4gb` is decimal, like `4GB`.
+        let is_meant = |name: &str| match name.strip_suffix("iB") {
+            Some(letter) => [letter, &name[..2], name].iter().any(|form| form.eq_ignore_ascii_case(unit)),
+            None => name.eq_ignore_ascii_case(unit),
+        };
         let size = match unit {
-            "" | "B" => 1,
-            _ => MEMORY_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?.1,
+            "" | "B" | "b" => 1,
+            _ => MEMORY_UNITS.iter().find(|(name, _)| is_meant(name)).ok_or_else(wrong)?.1,
         };
         let bytes = number.parse::<f64>().map_err(|_| wrong())? * size as f64;
         if bytes.is_finite() && bytes < 2f64.powi(63) { Ok(Self { bytes: bytes as u64 }) } else { Err(wrong()) }
@@ -301,6 +312,12 @@ mod tests {
         assert_eq!(bytes("2GB"), Ok(2_000_000_000));
         assert_eq!(bytes("1.5G"), Ok(3 << 29));
         assert_eq!(bytes("4096"), Ok(4_096));
+        for (text, expected) in
+            [("4g", 4 << 30), ("512m", 512 << 20), ("4Gi", 4 << 30), ("4gb", 4_000_000_000), ("1T", 1 << 40)]
+        {
+            assert_eq!((bytes(text), Memory::has_newer_unit(text)), (Ok(expected), true), "{text}");
+        }
+        assert!(!["4G", "4 GiB", "4", "all"].into_iter().any(Memory::has_newer_unit));
         assert!(bytes("-1").is_err());
         assert!(bytes("1 elephant").is_err());
         assert!(bytes("").is_err());

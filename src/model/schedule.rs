@@ -116,7 +116,7 @@ impl Schedule {
             (Some(pattern), None) => {
                 let name = self.time_zone.as_deref().unwrap_or("UTC");
                 let zone = TimeZoneDatabase::bundled().get(name).map_err(|_| {
-                    wrong("time_zone", format!("`{name}` is no time zone: write a name such as Europe/Berlin"))
+                    wrong("time_zone", format!("`{name}` is no time zone: write a name such as {}", nearest_zone(name)))
                 })?;
                 // A fixed time runs once on the day when the clocks change, as people expect of a nightly job.
                 let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
@@ -189,6 +189,18 @@ impl Times {
             }
         }
     }
+}
+
+/// Returns the zone whose name has the most pairs of letters in common with `name`.
+fn nearest_zone(name: &str) -> String {
+    let typed: Vec<u8> = name.bytes().take(64).map(|byte| byte.to_ascii_lowercase()).collect();
+    let similarity = |zone: &String| {
+        let zone = zone.to_ascii_lowercase().into_bytes();
+        let common = typed.windows(2).filter(|pair| zone.windows(2).any(|other| other == *pair)).count();
+        (common, std::cmp::Reverse(zone.len()))
+    };
+    let zones: Vec<String> = TimeZoneDatabase::bundled().available().map(|zone| zone.to_string()).collect();
+    zones.into_iter().max_by_key(similarity).unwrap_or_default()
 }
 
 fn zoned(time: Timestamp, zone: &TimeZone) -> Option<jiff::ZonedDateTime> {
@@ -334,6 +346,7 @@ mod tests {
             assert_eq!(field_of(cron(pattern, "UTC")), Err("schedule.cron".into()), "{pattern}");
         }
         assert_eq!(field_of(cron("* * * * *", "Berlin")), Err("schedule.time_zone".into()));
+        assert_eq!(["America/New_Yrok", "berlin"].map(nearest_zone), ["America/New_York", "Europe/Berlin"]);
         assert_eq!(field_of(Schedule::default()), Err("schedule.cron".into()));
         // The last one has no milliseconds in 64 bits.
         for every in [Duration::from_millis(500), Duration::from_secs(1 << 61)] {

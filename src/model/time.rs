@@ -223,7 +223,7 @@ pub mod duration {
         }
     }
 
-    /// Parses "1m30s", "90" or "1.5".
+    /// Parses "1m30s", "90", "1.5", "01:30:00" or "1H30M". Unless another unit is in upper case too, `M` means months.
     ///
     /// # Errors
     /// The text is not a duration. The message gives examples.
@@ -232,11 +232,20 @@ pub mod duration {
             return from_seconds(seconds);
         }
         // Version 2.4 of the library panics if the sum is exactly 2^64 seconds.
-        let parsed = std::panic::catch_unwind(|| humantime::parse_duration(text).ok());
-        parsed
-            .ok()
-            .flatten()
-            .ok_or_else(|| format!("`{text}` is not a duration: write \"1m30s\", \"500ms\" or a number of seconds"))
+        let parsed = std::panic::catch_unwind(|| {
+            let with_units = |text: &str| humantime::parse_duration(text).ok();
+            with_units(text).or_else(|| with_units(&text.to_ascii_lowercase())).or_else(|| from_clock(text))
+        });
+        parsed.ok().flatten().ok_or_else(|| {
+            format!("`{text}` is not a duration: write \"1m30s\", \"500ms\", \"01:30:00\" or a number of seconds")
+        })
+    }
+
+    /// Reads `HOURS:MM:SS`. Two parts could also be minutes and seconds, so they are refused.
+    fn from_clock(text: &str) -> Option<Duration> {
+        let parts: Vec<u32> = text.split(':').map(|part| part.parse().ok()).collect::<Option<_>>()?;
+        let [hours, minutes @ ..60, seconds @ ..60] = parts[..] else { return None };
+        Some(Duration::from_secs(u64::from(hours) * 3_600 + u64::from(minutes * 60 + seconds)))
     }
 
     fn from_seconds(seconds: f64) -> Result<Duration, String> {
@@ -324,6 +333,10 @@ mod tests {
     fn parses_durations_and_refuses_negative_ones() {
         assert_eq!(duration::parse("1m30s"), Ok(Duration::from_secs(90)));
         assert_eq!(duration::parse("1.5"), Ok(Duration::from_millis(1_500)));
+        for text in ["01:30:00", "1H30M", "1.5H", "90MIN"] {
+            assert_eq!(duration::parse(text), Ok(Duration::from_secs(5_400)), "{text}");
+        }
+        assert!(duration::parse("1:30").is_err() && duration::parse("1:60:00").is_err());
         assert!(duration::parse("-1").is_err());
         assert!(duration::parse("soon").is_err());
         assert!(duration::parse("NaN").is_err());

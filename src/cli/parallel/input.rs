@@ -1,10 +1,11 @@
 //! Reads the input sources of `flockwork parallel`: `:::`, `::::`, files and standard input.
 
-use std::io::Read;
+use flockwork::model::spec::MAX_SPEC_BYTES;
 
 use regex::Regex;
 
 use super::super::failure::Failure;
+use super::super::text::{self, SizeLimit};
 use super::template::TaskInput;
 
 /// A list of values.
@@ -82,16 +83,10 @@ pub(super) fn read(words: &Words, files: &[String], options: &LineOptions) -> Re
 }
 
 fn read_file(file: &str, options: &LineOptions) -> Result<Vec<String>, Failure> {
-    let mut text = String::new();
-    let read = match file {
-        "-" => std::io::stdin().read_to_string(&mut text),
-        _ => std::fs::File::open(file).and_then(|mut file| file.read_to_string(&mut text)),
+    let (text, separator) = match options.is_null {
+        true => (text::read(file, SizeLimit::Value(MAX_SPEC_BYTES))?.exact_text()?, '\0'),
+        false => (text::read(file, text::LIST)?.text()?, '\n'),
     };
-    read.map_err(|error| {
-        let name = if file == "-" { "standard input" } else { file };
-        Failure::usage(format!("cannot read {name}: {error}"))
-    })?;
-    let separator = if options.is_null { '\0' } else { '\n' };
     Ok(text.split_terminator(separator).map(str::to_owned).collect())
 }
 

@@ -1,7 +1,7 @@
 //! `sbatch` submits a script as a job, and `srun` outside of a job runs a command as one.
 
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::path::Path;
 
 use flockwork::model::array::{Array, numbers_of};
@@ -16,6 +16,7 @@ use super::super::job_options::{check, read_stdin};
 use super::super::jobs::wait_once;
 use super::super::submit::{accepted, run_spec, submit_all};
 use super::super::submit_context::SubmitContext;
+use super::super::text;
 use super::batch_job::{BatchJob, COMMAND, exported, first_secret};
 use super::listing::user;
 use super::numbers::{JobName, JobNumber, with_numbers};
@@ -34,15 +35,9 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
         (Some(command), None) => (format!("#!/bin/sh\n{command}\n").into_bytes(), "wrap"),
         (None, Some(file)) => {
             let name = Path::new(file).file_name().and_then(|name| name.to_str()).unwrap_or(file);
-            let content = std::fs::read(file);
-            (content.map_err(|error| Failure::usage(format!("cannot read the script {file}: {error}")))?, name)
+            (text::read(file, text::SMALL)?.script(), name)
         }
-        (None, None) => {
-            let mut content = Vec::new();
-            let read = std::io::stdin().read_to_end(&mut content);
-            read.map_err(|error| Failure::usage(format!("cannot read the script from standard input: {error}")))?;
-            (content, "sbatch")
-        }
+        (None, None) => (text::read("-", text::SMALL)?.script(), "sbatch"),
     };
     if !script.starts_with(b"#!") {
         let message = "the script must begin with #! and the path of its interpreter, such as #!/bin/sh";

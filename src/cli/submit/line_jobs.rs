@@ -29,14 +29,14 @@ fn input_text(template: &Spec) -> Option<&str> {
     str::from_utf8(&template.stdin.as_ref()?.0).ok()
 }
 
-/// Returns a spec for each line.
+/// Returns a spec for each line that is not blank.
 pub(super) fn specs(template: &Spec, lines: &[String]) -> Result<Vec<Value>, Failure> {
     let checked = |at: usize| {
         let spec = spec_of_line(template, lines, at);
         check(&spec)?;
         Ok(serde_json::to_value(&spec)?)
     };
-    (0..lines.len()).map(checked).collect()
+    (0..lines.len()).filter(|at| !lines[*at].trim().is_empty()).map(checked).collect()
 }
 
 /// Returns the spec for the line with the index `at`.
