@@ -296,7 +296,11 @@ impl Handle {
     ///
     /// # Errors
     /// The node cannot be reached, or has no such log.
-    pub async fn read_log(&self, node: NodeId, request: LogRequest) -> Result<LogChunk, RequestError> {
+    pub(super) async fn read_log_of_executor(
+        &self,
+        node: NodeId,
+        request: LogRequest,
+    ) -> Result<LogChunk, RequestError> {
         self.send(|answer| Command::ReadLog(node, request, answer)).await
     }
 

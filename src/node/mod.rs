@@ -10,6 +10,7 @@
 pub mod files;
 pub mod handle;
 mod joining;
+mod logs;
 mod node_loop;
 pub mod options;
 mod publisher;
