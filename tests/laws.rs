@@ -310,6 +310,7 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
             _ => copy.handle_until(dot, Some(at)),
         },
         (14, Some(claim)) if pick / 4 % 3 == 0 => copy.note_cut_off(dot, claim),
+        (14, Some(claim)) if pick / 4 % 6 == 1 => copy.note_failure_while_cut_off(dot, claim),
         (14, Some(claim)) => copy.revive(dot, claim),
         _ => {}
     }

@@ -15,8 +15,9 @@ use super::reason::Names;
 use super::sentence::{grouped, span};
 use super::views::NodeRef;
 use crate::model::id::ObjectId;
-use crate::model::member::{MemberState, Status};
+use crate::model::member::{MemberState, Status, majority_in_reach};
 use crate::model::time::Timestamp;
+use crate::protocol::absences::Evidence;
 use crate::protocol::snapshot::Snapshot;
 
 /// Most entries in the list.
@@ -143,8 +144,15 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
         }
         if member.state == MemberState::Down {
             let away = span(snapshot.now.wall.since(since(member, snapshot)));
-            let text = format!("{name} has been down for {away}. If it will not return, forget it.");
-            entries.push(about(AttentionKind::NodeDown, node, text, &format!("flockwork forget {name}")));
+            let has_ended = snapshot.absences.get(&member.info.node).is_some_and(|it| it.evidence == Evidence::Refused);
+            let (advice, command) = if has_ended || majority_in_reach(&snapshot.view) {
+                ("If it will not return, forget it.", format!("flockwork forget {name}"))
+            } else {
+                let advice = "This node may be the one that is cut off. Forget a node only if you know that it is off.";
+                (advice, "flockwork nodes".to_owned())
+            };
+            let text = format!("{name} has been down for {away}. {advice}");
+            entries.push(about(AttentionKind::NodeDown, node, text, &command));
         } else if member.info.status == Status::ReadOnly && member.state != MemberState::Left {
             let text = format!("The disk of {name} is full. The node takes no new jobs.");
             entries.push(about(AttentionKind::DiskFull, node, text, "flockwork nodes"));

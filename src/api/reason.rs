@@ -92,6 +92,9 @@ fn of_pending(
 ) -> String {
     let waits = pending.map_or("", |reason| &reason.sentence);
     match representative {
+        Some(last) if last.failed_cut_off => {
+            format!("{}; its node was cut off, so this uses no retry; {waits}", end_of(last, names))
+        }
         Some(last) if last.outcome.phase == Phase::Failed => {
             format!("{}; {}; {waits}", end_of(last, names), retries_used(record))
         }

@@ -21,6 +21,7 @@ use crate::model::id::NodeId;
 use crate::model::job::JobState;
 use crate::model::member::{Member, MemberState};
 use crate::model::time::Timestamp;
+use crate::protocol::absences::Evidence;
 use crate::protocol::membership::MembershipReport;
 use crate::protocol::pending_reason::WaitingFor;
 use crate::protocol::snapshot::Snapshot;
@@ -169,7 +170,10 @@ fn health(jobs: &Jobs, snapshot: &Snapshot, report: &MembershipReport) -> Health
     let in_state = |state| present.iter().filter(move |member| member.state == state);
     let absence = |member: &&Member| {
         let down_since = since(member, snapshot);
-        let jobs = moved_jobs(jobs, member.info.node, down_since);
+        let mut jobs = moved_jobs(jobs, member.info.node, down_since);
+        if snapshot.absences.get(&member.info.node).is_some_and(|absence| absence.evidence == Evidence::Refused) {
+            jobs.waiting += std::mem::take(&mut jobs.awaited);
+        }
         DownNode { name: member.info.name.clone(), since: now.since(down_since), jobs }
     };
     let suspicion = |member: &&Member| {

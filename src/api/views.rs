@@ -277,13 +277,15 @@ fn started_at(record: &Job) -> Option<Timestamp> {
 /// The wait for a node that does not answer. Its attempt may still run, and continues if the node returns in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub(super) struct SilentNodeView {
-    /// Seconds until the attempt counts as lost. Null if that happens only when a majority of the members is in reach.
+    /// Seconds until the attempt counts as lost. Null if that depends on other nodes, for instance on a majority.
     lost_in_seconds: Option<u64>,
 }
 
 impl SilentNodeView {
     fn of(record: &Job, snapshot: &Snapshot) -> Option<Self> {
-        let left = time_until_lost(record, snapshot.now, &snapshot.absences)?;
+        let is_held =
+            snapshot.hold_back.as_ref().is_some_and(|it| it.holds(snapshot.now.moment, record, &snapshot.view));
+        let left = time_until_lost(record, snapshot.now, &snapshot.absences)?.filter(|_| !is_held);
         Some(Self { lost_in_seconds: left.map(|left| left.as_secs()) })
     }
 }

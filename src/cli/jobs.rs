@@ -273,7 +273,7 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
         (Some(tasks), _, _) => format!("{}/{} {what}", tasks.ended(), tasks.total()),
         (None, Some(node), _) => match job.silent_node.map(|silent| silent.lost_in_seconds) {
             Some(Some(left)) => {
-                format!("{} (down, lost in {})", printable(&node.name), span(Duration::from_secs(left)))
+                format!("{} (lost in {})", printable(&node.name), span(Duration::from_secs(left)))
             }
             Some(None) => format!("{} (down)", printable(&node.name)),
             None => printable(&node.name).into_owned(),

@@ -189,9 +189,13 @@ pub struct Attempt {
     /// The CPU time and memory that the attempt used, if they were measured. Written when the attempt ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Box<Usage>>,
-    /// Whether the executor was cut off from the majority at some time while the attempt ran.
+    /// Whether the executor was cut off at some time from a majority that knows the job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut_off: bool,
+    /// Whether the attempt failed while its executor reached no majority, and the job is from before the cut. The missing
+    /// network may be the cause, so the failure uses no retry.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failed_cut_off: bool,
     /// The directory with the files that the attempt left, if it left any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FileRef>,
@@ -314,6 +318,7 @@ impl Attempt {
         Usage::merge_into(&mut self.usage, other.usage.as_deref());
         self.files = self.files.max(other.files);
         self.cut_off |= other.cut_off;
+        self.failed_cut_off |= other.failed_cut_off;
         self.mark = self.mark.max(other.mark);
         self.unknown.merge(&other.unknown);
     }

@@ -377,8 +377,9 @@ impl Job {
         if self.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Succeeded) {
             return JobState::Succeeded;
         }
-        // Version 0.2.0 knows no refuted or provisional marks, and seals such a job as ended.
-        let may_continue = !self.is_final() || self.marked().next().is_none();
+        // Version 0.2.0 knows neither these marks nor these failures, and seals such a job as ended.
+        let may_continue =
+            !self.is_final() || self.attempts.values().all(|attempt| attempt.mark == 0 && !attempt.failed_cut_off);
         if may_continue && self.attempts.values().any(|attempt| attempt.is_live()) {
             return JobState::Running;
         }
@@ -662,6 +663,7 @@ impl Job {
             tails: LogTails::default(),
             usage: None,
             cut_off: false,
+            failed_cut_off: false,
             files: None,
             mark: 0,
             unknown: UnknownFields::default(),
@@ -745,12 +747,17 @@ impl Job {
         self.change_protected(dot, claim, |attempt| attempt.cut_off = true);
     }
 
+    /// Records that the attempt `claim` has failed while it was cut off. The caller does this in the write of the outcome.
+    pub fn note_failure_while_cut_off(&mut self, dot: Dot, claim: Dot) {
+        self.change_protected(dot, claim, |attempt| attempt.failed_cut_off |= attempt.phase() == Phase::Failed);
+    }
+
     fn change_protected(&mut self, dot: Dot, claim: Dot, change: impl FnOnce(&mut Attempt)) {
         let is_open = !self.is_final();
         if let Some(attempt) = self.attempts.get_mut(&claim).filter(|attempt| is_open && attempt.is_protected()) {
-            let before = (attempt.mark, attempt.cut_off);
+            let before = (attempt.mark, attempt.cut_off, attempt.failed_cut_off);
             change(attempt);
-            if (attempt.mark, attempt.cut_off) != before {
+            if (attempt.mark, attempt.cut_off, attempt.failed_cut_off) != before {
                 self.clock.apply(dot.into());
             }
         }

@@ -89,12 +89,22 @@ impl Job {
 
     /// Whether the limits of the job allow no further attempt.
     pub fn is_out_of_attempts(&self) -> bool {
+        self.exceeds_retries(|| self.counted_failures())
+            || self.losses() > self.spec().lost_limit
+            || self.attempts.len() >= MAX_ATTEMPTS
+    }
+
+    /// Whether no retry would be left if the failures counted that happened while their nodes were cut off. A side without
+    /// a majority starts no further attempt then.
+    pub fn is_out_of_retries_while_cut_off(&self) -> bool {
+        let cut_off = || self.positioned().map(|(_, attempt)| attempt).filter(|attempt| attempt.failed_cut_off);
+        self.exceeds_retries(|| self.counted_failures().chain(cut_off()))
+    }
+
+    fn exceeds_retries<'a, I: Iterator<Item = &'a Attempt>>(&self, failures: impl Fn() -> I) -> bool {
         let spec = self.spec();
         let is_not_worth_retrying = |attempt: &Attempt| matches!(attempt.outcome.exit, Some(Exit::Code(code)) if spec.no_retry_on.contains(&code));
-        self.failures() > spec.retries
-            || self.losses() > spec.lost_limit
-            || self.attempts.len() >= MAX_ATTEMPTS
-            || self.counted_failures().any(is_not_worth_retrying)
+        count_numbers(failures()) > spec.retries || failures().any(is_not_worth_retrying)
     }
 
     /// Whether a side without a majority has marked an attempt as lost. The job does not fail while this is so.
@@ -102,7 +112,7 @@ impl Job {
         self.marked().any(|attempt| attempt.lost_mark() == Some(LostMark::Provisional))
     }
 
-    /// The failed attempts, without those that ran beside a rival:
+    /// The failed attempts, without those that [failed while cut off](Attempt::failed_cut_off) or ran beside a rival:
     ///
     /// - A replaced attempt may have failed because it was cut off, or because its fencing token was refused.
     /// - The failure of a replacement does not concern the attempt that continued beside it.
@@ -112,13 +122,14 @@ impl Job {
         attempts().filter(move |failed| {
             let was_replaced = || failed.mark > 0 && attempts().any(|later| ran_beside(failed, later));
             failed.outcome.phase == Phase::Failed
+                && !failed.failed_cut_off
                 && !was_replaced()
                 && !survivors.iter().any(|survivor| ran_beside(survivor, failed))
         })
     }
 
     /// The protected attempts that were marked as lost at some time.
-    pub(super) fn marked(&self) -> impl Iterator<Item = &Attempt> {
+    fn marked(&self) -> impl Iterator<Item = &Attempt> {
         self.positioned().map(|(_, attempt)| attempt).filter(|attempt| attempt.mark > 0)
     }
 

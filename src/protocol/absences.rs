@@ -11,7 +11,7 @@
 //! The wait begins when the node falls silent. The *work at stake* is the time since the attempt's start or its last
 //! checkpoint. So short jobs move at once, and a long job outlasts a short outage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::attempt::{Attempt, LostMark};
@@ -89,6 +89,8 @@ pub struct Absences {
     is_cut_off: bool,
     /// While there may be another side: when this node last heard a member of it.
     other_side_heard_at: Option<Moment>,
+    /// The silent members that may be on the other side.
+    other_side: BTreeSet<NodeId>,
     /// The epoch of the cluster view that was handled last.
     epoch: Option<u64>,
     review_at: Option<Moment>,
@@ -157,9 +159,10 @@ impl Absences {
         self.review_at = self.review_at.or(cut_off_at.filter(|at| *at > now));
         let is_silent = |member: &&Member| matches!(member.state, MemberState::Suspect | MemberState::Down);
         let silent = membership.view().values().filter(is_silent);
-        let contacts = silent.filter_map(|member| membership.contact(member.info.node));
-        let heard_at = contacts.filter(|contact| !contact.has_refused).map(|contact| contact.heard_at).max();
-        self.other_side_heard_at = heard_at.filter(|_| !self.has_majority);
+        let contact = |node: &NodeId| membership.contact(*node).filter(|contact| !contact.has_refused);
+        let silent = silent.filter(|_| !self.has_majority).map(|member| member.info.node);
+        self.other_side = silent.filter(|node| contact(node).is_some()).collect();
+        self.other_side_heard_at = self.other_side.iter().filter_map(contact).map(|contact| contact.heard_at).max();
     }
 
     pub fn poll_timeout(&self) -> Option<Moment> {
@@ -182,9 +185,13 @@ impl Absences {
         self.is_cut_off
     }
 
-    /// Whether a side with a majority may know more than this node about a job that it has known since `known_since`.
-    pub fn other_side_may_know(&self, known_since: Moment) -> bool {
-        self.other_side_heard_at.is_some_and(|heard_at| known_since <= heard_at)
+    /// Whether a side with a majority may know the job, because it is from before the cut. This node has known the job
+    /// since `known_since`.
+    pub fn other_side_may_know(&self, record: &Job, known_since: Moment) -> bool {
+        let writers = record.clock.dots.keys().map(|actor| actor.node).chain([record.submission.coordinator]);
+        self.other_side_heard_at.is_some_and(|heard_at| {
+            known_since <= heard_at || writers.into_iter().any(|node| self.other_side.contains(&node))
+        })
     }
 
     /// Whether a side with a majority may exist beside this node's side.

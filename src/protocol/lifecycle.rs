@@ -49,6 +49,8 @@ pub struct OwnerContext<'a> {
     pub exclusive_start_delay: Duration,
     /// The members that are down, and whether this node's side has a majority.
     pub absences: &'a Absences,
+    /// Whether this side has no majority, and a side that has one may know the job.
+    pub is_from_before_cut: bool,
     /// The jobs that must wait, because this node's copies may be old.
     pub hold_back: Option<&'a HoldBack>,
     /// How long an executor that is back may need to refute a lost mark, and the others to see that it is alive.
@@ -115,7 +117,7 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
                 is_limited
                     && !record.has_tasks()
                     && record.attempts.values().all(|attempt| attempt.started_at.is_none())
-                    && !context.absences.other_side_may_know(context.known_since)
+                    && !context.is_from_before_cut
             })
             .map(|limit| context.known_since + limit),
         loss: next_at,
@@ -150,7 +152,11 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
         }
         (JobState::Running, Some(_)) => OwnerAction::Wait(limits.earliest_with(None)),
         // A job with a provisional loss is pending even if it has no attempt left.
-        (JobState::Pending, _) if must_wait_for_majority(record, context.view) || record.is_out_of_attempts() => {
+        (JobState::Pending, _)
+            if must_wait_for_majority(record, context.view)
+                || record.is_out_of_attempts()
+                || context.is_from_before_cut && record.is_out_of_retries_while_cut_off() =>
+        {
             OwnerAction::Wait(limits.earliest_with(None))
         }
         (JobState::Pending, _) => {
@@ -447,6 +453,7 @@ mod tests {
             undisputed_since,
             exclusive_start_delay,
             absences: &Absences::default(),
+            is_from_before_cut: false,
             hold_back: None,
             refutation_timeout: Duration::ZERO,
         };

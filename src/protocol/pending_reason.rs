@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::model::attempt::Phase;
 use crate::model::id::NodeId;
 use crate::model::job::{Job, JobState};
-use crate::model::member::{ClusterView, Member};
+use crate::model::member::{ClusterView, Member, majority_in_reach};
 use crate::model::resources::Resources;
 use crate::model::shape::Shape;
 use crate::model::time::{Now, Timestamp};
@@ -82,6 +82,10 @@ pub fn pending_reason(
     }
     if record.is_out_of_attempts() {
         let sentence = "waits for a majority of the members: no attempt is left, but one may still run out of reach";
+        return because(WaitingFor::Majority, sentence.to_owned());
+    }
+    if !majority_in_reach(view) && record.is_out_of_retries_while_cut_off() {
+        let sentence = "waits for a majority of the members: it may have failed because its node is cut off";
         return because(WaitingFor::Majority, sentence.to_owned());
     }
     let shape = Shape::of(record.spec());

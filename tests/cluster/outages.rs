@@ -104,6 +104,22 @@ async fn long_job_outlasts_a_short_outage_of_its_own_machine() {
 }
 
 #[tokio::test]
+async fn job_that_checks_its_checkpoints_outlasts_an_outage_of_its_own_machine() {
+    let Some(machines) = Machines::start_all(2, 2).await else { return };
+    let script =
+        r#"set -e; echo "$FLOCKWORK_NODE"; until [ -e release ]; do "$0" pod checkpoint /etc/passwd; sleep 0.2; done"#;
+    let submit = ["submit", "--", "sh", "-c", script, env!("CARGO_BIN_EXE_flockwork")];
+    let id = machines.flockwork(0, &submit).await.success();
+    machines.begin(0, &["logs", "-f", id.trim()]).line().await;
+    machines.cut_off_for(1, seconds(12)).await;
+    machines.agree().await;
+    std::fs::write(machines.dir().join("release"), "").unwrap();
+    machines.flockwork(0, &["wait", id.trim()]).await.success();
+    let job = machines.json(0, &["job", id.trim()]).await;
+    assert_eq!(job["attempts"].as_array().map(Vec::len), Some(1), "{job}");
+}
+
+#[tokio::test]
 async fn wait_for_a_silent_machine_is_shown() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs(1, 0, &["--lost-after", "10m"]).await;
@@ -111,7 +127,7 @@ async fn wait_for_a_silent_machine_is_shown() {
     let other = (own + 1) % 3;
     machines.disconnect(own);
     let expected = [
-        (vec!["ps"], format!("m{own} (down, lost in 9m")),
+        (vec!["ps"], format!("m{own} (lost in 9m")),
         (vec!["explain", &jobs[0].id], format!("may still run on m{own}")),
         (vec!["status"], "Its job may still run there.".to_owned()),
     ];

@@ -466,16 +466,17 @@ impl World {
                 .map(|other| &**other)
                 .filter(|other| !other.is_live() && knew(&other.outcome.dot))
                 .collect();
-            // A failure uses no retry if its attempt ran beside another one after a lost mark.
-            let had_rival = |failed: &Attempt| {
-                record.overlaps().iter().any(|overlap| {
-                    let pair = [&record.attempts[&overlap.first], &record.attempts[&overlap.second]];
-                    pair.iter().any(|one| one.claim == failed.claim) && pair.iter().any(|one| one.mark > 0)
-                })
+            // A failure uses no retry if its node was cut off, or if its attempt ran beside another one after a lost mark.
+            let is_excused = |failed: &Attempt| {
+                failed.failed_cut_off
+                    || record.overlaps().iter().any(|overlap| {
+                        let pair = [&record.attempts[&overlap.first], &record.attempts[&overlap.second]];
+                        pair.iter().any(|one| one.claim == failed.claim) && pair.iter().any(|one| one.mark > 0)
+                    })
             };
             let count = |phase| {
                 let counts =
-                    |other: &&&Attempt| other.phase() == phase && (phase != Phase::Failed || !had_rival(other));
+                    |other: &&&Attempt| other.phase() == phase && (phase != Phase::Failed || !is_excused(other));
                 let numbers = ended.iter().filter(counts).map(|other| other.claim.number);
                 numbers.collect::<BTreeSet<u32>>().len() as u32
             };

@@ -65,6 +65,8 @@ struct Plan {
 #[derive(Debug, Default)]
 pub struct Ledger {
     pub runs: Vec<Run>,
+    /// The nodes on which all pods fail, as jobs do that need the network.
+    pub failing_nodes: BTreeSet<usize>,
     by_key: BTreeMap<AttemptKey, usize>,
     live: BTreeMap<AttemptKey, usize>,
     /// Attempts that were stopped before their pod started.
@@ -303,7 +305,9 @@ impl World {
         if end.is_none() {
             self.note_finished_run(run);
         }
-        let end = end.unwrap_or(PodEnd::Exited(self.ledger.runs[run].plan.exit));
+        let exit =
+            if self.ledger.failing_nodes.contains(&node) { Exit::Code(1) } else { self.ledger.runs[run].plan.exit };
+        let end = end.unwrap_or(PodEnd::Exited(exit));
         self.note(node, || format!("pod: {} ends, {end:?}", short(job.0)));
         self.ledger.runs[run].ended = Some(self.now);
         let key = AttemptKey { job, claim };

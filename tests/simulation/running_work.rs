@@ -11,6 +11,7 @@ use std::time::Duration;
 use flockwork::model::attempt::Attempt;
 use flockwork::model::id::ObjectId;
 use flockwork::model::job::JobState;
+use flockwork::model::member::MemberState;
 
 use crate::network::short;
 use crate::world::World;
@@ -43,7 +44,12 @@ impl World {
     /// Whether the node runs, and exchanges packets without loss with more than half of the machines.
     fn reaches_majority(&self, node: usize) -> bool {
         let runs = |at: usize| self.process(at).is_some_and(|process| !process.paused);
-        let members = || (0..self.nodes.len()).filter(|at| !self.nodes[*at].has_left);
+        // A machine that left while it was out of reach still counts.
+        let still_counts = |at: usize| {
+            let member = self.peer(node).and_then(|peer| peer.membership().view().get(&self.nodes[at].id));
+            member.is_some_and(|member| member.state != MemberState::Left)
+        };
+        let members = || (0..self.nodes.len()).filter(|at| !self.nodes[*at].has_left || still_counts(*at));
         let reached = members().filter(|at| runs(*at) && self.network.delivers(node, *at, true)).count();
         let loses_packets = self.network.loss > 0.0 || self.network.stragglers > 0.0;
         runs(node) && !loses_packets && reached * 2 > members().count()

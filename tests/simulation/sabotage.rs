@@ -121,7 +121,8 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 5] = [
+    const SCENARIOS: [(Bug, Scenario); 6] = [
+        (Bug::TrustMinority, node_is_cut_off_while_others_run_long_jobs),
         (Bug::ForgetHalt, task_succeeds_after_its_array_ended),
         (Bug::StopWatchingAtEnd, task_succeeds_after_its_array_ended),
         (Bug::MarkHandledTooEarly, owner_dies_before_a_run_begins),
@@ -171,6 +172,17 @@ fn task_succeeds_after_its_array_ended(bug: Bug, seed: u64) -> World {
     world.run_for(SECOND * 30);
     world.heal();
     world.run_for(SECOND * 60);
+    world.heal_and_check();
+    world
+}
+
+/// A node with free slots is cut off for so long that it starts the jobs of the others. Then it returns.
+fn node_is_cut_off_while_others_run_long_jobs(bug: Bug, seed: u64) -> World {
+    let mut world = cluster(bug, seed, 3);
+    submit(&mut world, vec![work(90_000, 0); 4]);
+    world.run_for(SECOND * 2);
+    world.partition_network(&[0]);
+    world.run_for(SECOND * 30);
     world.heal_and_check();
     world
 }

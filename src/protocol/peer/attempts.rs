@@ -74,7 +74,8 @@ impl Peer {
                 }
             }
             let state = self.pods.state(*claim);
-            if state == PodState::Running && self.absences.is_cut_off() && !attempt.was_cut_off() {
+            let is_cut_off = self.absences.is_cut_off() && !self.sabotage.has(Bug::TrustMinority);
+            if state == PodState::Running && is_cut_off && !attempt.was_cut_off() {
                 self.write(now, job, |record, dot| record.note_cut_off(dot, *claim));
             }
             match executor_decides(&record, *claim, attempt, self.me, state, self.membership.view()) {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::model::attempt::LostMark;
 use crate::model::features::{PROTECTED_ATTEMPTS_LEVEL, lowest_level_of_all};
-use crate::model::id::{Dot, NodeId, ObjectId};
+use crate::model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use crate::model::job::Job;
 use crate::model::member::NodeInfo;
 use crate::model::spec::OnPartition;
@@ -70,6 +70,28 @@ impl Peer {
             && lowest_level_of_all(self.membership.view()) >= PROTECTED_ATTEMPTS_LEVEL;
         let has_majority = self.absences.has_majority() && !record.has_provisional_loss();
         is_protected.then_some(has_majority || self.sabotage.has(Bug::TrustMinority))
+    }
+
+    /// Whether this side has no majority, and a side that has one may know the job, its array or its schedule.
+    pub(super) fn is_from_before_cut(&self, job: ObjectId) -> bool {
+        let is_known = |job| {
+            let held = self.records.get(job);
+            held.is_some_and(|held| self.absences.other_side_may_know(&held.record(), held.known_since))
+        };
+        let array = || Some(self.records.get(job)?.record().submission.task_of?.array);
+        self.absences.may_have_other_side() && (is_known(job) || array().is_some_and(is_known))
+    }
+
+    /// Whether a failure of this attempt would be [one while cut off](crate::model::attempt::Attempt::failed_cut_off).
+    /// A job without any lost attempt to spare must not run again.
+    pub(super) fn would_fail_cut_off(&self, key: AttemptKey) -> bool {
+        let held = self.records.get(key.job).filter(|_| self.absences.may_have_other_side());
+        let Some(record) = held.map(|held| held.record()).filter(|record| record.spec().lost_limit > 0) else {
+            return false;
+        };
+        let attempt = record.attempts.get(&key.claim);
+        attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))
+            || self.is_from_before_cut(key.job)
     }
 
     pub(super) fn mark_lost(&mut self, now: Now, job: ObjectId, lost: Vec<(Dot, String)>, mark: LostMark) {

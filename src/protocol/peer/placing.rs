@@ -123,8 +123,12 @@ impl Peer {
         let queue_fence = queue.map(|queue| self.records.queues().next_fence(&queue.name, now.wall));
         self.scheduler.remove(job);
         self.counters.claimed += 1;
+        let is_cut_off = self.is_from_before_cut(job);
         self.write(now, job, |record, dot| {
             record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
+            if is_cut_off {
+                record.note_cut_off(dot, dot);
+            }
         })
     }
 

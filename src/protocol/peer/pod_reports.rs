@@ -10,6 +10,7 @@
 use crate::model::blob::Blob;
 use crate::model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
 use crate::model::id::{AttemptKey, NodeId, ObjectId};
+use crate::model::member::MemberState;
 use crate::model::report::{Checkpoint, LogTails, ResultRef};
 use crate::model::request::Receipt;
 use crate::model::time::{Now, Timestamp};
@@ -122,8 +123,14 @@ impl Peer {
     }
 
     /// Answers a pod with the nodes that have stored its report. It is an error if there are none.
-    pub(super) fn answer_pod(&mut self, answer: u64, replicas: Vec<NodeId>, wanted: u32) {
-        let stored = replicas.len() as u32;
+    ///
+    /// Replicas that have fallen silent during the wait are no longer wanted. Otherwise a job that checks the answer would
+    /// end at the beginning of each loss of network.
+    pub(super) fn answer_pod(&mut self, job: ObjectId, answer: u64, replicas: Vec<NodeId>, wanted: u32) {
+        let is_alive =
+            |node: &&NodeId| self.membership.view().get(node).is_some_and(|it| it.state == MemberState::Alive);
+        let in_reach = self.ring.active_replicas(self.records.partition_of(job)).iter().filter(is_alive).count();
+        let (stored, wanted) = (replicas.len() as u32, wanted.min(in_reach.max(1) as u32));
         let result = if stored == 0 { Err(Rejected::NotStored) } else { Ok(Receipt { stored, wanted, replicas }) };
         self.storage_queue.send(Effect::AnswerPod { answer, result });
     }
@@ -150,7 +157,7 @@ impl Peer {
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
         self.keep_own_blobs(now, result.into_iter().chain(contents.into_blobs()));
         // `write` changes nothing if the record is sealed or was dropped.
-        let mut has_tails = false;
+        let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
         self.write(now, key.job, |record, dot| {
             has_tails = has_space;
             if let Some(progress) = progress {
@@ -165,6 +172,9 @@ impl Peer {
             }
             let outcome = attempt_outcome(record, key.claim, dot, ending, remark);
             record.advance(key.claim, outcome);
+            if is_cut_off {
+                record.note_failure_while_cut_off(dot, key.claim);
+            }
         });
         self.blobs.drop_unreferenced_content();
         if has_output {

@@ -361,6 +361,7 @@ impl Peer {
             undisputed_since: owned_since.unwrap_or(now).max(self.ring.majority_since().unwrap_or(now)),
             exclusive_start_delay: self.exclusive_start_delay(),
             absences: &self.absences,
+            is_from_before_cut: self.is_from_before_cut(held.job()),
             hold_back: self.hold_back.as_ref(),
             refutation_timeout: self.config.timing.suspicion_max * 2,
         }
@@ -456,7 +457,7 @@ impl Peer {
                     let outcome = self.submit_outcome(job, waited.replicas, waited.wanted, existed);
                     self.add_submit_outcome(submit, at, outcome);
                 }
-                CopyWaiter::Pod(answer) => self.answer_pod(answer, waited.replicas, waited.wanted),
+                CopyWaiter::Pod(answer) => self.answer_pod(job, answer, waited.replicas, waited.wanted),
                 CopyWaiter::Claim(claim) => {
                     let still_wanted = self.pending_claims.get(&job).is_some_and(|waiting| waiting.claim == claim);
                     if enough && still_wanted {

@@ -178,7 +178,13 @@ impl Peer {
                 Err(Response::Refused(refusal))
             }
             (None, _) => {
-                let decides = self.ownership.is_caught_up(self.ring.partition_of(prefix.low));
+                let partition = self.ring.partition_of(prefix.low);
+                let decides = self.ownership.is_caught_up(partition);
+                let is_stored_here = self.ring.preference_list(partition).iter().any(|it| self.membership.is_live(*it));
+                if decides && !is_stored_here && self.absences.may_have_other_side() {
+                    let message = format!("no node that would store the job {prefix} is in reach");
+                    return Err(Response::Refused(RequestError::new(ErrorCode::Unavailable, message)));
+                }
                 Err(if decides { Response::Refused(RequestError::no_such_job(prefix)) } else { Response::NotOwner })
             }
         }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use flockwork::model::array::Array;
 use flockwork::model::attempt::Phase;
 use flockwork::model::dependency::{Condition, Dependency};
 use flockwork::model::id::ObjectId;
 use flockwork::model::job::JobState;
+use flockwork::model::request::{ErrorCode, Request};
 use flockwork::model::spec::{OnPartition, Spec};
 
 use super::{SECOND, cluster_of};
@@ -190,5 +192,43 @@ fn failed_replacement_of_a_small_side_ends_the_job_only_when_the_silent_node_is_
     assert_eq!((world.state(job), world.pods(job)), (Some(JobState::Pending), 2));
     world.forget(1 - node, node).unwrap();
     world.wait_for(job, JobState::Failed);
+    world.assert_recovers();
+}
+
+#[test]
+fn failures_on_a_small_side_halt_no_array_and_decide_about_no_dependent() {
+    for (seed, nodes, seconds) in [(1, 3, 11), (2, 3, 40), (3, 5, 11), (4, 5, 40)] {
+        let mut world = cluster(seed, nodes, 2);
+        let (array, halt) = (Some(Box::new(Array::of_range("1-60"))), Some("now,fail=1".to_owned()));
+        let array = world.submit(0, Spec { array, halt, ..work(6_000, 0) });
+        let first = world.submit(0, Spec { retries: 2, delay: Some(SECOND * 8), ..work(500, 0) });
+        let mut after =
+            |condition| world.submit(0, Spec { after: vec![Dependency { job: first, condition }], ..work(100, 0) });
+        let (next, handler) = (after(Condition::Succeeded), after(Condition::Failed));
+        world.run_for(SECOND);
+        let small: Vec<usize> = (nodes / 2 + 1..nodes).collect();
+        world.ledger.failing_nodes.extend(&small);
+        world.partition_network(&small);
+        world.run_for(SECOND * seconds);
+        let new = world.submit(small[0], work(100, 0));
+        world.wait_for(new, JobState::Failed);
+        world.ledger.failing_nodes.clear();
+        let world = world.assert_recovers();
+        assert_eq!([array, first, next].map(|job| world.state(job)), [Some(JobState::Succeeded); 3], "seed {seed}");
+        assert_eq!(world.pods(handler), 0);
+    }
+}
+
+#[test]
+fn small_side_does_not_deny_a_job_that_only_the_other_side_stores() {
+    let mut world = cluster(1, 7, 2);
+    let job = world.submit(0, work(100, 0));
+    world.wait_for(job, JobState::Succeeded);
+    world.run_for(SECOND * 5);
+    let small = world.others(&world.disks_with(job))[..2].to_vec();
+    world.partition_network(&small);
+    world.run_for(SECOND * 30);
+    let request = world.ask(small[0], Request::Job(job.into())).unwrap();
+    assert_eq!(world.answer(request).unwrap_err().code, ErrorCode::Unavailable);
     world.assert_recovers();
 }
