@@ -122,6 +122,7 @@ fn node_info(node: u32, config: &Config) -> NodeInfo {
         suspicions: BTreeMap::new(),
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
+        awaited: None,
     }
 }
 

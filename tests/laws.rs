@@ -238,7 +238,7 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
             );
         }
         (5, Some(claim)) => {
-            let mark = if pick / 4 % 2 == 0 { LostMark::Firm } else { LostMark::Provisional };
+            let mark = if (pick / 4).is_multiple_of(2) { LostMark::Firm } else { LostMark::Provisional };
             copy.mark_lost(dot, claim, mark, at, "its node is down".to_owned());
         }
         (6, _) => {
@@ -309,7 +309,7 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
             1 => copy.release(dot, at),
             _ => copy.handle_until(dot, Some(at)),
         },
-        (14, Some(claim)) if pick / 4 % 3 == 0 => copy.note_cut_off(dot, claim),
+        (14, Some(claim)) if (pick / 4).is_multiple_of(3) => copy.note_cut_off(dot, claim),
         (14, Some(claim)) if pick / 4 % 6 == 1 => copy.note_failure_while_cut_off(dot, claim),
         (14, Some(claim)) => copy.revive(dot, claim),
         _ => {}
