@@ -4,7 +4,6 @@
 //! - The command first reads the ids of all jobs that match a filter. So users see how many jobs match before any is
 //!   cancelled, and jobs that are submitted meanwhile are not changed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, IsTerminal, Write};
 use std::time::Duration;
 
@@ -15,12 +14,12 @@ use futures_util::stream::{self, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Session;
 use super::answers::{Job, RefusedJob, Submitted};
 use super::client::{Client, Request, RetrySafety};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::jobs::{cancel_request, for_each_job, note_missing_jobs};
 use super::render::{OutputForm, note};
+use super::{Session, flow_steps};
 
 /// The maximum number of jobs in one request.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
@@ -73,7 +72,7 @@ pub(crate) struct RetryArgs {
     /// Take --name as the exact name: * and ? are no wildcards
     #[arg(long, requires = "name", conflicts_with = "jobs")]
     exact: bool,
-    /// Retry all jobs that did not succeed and are connected with these by --after, in their order
+    /// Retry the jobs that failed or were cancelled, of all that --after connects with these, and the jobs after them
     #[arg(long, conflicts_with_all = ["state", "name"])]
     flow: bool,
 }
@@ -173,9 +172,9 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let mut ids = named(session, &args.jobs)?;
     let is_selection = ids.is_empty();
     if args.flow {
-        ids = unsuccessful_in_flow(session, &client, &ids).await?;
+        ids = flow_steps::to_retry(session, &client, &ids).await?;
         if ids.is_empty() {
-            note("all jobs of the flow have succeeded: nothing was submitted");
+            note("no job of the flow has failed or was cancelled: nothing was submitted");
             return Ok(exit::SUCCESS);
         }
     }
@@ -309,63 +308,6 @@ async fn matching(
     ids.sort();
     ids.dedup();
     Ok(ids)
-}
-
-/// Returns the jobs that did not succeed, of all jobs that `--after` connects with these. Only the jobs of the
-/// same people count: anybody can submit a job that connects two unrelated ones.
-async fn unsuccessful_in_flow(session: &Session, client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
-    let (mut next, mut submitters) = (Vec::new(), Vec::new());
-    for job in jobs {
-        let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(job)?))).await?;
-        submitters.push(job.spec["submitted_by"].clone());
-        next.push(job.id);
-    }
-    let is_of_submitters = |job: &Job| submitters.contains(&job.spec["submitted_by"]);
-    let mut dependents: BTreeMap<String, Job> = BTreeMap::new();
-    let mut connected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let missing = for_each_job(client, Request::get("/v1/jobs").query("dependent", "true"), |job: Job| {
-        if !is_of_submitters(&job) {
-            return;
-        }
-        for after in job.spec["after"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-            let after = after.split(':').next().unwrap_or(after).to_owned();
-            connected.entry(after.clone()).or_default().insert(job.id.clone());
-            connected.entry(job.id.clone()).or_default().insert(after);
-        }
-        dependents.insert(job.id.clone(), job);
-    })
-    .await?;
-    if !missing.is_empty() {
-        let message = format!("no node answered for the jobs of {}", missing.join(", "));
-        return Err(Failure::new(Kind::Unreachable, message).with_hint("wait until these nodes are back"));
-    }
-    let mut flow = BTreeSet::new();
-    while let Some(job) = next.pop() {
-        if flow.insert(job.clone()) {
-            next.extend(connected.get(&job).into_iter().flatten().cloned());
-        }
-    }
-    let mut unsuccessful = Vec::new();
-    for id in flow {
-        let job = match dependents.remove(&id) {
-            Some(job) => job,
-            None => match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
-                Ok(job) if is_of_submitters(&job) => job,
-                Ok(_) => continue,
-                // The job has expired. The new jobs do not wait for it.
-                Err(failure) if failure.kind == Kind::NotFound => continue,
-                Err(failure) => return Err(failure),
-            },
-        };
-        if !job.state.is_terminal() {
-            let message = format!("job {} of the flow is {}", job.short_id(), job.state.as_str());
-            return Err(Failure::new(Kind::Refused, message).with_hint("wait until it ends, or cancel it first"));
-        }
-        if job.state != JobState::Succeeded {
-            unsuccessful.push(id);
-        }
-    }
-    Ok(unsuccessful)
 }
 
 /// Asks the user at the terminal for confirmation. Without a terminal, this is a usage error.

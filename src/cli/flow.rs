@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use super::Session;
 use super::client::{Client, Request, RetrySafety};
-use super::failure::Failure;
+use super::failure::{Failure, Kind};
 use super::job_options::JobOptions;
 use super::spec_file::check_spec;
 use super::submit::{accepted, submit_all};
@@ -113,6 +113,7 @@ impl Flow {
 
     /// Submits all steps, and returns their ids with their names. If a step is refused, cancels those before it.
     pub(super) async fn submit(&self, session: &Session, client: &Client) -> Result<Vec<(String, String)>, Failure> {
+        self.check_secrets(client).await?;
         let mut ids: BTreeMap<&str, String> = BTreeMap::new();
         let mut rest = self.steps.as_slice();
         while !rest.is_empty() {
@@ -139,9 +140,29 @@ impl Flow {
         }
         Ok(self.steps.iter().filter_map(|step| Some((step.name.clone(), ids.remove(&*step.name)?))).collect())
     }
+
+    /// Checks that the secrets of all steps exist. A node would refuse such a step only after the earlier ones began.
+    async fn check_secrets(&self, client: &Client) -> Result<(), Failure> {
+        let mut used = self.steps.iter().flat_map(|step| step.secrets().map(move |secret| (step, secret))).peekable();
+        if used.peek().is_none() {
+            return Ok(());
+        }
+        let known: Value = client.read(&Request::get("/v1/secrets")).await?;
+        let exists =
+            |name: &str| known["secrets"].as_array().into_iter().flatten().any(|secret| secret["name"] == name);
+        used.find(|(_, name)| !exists(name)).map_or(Ok(()), |(step, name)| {
+            let message = format!("step {} was refused, and no step runs: there is no secret {name}", step.name);
+            let hint = format!("an administrator can run `flockwork secret set {name}`");
+            Err(Failure::new(Kind::Refused, message).with_hint(hint))
+        })
+    }
 }
 
 impl Step {
+    fn secrets(&self) -> impl Iterator<Item = &str> {
+        self.spec["secrets"].as_array().into_iter().flatten().filter_map(Value::as_str)
+    }
+
     /// Returns the spec with the ids of the steps after which this one starts.
     fn spec_after(&self, ids: &BTreeMap<&str, &str>) -> Value {
         let after =

@@ -16,6 +16,7 @@ use super::Session;
 use super::answers::{Attempt, Job, JobsPage, ListedJob};
 use super::client::{Client, Request, RetrySafety, unexpected_answer};
 use super::failure::{Failure, Kind, Outcome, exit};
+use super::flow_steps::is_skipped_within;
 use super::json_tables;
 use super::list::{Entry, List, state_hash, watch};
 use super::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
@@ -489,8 +490,9 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     match jobs.as_slice() {
         [(job, _)] => Ok(job.exit_code_for_shell()),
         several => {
-            let all_succeeded = several.iter().all(|(job, _)| job.state == JobState::Succeeded);
-            Ok(if all_succeeded { exit::SUCCESS } else { exit::FAILED })
+            let judged = several.iter().map(|(job, _)| job.id.as_str()).collect();
+            let is_well = |job: &Job| job.state == JobState::Succeeded || is_skipped_within(job, &judged);
+            Ok(if several.iter().all(|(job, _)| is_well(job)) { exit::SUCCESS } else { exit::FAILED })
         }
     }
 }

@@ -27,6 +27,7 @@ mod failures;
 mod familiar;
 mod fetch;
 mod flow;
+mod flow_steps;
 mod help;
 mod input_files;
 mod invites;

@@ -71,7 +71,13 @@ fn cause(error: &serde_json::Error) -> String {
 
 /// Checks a spec from a file, and warns of surprising values. The error begins with the field.
 pub(super) fn check_spec(spec: &Value) -> Result<(), String> {
-    let read: Spec = serde_path_to_error::deserialize(spec).map_err(|error| error.to_string())?;
+    let mut unknown = Vec::new();
+    let mut note = |path: serde_ignored::Path<'_>| unknown.push(path.to_string());
+    let read: Spec = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(spec, &mut note))
+        .map_err(|error| error.to_string())?;
+    if let Some(field) = unknown.first() {
+        return Err(format!("{field}: a spec has no field `{}`", unknown.join("`, `")));
+    }
     read.validate().map_err(|invalid| invalid.to_string())?;
     warnings::of_spec(&read);
     Ok(())

@@ -28,6 +28,7 @@ use super::client::{Client, Request, RetrySafety, random_key};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::failures::Failures;
 use super::flow::Flow;
+use super::flow_steps::is_skipped_within;
 use super::input_files::Task;
 use super::job_options::{JobOptions, check, read_stdin};
 use super::jobs::{cancel_request, wait_once};
@@ -605,16 +606,18 @@ async fn report_many(
     events: Option<&mut EndedJobs<'_>>,
     code: u8,
 ) -> Outcome {
-    let (mut succeeded, mut failures) = (0, Failures::default());
+    let (mut succeeded, mut skipped, mut failures) = (0, 0, Failures::default());
+    let judged = ids.iter().map(String::as_str).collect();
     wait_for_all(client, ids, None, Wanted::Unsuccessful, events, |_, ended| match ended {
         Some((job, _)) if job.state == JobState::Failed => failures.add(&job),
+        Some((job, _)) if is_skipped_within(&job, &judged) => skipped += 1,
         Some((job, _)) if job.state != JobState::Succeeded => {}
         Some(_) | None => succeeded += 1,
     })
     .await?;
     let mut counted = format!("{succeeded} of {submitted} succeeded");
-    let cancelled = ids.len() - succeeded - failures.count;
-    for (count, what) in [(failures.count, "failed"), (cancelled, "cancelled")] {
+    let cancelled = ids.len() - succeeded - skipped - failures.count;
+    for (count, what) in [(failures.count, "failed"), (cancelled, "cancelled"), (skipped, "skipped")] {
         if count > 0 {
             counted.push_str(&format!(", {count} {what}"));
         }
@@ -625,7 +628,7 @@ async fn report_many(
         None => format!("-n {}", failures.count),
     };
     failures.explain(client, &selection).await;
-    Ok(if succeeded < ids.len() { exit::FAILED } else { code })
+    Ok(if succeeded + skipped < ids.len() { exit::FAILED } else { code })
 }
 
 /// Submits the steps of a flow, and prints the id and the name of each.

@@ -24,7 +24,7 @@ use crate::model::file::{
     PIECE_BYTES, TOP, Tree, check_path, usual_mode,
 };
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
-use crate::model::job::Job;
+use crate::model::job::{Job, JobState};
 use crate::model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
 use crate::model::wire::MAX_LIST_RECORDS;
 
@@ -272,7 +272,7 @@ impl ClusterFiles {
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
         }
         let (_turn, left) = if found.record.has_tasks() {
-            (Some(inputs.uncounted_list.lock().await), self.left_by_tasks(job).await?)
+            (Some(inputs.uncounted_list.lock().await), self.left_by_array(&found.record).await?)
         } else {
             (None, left_by(&found.record).into_iter().collect())
         };
@@ -292,10 +292,33 @@ impl ClusterFiles {
     }
 
     /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
-    async fn left_by_tasks(&self, array: ObjectId) -> Result<BTreeSet<FileRef>, RequestError> {
-        let (mut left, mut after) = (BTreeSet::new(), None);
+    ///
+    /// The retry of an array has only the tasks that did not succeed. The other tasks are those of the arrays before it.
+    async fn left_by_array(&self, array: &Job) -> Result<BTreeSet<FileRef>, RequestError> {
+        let mut left = BTreeMap::new();
+        self.add_left_by_tasks(array.id, false, &mut left).await?;
+        let mut retried = array.submission.retry_of;
+        while let Some(earlier) = retried {
+            let found = self.look_up(earlier).await.map_err(|error| RequestError {
+                message: format!("array {} repeats some tasks of {earlier}: {}", array.id, error.message),
+                ..error
+            })?;
+            self.add_left_by_tasks(earlier, true, &mut left).await?;
+            retried = found.record.submission.retry_of;
+        }
+        Ok(left.into_values().flatten().collect())
+    }
+
+    /// Adds the directory of each task whose number is not in `left`.
+    async fn add_left_by_tasks(
+        &self,
+        array: ObjectId,
+        only_succeeded: bool,
+        left: &mut BTreeMap<u32, Option<FileRef>>,
+    ) -> Result<(), RequestError> {
+        let (state, mut after) = (only_succeeded.then_some(JobState::Succeeded), None);
         loop {
-            let filter = JobFilter { array: Some(array), ..JobFilter::default() };
+            let filter = JobFilter { array: Some(array), state, ..JobFilter::default() };
             let _turn = self.task_list.acquire().await;
             let page = self.handle.list(filter, after, MAX_LIST_RECORDS as u32).await?;
             if !page.missing.is_empty() {
@@ -303,9 +326,11 @@ impl ClusterFiles {
                 return Err(RequestError::new(ErrorCode::Unavailable, message));
             }
             after = page.next();
-            left.extend(page.records.iter().filter_map(|task| left_by(task)));
+            for task in &page.records {
+                left.entry(task.id.task_number()).or_insert_with(|| left_by(task));
+            }
             if after.is_none() {
-                return Ok(left);
+                return Ok(());
             }
         }
     }

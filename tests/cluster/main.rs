@@ -35,6 +35,7 @@ mod crashes;
 mod deaths;
 mod disks;
 mod files;
+mod flows;
 mod gpus;
 mod identity;
 mod job_environment;

@@ -1,0 +1,178 @@
+//! Reads the jobs that `--after` connects, and decides which of them `retry --flow` runs again.
+//!
+//! A retried flow ends as a first run with the same outcomes would:
+//!
+//! - A step that failed or was cancelled runs again, and so does each step after it.
+//! - A step stays as it is if it waits for an outcome that no longer can come, such as the failure of a step that has
+//!   succeeded.
+//! - A step that was retried before is represented by its newest retry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flockwork::model::dependency::Condition;
+use flockwork::model::job::JobState;
+use serde_json::Value;
+
+use super::Session;
+use super::answers::Job;
+use super::client::{Client, Request};
+use super::failure::{Failure, Kind};
+use super::jobs::for_each_job;
+
+/// Returns the jobs for which `job` waits, each with its condition.
+fn dependencies(job: &Job) -> impl Iterator<Item = (&str, Condition)> {
+    job.spec["after"].as_array().into_iter().flatten().filter_map(Value::as_str).map(|after| {
+        let (id, condition) = after.split_once(':').unwrap_or((after, "ok"));
+        (id, condition.parse().unwrap_or(Condition::Succeeded))
+    })
+}
+
+/// Whether `job` was skipped only because of jobs that the caller judges too. Their outcomes then decide whether all went
+/// well: a handler for failures is skipped if nothing failed.
+pub(super) fn is_skipped_within(job: &Job, judged: &BTreeSet<&str>) -> bool {
+    job.skipped && dependencies(job).all(|(id, _)| judged.contains(id))
+}
+
+/// Returns the ids of the steps to run again, of the flows of these jobs.
+pub(super) async fn to_retry(session: &Session, client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
+    let flow = read_connected(session, client, jobs).await?;
+    if let Some(job) = flow.values().find(|job| !job.state.is_terminal()) {
+        let message = format!("job {} of the flow is {}", job.short_id(), job.state.as_str());
+        return Err(Failure::new(Kind::Refused, message).with_hint("wait until it ends, or cancel it first"));
+    }
+    Ok(choose(&flow).into_iter().map(str::to_owned).collect())
+}
+
+/// Returns all jobs that `--after` and retries connect with these. Only the jobs of the same people count: anybody can
+/// submit a job that connects two unrelated ones.
+async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> Result<BTreeMap<String, Job>, Failure> {
+    let (mut next, mut submitters) = (Vec::new(), Vec::new());
+    for job in jobs {
+        let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(job)?))).await?;
+        submitters.push(job.spec["submitted_by"].clone());
+        next.push(job.id);
+    }
+    let is_of_submitters = |job: &Job| submitters.contains(&job.spec["submitted_by"]);
+    let earlier =
+        |job: &Job| dependencies(job).map(|(id, _)| id.to_owned()).chain(job.retry_of.clone()).collect::<Vec<_>>();
+    let mut dependents: BTreeMap<String, Job> = BTreeMap::new();
+    let mut later: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let missing = for_each_job(client, Request::get("/v1/jobs").query("dependent", "true"), |job: Job| {
+        if is_of_submitters(&job) {
+            earlier(&job).into_iter().for_each(|id| later.entry(id).or_default().push(job.id.clone()));
+            dependents.insert(job.id.clone(), job);
+        }
+    })
+    .await?;
+    if !missing.is_empty() {
+        let message = format!("no node answered for the jobs of {}", missing.join(", "));
+        return Err(Failure::new(Kind::Unreachable, message).with_hint("wait until these nodes are back"));
+    }
+    let (mut seen, mut flow) = (BTreeSet::new(), BTreeMap::new());
+    while let Some(id) = next.pop() {
+        if !seen.insert(id.clone()) {
+            continue;
+        }
+        next.extend(later.remove(&id).into_iter().flatten());
+        let job = match dependents.remove(&id) {
+            Some(job) => job,
+            None => match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
+                Ok(job) if is_of_submitters(&job) => job,
+                Ok(_) => continue,
+                // The job has expired. The new jobs do not wait for it.
+                Err(failure) if failure.kind == Kind::NotFound => continue,
+                Err(failure) => return Err(failure),
+            },
+        };
+        next.extend(earlier(&job));
+        flow.insert(id, job);
+    }
+    Ok(flow)
+}
+
+/// Returns the steps to run again, of a flow whose steps have all ended.
+fn choose(flow: &BTreeMap<String, Job>) -> BTreeSet<&str> {
+    let replaced: BTreeSet<&str> = flow.values().filter_map(|job| job.retry_of.as_deref()).collect();
+    let mut chosen = BTreeSet::new();
+    for job in in_order(flow).into_iter().filter(|job| !replaced.contains(&*job.id)) {
+        let can_hold = |(id, condition): (&str, Condition)| match (flow.get(id).map(|earlier| earlier.state), condition)
+        {
+            _ if chosen.contains(id) => true,
+            (_, Condition::Ended) => true,
+            (Some(state), Condition::Succeeded) => state == JobState::Succeeded,
+            (Some(state), Condition::Failed) => state == JobState::Failed,
+            // The outcome of that job is unknown. A handler for its failure runs again only if it ran before.
+            (None, Condition::Succeeded) => true,
+            (None, Condition::Failed) => !job.skipped,
+        };
+        let is_due = job.state != JobState::Succeeded || dependencies(job).any(|(id, _)| chosen.contains(id));
+        if is_due && dependencies(job).all(can_hold) {
+            chosen.insert(&*job.id);
+        }
+    }
+    chosen
+}
+
+/// Returns the steps, each after those for which it waits.
+fn in_order(flow: &BTreeMap<String, Job>) -> Vec<&Job> {
+    let (mut sorted, mut seen) = (Vec::with_capacity(flow.len()), BTreeSet::new());
+    // Each job is on the stack twice: first to add its dependencies, and then to follow them.
+    let mut stack: Vec<(&Job, bool)> = flow.values().map(|job| (job, false)).collect();
+    while let Some((job, is_ready)) = stack.pop() {
+        if is_ready {
+            sorted.push(job);
+        } else if seen.insert(&job.id) {
+            stack.push((job, true));
+            stack.extend(dependencies(job).filter_map(|(id, _)| Some((flow.get(id)?, false))));
+        }
+    }
+    sorted
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the steps to run again. Each step has a name, a state and its `after`. A name with `'` is a retry.
+    fn retried(steps: &[(&str, &str, &[&str])]) -> Vec<String> {
+        let job = |(id, state, after): &(&str, &str, &[&str])| {
+            let (skipped, retry_of) = (*state == "skipped", id.strip_suffix('\''));
+            let state = if skipped { "cancelled" } else { state };
+            let job =
+                json!({"id": id, "state": state, "skipped": skipped, "retry_of": retry_of, "spec": {"after": after}});
+            ((*id).to_owned(), serde_json::from_value(job).unwrap())
+        };
+        choose(&steps.iter().map(job).collect()).into_iter().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn handler_of_a_step_that_succeeded_stays_skipped_with_its_successors() {
+        let steps: &[(&str, &str, &[&str])] = &[
+            ("deploy", "succeeded", &[]),
+            ("check", "failed", &["deploy"]),
+            ("rollback", "skipped", &["deploy:failed"]),
+            ("announce", "skipped", &["rollback"]),
+        ];
+        assert_eq!(retried(steps), ["check"]);
+    }
+
+    #[test]
+    fn all_steps_after_a_failed_one_run_again() {
+        let steps: &[(&str, &str, &[&str])] = &[
+            ("train", "failed", &[]),
+            ("alarm", "succeeded", &["train:failed"]),
+            ("report", "succeeded", &["train:any"]),
+            ("publish", "skipped", &["train", "report"]),
+        ];
+        assert_eq!(retried(steps), ["alarm", "publish", "report", "train"]);
+    }
+
+    #[test]
+    fn only_the_newest_retry_of_a_step_counts() {
+        let steps: &[(&str, &str, &[&str])] =
+            &[("a", "failed", &[]), ("b", "skipped", &["a"]), ("a'", "succeeded", &[]), ("b'", "failed", &["a'"])];
+        assert_eq!(retried(steps), ["b'"]);
+    }
+}
