@@ -7,6 +7,8 @@
     reason = "tests read the system clock, and a panic is a test failure"
 )]
 
+#[path = "cli/file_options.rs"]
+mod file_options;
 #[path = "cli/many.rs"]
 mod many;
 #[path = "cli/terminal.rs"]

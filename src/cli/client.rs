@@ -622,6 +622,11 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>) -> Failure {
         );
         return Failure { kind: Kind::Refused, message, hint };
     }
+    // If all nodes gave a reason, the connections are not the cause.
+    let has_reason = |(_, error): &(&str, AddressError)| matches!(error, AddressError::Busy(_, Some(_)));
+    if let Some((_, AddressError::Busy(_, Some(refused)))) = errors.first().filter(|_| errors.iter().all(has_reason)) {
+        return Failure { kind: Kind::Unreachable, message: refused.message.clone(), hint: refused.hint.clone() };
+    }
     let mut message = match errors.len() {
         1 => "no node answers: ".to_owned(),
         count => format!("none of {count} nodes answers: "),

@@ -3,9 +3,11 @@
 //! The nodes know no flows. Each step becomes a job that waits for others, as with `--after`. The command submits the
 //! steps in an order in which each job exists before another one names it.
 
+mod inputs;
 mod shell_line;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use flockwork::model::dependency::Condition;
 use serde::Deserialize;
@@ -14,11 +16,12 @@ use serde_json::{Map, Value, json};
 use super::Session;
 use super::client::{Client, Request, RetrySafety};
 use super::failure::{Failure, Kind};
-use super::job_options::JobOptions;
-use super::spec_file::check_spec;
+use super::file_defaults::FileDefaults;
+use super::spec_file::{check_spec, read_spec};
 use super::submit::{accepted, submit_all};
 use super::text::one_line;
 use super::warnings::has_shell_characters;
+use inputs::{Inputs, Store};
 
 /// The steps of a flow in the order of their submit. No step depends on a later one.
 #[derive(Debug)]
@@ -29,8 +32,9 @@ pub(super) struct Flow {
 #[derive(Debug)]
 struct Step {
     name: String,
-    /// The spec without `after`.
+    /// The spec, without its references to other steps.
     spec: Value,
+    inputs: Inputs,
     after: Vec<Reference>,
     /// The steps whose files this one uses. Each is also in `after`.
     files_from: Vec<String>,
@@ -54,16 +58,17 @@ struct FlowFile {
 
 impl Flow {
     /// Reads a flow. Fields that a step does not set come from the options.
-    pub(super) fn read(file: &str, text: &str, options: &JobOptions) -> Result<Self, Failure> {
+    pub(super) fn read(file: &str, text: &str, defaults: &FileDefaults) -> Result<Self, Failure> {
         let wrong = |why: String| {
             Failure::usage(format!("{file}: {why}"))
                 .with_hint("a step looks like this: [steps.report] run = \"./report\" after = [\"train\"]")
         };
         let flow: FlowFile = toml::from_str(text).map_err(|error| wrong(one_line(&error.to_string())))?;
-        let base = serde_json::to_value(options.spec(Vec::new())?.without_submitter_context())?;
         let mut steps = BTreeMap::new();
         for (name, mut fields) in flow.steps {
             let wrong = |why: String| wrong(format!("step {name}: {why}"));
+            let first_word = fields.get("run").and_then(|run| run.as_str()?.split_whitespace().next());
+            let program = first_word.or_else(|| fields.get("command")?[0].as_str()).map(str::to_owned);
             if let Some(run) = fields.remove("run") {
                 if fields.contains_key("command") {
                     return Err(wrong("`run` and `command` exclude each other".to_owned()));
@@ -90,19 +95,30 @@ impl Flow {
                     after.push(reference(step)?);
                 }
             }
-            let mut spec = base.clone();
-            if let Some(all) = spec.as_object_mut() {
-                let title = flow.name.as_ref().map_or_else(|| name.clone(), |flow| format!("{flow}/{name}"));
-                all.insert("name".to_owned(), Value::String(title));
-                if let Some(key) = &options.key {
-                    all.insert("key".to_owned(), Value::String(format!("{key}/{name}")));
-                }
-                all.extend(fields);
-            }
+            let mut inputs = Inputs::take_from(&mut fields).map_err(|why| wrong(format!("files_in: {why}")))?;
+            let title = flow.name.as_ref().map_or_else(|| name.clone(), |flow| format!("{flow}/{name}"));
+            fields.entry("name").or_insert(Value::String(title));
+            let spec = defaults.spec(&name, fields);
             check_spec(&spec).map_err(wrong)?;
-            steps.insert(name.clone(), Step { name, spec, after, files_from });
+            if let Some(program) = program {
+                inputs.add_program(&program, &spec, &files_from);
+            }
+            steps.insert(name.clone(), Step { name, spec, inputs, after, files_from });
         }
         in_order(steps).map(|steps| Self { steps }).map_err(wrong)
+    }
+
+    /// Stores the local files of all steps, whose paths begin at `directory`. Without a client, only computes their ids.
+    pub(super) async fn store_inputs(&mut self, client: Option<&Client>, directory: &Path) -> Result<(), Failure> {
+        let mut store = Store::new(client, directory);
+        for Step { name, spec, inputs, .. } in self.steps.iter_mut().filter(|step| step.inputs != Inputs::default()) {
+            let stored = store.add_to(spec, inputs).await;
+            stored.and_then(|()| read_spec(spec).map(drop).map_err(Failure::usage)).map_err(|failure| {
+                let message = format!("step {name}: {}", failure.message.replace("--in", "files_in"));
+                Failure { message, ..failure }
+            })?;
+        }
+        Ok(())
     }
 
     /// Returns the specs for `--dry-run`. In them, `after` has the names of steps instead of ids.
@@ -165,15 +181,14 @@ impl Step {
 
     /// Returns the spec with the ids of the steps after which this one starts.
     fn spec_after(&self, ids: &BTreeMap<&str, &str>) -> Value {
-        let after =
-            self.after.iter().filter_map(|after| Some(format!("{}:{}", ids.get(&*after.step)?, after.condition)));
         let mut spec = self.spec.clone();
-        if let Some(fields) = spec.as_object_mut().filter(|_| !self.after.is_empty()) {
-            fields.insert("after".to_owned(), after.collect());
-            if !self.files_from.is_empty() {
-                let files = self.files_from.iter().filter_map(|step| Some((step.clone(), json!(ids.get(&**step)?))));
-                fields.insert("files_from".to_owned(), Value::Object(files.collect()));
-            }
+        if !self.after.is_empty() {
+            let of_options = self.spec["after"].as_array().into_iter().flatten().cloned();
+            let id = |after: &Reference| Some(json!(format!("{}:{}", ids.get(&*after.step)?, after.condition)));
+            spec["after"] = of_options.chain(self.after.iter().filter_map(id)).collect();
+        }
+        for (step, id) in self.files_from.iter().filter_map(|step| Some((step, ids.get(&**step)?))) {
+            spec["files_from"][step] = json!(id);
         }
         spec
     }
@@ -231,6 +246,7 @@ mod tests {
             let step = Step {
                 name: name.to_string(),
                 spec: json!({}),
+                inputs: Inputs::default(),
                 after: after.iter().map(reference).collect(),
                 files_from: Vec::new(),
             };

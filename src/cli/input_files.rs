@@ -29,7 +29,7 @@ use scan::{Listing, too_large, unreadable};
 const MAX_PARALLEL_FILES: usize = 8;
 
 /// A value of `--in`: `PATH`, or `NAME=PATH`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InputFile(String);
 
 impl InputFile {
@@ -59,21 +59,22 @@ enum Form {
 /// each of `tasks`. Nothing is sent unless all inputs can be read and are within the limits.
 ///
 /// A `program` with a relative path is sent too, because the job starts in an empty directory. Without a client, nothing
-/// is stored, and the result is the same.
+/// is stored, and the result is the same. Relative paths begin at `base`, which is empty for the current directory.
 pub(crate) async fn store(
     client: Option<&Client>,
+    base: &Path,
     inputs: &[InputFile],
     program: Option<&str>,
     tasks: &[Task],
 ) -> Result<BTreeMap<String, FileRef>, Failure> {
     let values: Vec<&str> = inputs.iter().map(|input| input.0.as_str()).collect();
-    let mut places = places_of(&values, tasks)?;
+    let mut places = places_of(base, &values, tasks)?;
     if let Some(program) = program.map(plain_path)
         && check_path("in", &program).is_ok()
-        && Path::new(&program).is_file()
+        && base.join(&program).is_file()
         && !places.iter().any(|place| has_program(place, &program))
     {
-        places.push(Place::Shared { path: program.clone().into(), name: program });
+        places.push(Place::Shared { path: base.join(&program), name: program });
     }
     let listings = places.into_iter().map(list).collect::<Result<Vec<_>, _>>()?;
     check_limits(&listings)?;

@@ -217,7 +217,8 @@ impl JobOptions {
         if !self.inputs.is_empty() {
             let client = if is_dry_run { None } else { Some(session.client()?) };
             let program = command.first().map(String::as_str);
-            self.files_in = input_files::store(client.as_ref(), &self.inputs, program, tasks).await?;
+            self.files_in =
+                input_files::store(client.as_ref(), std::path::Path::new(""), &self.inputs, program, tasks).await?;
         }
         Ok(())
     }

@@ -26,6 +26,7 @@ mod failure;
 mod failures;
 mod familiar;
 mod fetch;
+mod file_defaults;
 mod flow;
 mod flow_steps;
 mod help;

@@ -71,6 +71,11 @@ fn cause(error: &serde_json::Error) -> String {
 
 /// Checks a spec from a file, and warns of surprising values. The error begins with the field.
 pub(super) fn check_spec(spec: &Value) -> Result<(), String> {
+    read_spec(spec).map(|read| warnings::of_spec(&read))
+}
+
+/// Returns the spec if it is valid. The error begins with the field.
+pub(super) fn read_spec(spec: &Value) -> Result<Spec, String> {
     let mut unknown = Vec::new();
     let mut note = |path: serde_ignored::Path<'_>| unknown.push(path.to_string());
     let read: Spec = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(spec, &mut note))
@@ -79,8 +84,7 @@ pub(super) fn check_spec(spec: &Value) -> Result<(), String> {
         return Err(format!("{field}: a spec has no field `{}`", unknown.join("`, `")));
     }
     read.validate().map_err(|invalid| invalid.to_string())?;
-    warnings::of_spec(&read);
-    Ok(())
+    Ok(read)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ mod line_jobs;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -27,6 +28,7 @@ use super::answers::{Explained, Job, Receipt, Submitted};
 use super::client::{Client, Request, RetrySafety, random_key};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::failures::Failures;
+use super::file_defaults::FileDefaults;
 use super::flow::Flow;
 use super::flow_steps::is_skipped_within;
 use super::input_files::Task;
@@ -99,7 +101,7 @@ pub(crate) struct SubmitArgs {
     /// Submit the specs in this file (- for standard input): a JSON object, an array, or one object per line. A file
     /// in TOML is a flow of steps that start after each other. Job options apply to all fields that a spec
     /// does not set
-    #[arg(short = 'f', long, value_name = "FILE|-", conflicts_with_all = ["command", "arg_file"])]
+    #[arg(short = 'f', long, value_name = "FILE|-", conflicts_with_all = ["command", "arg_file", "array"])]
     file: Option<String>,
     /// Run the command once for each line of this file (- for standard input), as the tasks of one job. In the command,
     /// --name and the values of --env, {} is replaced by the line and {#} by its number. Without {} in the command or
@@ -458,6 +460,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         return Err(Failure::usage(format!("standard input cannot be both {list} - and the input of the jobs"))
             .with_hint(format!("write one of them to a file, and use {list} FILE or --stdin FILE")));
     }
+    if schedule(args).is_none() && (args.overlap != "skip" || args.missed != "last") {
+        note("warning: --overlap and --missed have no effect without --cron or --every");
+    }
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
     let mut replaced = match &args.replace {
@@ -477,8 +482,8 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let args = &args;
     let specs = match (&args.file, &args.arg_file) {
         (Some(file), _) => match spec_file::read(file)? {
-            SpecFile::Flow(flow) => return submit_flow(session, args, text::name_of(file), &flow).await,
-            SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs)?,
+            SpecFile::Flow(flow) => return submit_flow(session, args, file, &flow).await,
+            SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs, replaced.as_mut())?,
         },
         (None, Some(_)) => specs_of_lines(session, args, lines).await?,
         (None, None) => {
@@ -633,11 +638,24 @@ async fn report_many(
 
 /// Submits the steps of a flow, and prints the id and the name of each.
 async fn submit_flow(session: &Session, args: &SubmitArgs, file: &str, text: &str) -> Outcome {
-    let flow = Flow::read(file, text, &args.options)?;
+    let whole =
+        [("--cron", args.cron.is_some()), ("--every", args.every.is_some()), ("--replace", args.replace.is_some())];
+    if let Some((option, _)) = whole.iter().find(|(_, is_given)| *is_given) {
+        return Err(Failure::usage(format!(
+            "{option} cannot be used with a flow, because each step is a job of its own"
+        )));
+    }
+    let (name, defaults) = (text::name_of(file), file_defaults(args)?);
+    let mut flow = Flow::read(name, text, &defaults)?;
+    defaults.check_effect(name, &flow.specs())?;
+    // A pipe, such as that of `<(...)`, has no directory of its own.
+    let directory = Path::new(file).parent().filter(|_| Path::new(file).is_file()).unwrap_or(Path::new(""));
     if args.dry_run {
+        flow.store_inputs(None, directory).await?;
         return dry_run(session, &flow.specs());
     }
     let client = session.client()?.persistent();
+    flow.store_inputs(Some(&client), directory).await?;
     let steps = flow.submit(session, &client).await?;
     let is_for_people = session.printer.is_for_people() && std::io::stdout().is_terminal();
     for (name, id) in &steps {
@@ -858,31 +876,47 @@ fn batches(specs: Vec<Value>) -> Vec<Vec<Value>> {
     batches
 }
 
+fn file_defaults(args: &SubmitArgs) -> Result<FileDefaults, Failure> {
+    let options = Spec { schedule: schedule(args).map(Box::new), ..with_limits(args, args.options.spec(Vec::new())?) };
+    FileDefaults::new(&options, args.tasks_per_job)
+}
+
 /// Reads the specs of a JSON file. Fields that a spec does not set come from the options.
-fn specs_of_file(args: &SubmitArgs, file: &str, text: &str) -> Result<Vec<Value>, Failure> {
+fn specs_of_file(
+    args: &SubmitArgs,
+    file: &str,
+    text: &str,
+    replaced: Option<&mut Replaced>,
+) -> Result<Vec<Value>, Failure> {
     let wrong = |place: &str, why: &dyn std::fmt::Display| {
         Failure::usage(format!("{file}, {place}{why}"))
             .with_hint("`flockwork submit --dry-run -- CMD` prints a spec; write one per line, or an array")
     };
     let documents = spec_file::documents(text).map_err(|error| wrong("", &error))?;
-    // A job from a file must not depend on the directory and the environment in which it is submitted.
-    let base = serde_json::to_value(args.options.spec(Vec::new())?.without_submitter_context())?;
+    let defaults = file_defaults(args)?;
     let mut specs = Vec::with_capacity(documents.len());
     for (at, (line, document)) in documents.into_iter().enumerate() {
         let place = format!("line {line}, spec {}: ", at + 1);
         let Value::Object(fields) = document else {
             return Err(wrong(&place, &"not an object such as {\"command\": [\"echo\", \"hi\"]}"));
         };
-        let own_key = fields.contains_key("key");
-        let mut spec = base.clone();
-        if let Some(all) = spec.as_object_mut() {
-            all.extend(fields);
-            if let (Some(key), false) = (&args.options.key, own_key) {
-                all.insert("key".to_owned(), Value::String(format!("{key}/{}", at + 1)));
-            }
-        }
+        let spec = defaults.spec(&(at + 1).to_string(), fields);
         spec_file::check_spec(&spec).map_err(|error| wrong(&place, &error))?;
         specs.push(spec);
+    }
+    if !specs.is_empty() {
+        defaults.check_effect(file, &specs)?;
+    }
+    match (specs.as_mut_slice(), replaced) {
+        ([_, _, ..], _) if args.replace.is_some() => {
+            return Err(Failure::usage(format!("--replace needs one new job, but {file} has {}", specs.len())));
+        }
+        ([only], Some(old)) => {
+            let mut spec = serde_json::from_value(only.take())?;
+            old.prepare(&mut spec);
+            *only = serde_json::to_value(&spec)?;
+        }
+        _ => {}
     }
     Ok(specs)
 }
@@ -961,6 +995,12 @@ fn arrays_of(template: &Spec, lines: Vec<String>, tasks_per_job: Option<u32>) ->
         (bytes, previous) = (bytes + size, number);
     }
     let count = arrays.len();
+    let limit = template.parallel.map(|_| "--parallel").or(template.halt.as_ref().map(|_| "--halt"));
+    if let Some(option) = limit.filter(|_| count > 1) {
+        let message = format!("{option} covers one array, but these lines need {count} arrays");
+        let hint = "split the list, or limit all its tasks with `flockwork queue set NAME --limit N` and --queue NAME";
+        return Err(Failure::usage(message).with_hint(hint));
+    }
     let mut specs = Vec::with_capacity(count);
     for tasks in arrays {
         let (numbers, lines): (Vec<u32>, Vec<String>) = tasks.into_iter().unzip();

@@ -25,9 +25,10 @@ pub(super) enum Place {
     PerTask { name: String, each: BTreeMap<String, PathBuf> },
 }
 
-/// Returns the places of all values of `--in`. `tasks` is empty unless the job is an array.
-pub(super) fn places_of(values: &[&str], tasks: &[Task]) -> Result<Vec<Place>, Failure> {
-    let mut places = values.iter().map(|value| place_of(value, tasks)).collect::<Result<Vec<_>, _>>()?;
+/// Returns the places of all values of `--in`. Relative paths begin at `base`. `tasks` is empty unless the job is an
+/// array.
+pub(super) fn places_of(base: &Path, values: &[&str], tasks: &[Task]) -> Result<Vec<Place>, Failure> {
+    let mut places = values.iter().map(|value| place_of(base, value, tasks)).collect::<Result<Vec<_>, _>>()?;
     // A directory comes before the paths in it.
     places.sort_by_key(|place| match place {
         Place::Shared { name, .. } => (false, if name == TOP { 0 } else { name.len() }),
@@ -79,10 +80,10 @@ pub(super) fn path_below<'a>(name: &'a str, above: &str) -> Option<&'a Path> {
 }
 
 /// Reads `PATH` or `NAME=PATH`.
-fn place_of(value: &str, tasks: &[Task]) -> Result<Place, Failure> {
+fn place_of(base: &Path, value: &str, tasks: &[Task]) -> Result<Place, Failure> {
     let fill = |text: &str, (number, input): &Task| fill_text(text, input, &number.to_string());
     let exists =
-        |path: &str| Path::new(&tasks.first().map_or_else(|| path.to_owned(), |task| fill(path, task))).exists();
+        |path: &str| base.join(tasks.first().map_or_else(|| path.to_owned(), |task| fill(path, task))).exists();
     let (name, path) = match value.split_once('=') {
         // A name is a plain path, so `./a=b` is always the file `a=b`.
         Some((name, path)) if exists(value) && !(exists(path) && check_path("in", name).is_ok()) => (None, value),
@@ -103,7 +104,7 @@ fn place_of(value: &str, tasks: &[Task]) -> Result<Place, Failure> {
         let message = format!("--in {value}: {{}} stands for the input of a task, but there are no tasks");
         return Err(Failure::usage(message).with_hint("use it with --arg-file or --array"));
     }
-    let name = name.map_or_else(|| default_name(path), plain_path);
+    let name = name.map_or_else(|| default_name(base, path), plain_path);
     let is_allowed = |name: &str| name == TOP || check_path("in", name).is_ok();
     if !is_allowed(&name) {
         return Err(Failure::usage(format!(
@@ -111,20 +112,21 @@ fn place_of(value: &str, tasks: &[Task]) -> Result<Place, Failure> {
         )));
     }
     if !is_per_task {
-        return Ok(Place::Shared { name, path: path.into() });
+        return Ok(Place::Shared { name, path: base.join(path) });
     }
     let mut each: BTreeMap<String, PathBuf> = BTreeMap::new();
     let hint = || format!("give the file of each task a name of its own: --in 'in/{{#}}={path}'");
     for task in tasks {
-        let (own_name, own_path) = (plain_path(&fill(&name, task)), fill(path, task));
+        let (own_name, own_path) = (plain_path(&fill(&name, task)), base.join(fill(path, task)));
         if !is_allowed(&own_name) {
             let message = format!("--in {value}: `{own_name}` is no path below the working directory of a task");
             return Err(Failure::usage(message).with_hint(hint()));
         }
-        if let Some(other) = each.insert(own_name.clone(), PathBuf::from(&own_path))
-            && plain_path(&other.to_string_lossy()) != plain_path(&own_path)
+        if let Some(other) = each.insert(own_name.clone(), own_path.clone())
+            && plain_path(&other.to_string_lossy()) != plain_path(&own_path.to_string_lossy())
         {
-            let message = format!("--in {value}: {} and {own_path} would both be `{own_name}`", other.display());
+            let (other, own_path) = (other.display(), own_path.display());
+            let message = format!("--in {value}: {other} and {own_path} would both be `{own_name}`");
             return Err(Failure::usage(message).with_hint(hint()));
         }
     }
@@ -136,13 +138,13 @@ pub(super) fn has_placeholder(text: &str) -> bool {
 }
 
 /// The name of a path in the job. A path above or outside of the current directory loses its directories.
-fn default_name(path: &str) -> String {
+fn default_name(base: &Path, path: &str) -> String {
     let plain = plain_path(path);
     if plain == TOP || check_path("in", &plain).is_ok() {
         return plain;
     }
     let last = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
-    last(Path::new(&plain)).or_else(|| last(&fs::canonicalize(path).ok()?)).unwrap_or_default()
+    last(Path::new(&plain)).or_else(|| last(&fs::canonicalize(base.join(path)).ok()?)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -155,7 +157,11 @@ mod tests {
             Place::Shared { name, .. } => vec![name],
             Place::PerTask { each, .. } => each.into_keys().collect(),
         };
-        Ok(places_of(values, &tasks).map_err(|failure| failure.message)?.into_iter().flat_map(names).collect())
+        Ok(places_of(Path::new(""), values, &tasks)
+            .map_err(|failure| failure.message)?
+            .into_iter()
+            .flat_map(names)
+            .collect())
     }
 
     // Tests run in the directory of the package.

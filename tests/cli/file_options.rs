@@ -1,0 +1,86 @@
+//! Tests that an option of `submit` has its effect with each source of jobs, or is refused.
+
+use serde_json::{Value, json};
+
+use super::{Home, stderr_of, stdout_of};
+
+const FILES: [(&str, &str); 5] = [
+    ("list", "a\nb\n"),
+    ("job.json", r#"{"command": ["true"]}"#),
+    ("array.json", r#"{"command": ["true"], "array": {"range": "1-9"}}"#),
+    ("job.toml", "steps.a.run = 'true'"),
+    ("array.toml", "steps.a = { run = 'true', array.range = '1-9' }"),
+];
+
+/// Returns the specs of a dry run in a directory with these files, or its error.
+fn specs(files: &[(&str, &str)], arguments: &str) -> Result<Vec<Value>, String> {
+    let home = Home::new();
+    for (name, content) in files {
+        let path = home.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
+    let words: Vec<&str> = ["submit", "--dry-run"].into_iter().chain(arguments.split(' ')).collect();
+    let ran = home.flockwork(&words).current_dir(home.path()).assert();
+    match ran.get_output().status.code() {
+        Some(0) => Ok(serde_json::Deserializer::from_str(&stdout_of(&ran)).into_iter().map(Result::unwrap).collect()),
+        Some(2) => Err(stderr_of(&ran)),
+        other => panic!("{arguments}: exit code {other:?}: {}", stderr_of(&ran)),
+    }
+}
+
+#[test]
+fn option_has_its_effect_or_is_refused_with_each_source() {
+    let commands = ["-- true", "-a list -- true", "--array 1-9 -- true", "--every 9s -- true"];
+    let sources = commands.into_iter().chain(["-f job.json", "-f array.json", "-f job.toml", "-f array.toml"]);
+    // Each letter belongs to a source: `y` for an effect, and `n` for a refusal.
+    for (option, field, value, effects) in [
+        ("--parallel=3", "/parallel", json!(3), "nyynnyny"),
+        ("--halt=now,fail=2", "/halt", json!("now,fail=2"), "nyynnyny"),
+        ("--tasks-per-job=2", "/array/tasks_per_job", json!(2), "nyynnyny"),
+        ("--cron=@daily", "/schedule/cron", json!("@daily"), "ynnnynnn"),
+        ("--array=4-5", "/array/range", json!("4-5"), "ynnnnnnn"),
+        ("--retries=4", "/retries", json!(4), "yyyyyyyy"),
+        ("--queue=q", "/queue", json!("q"), "yyyyyyyy"),
+        ("--lost-after=7s", "/lost_after", json!("7s"), "yyyyyyyy"),
+        ("--out=o", "/files_out", json!(["o"]), "yyyyyyyy"),
+    ] {
+        for (source, effect) in sources.clone().zip(effects.chars()) {
+            let found = specs(&FILES, &format!("{option} {source}")).map(|specs| specs[0].pointer(field).cloned());
+            assert_eq!(
+                found.clone().ok(),
+                (effect == 'y').then(|| Some(value.clone())),
+                "{option} {source}: {found:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn limits_of_a_list_that_needs_several_arrays_are_refused() {
+    let long = format!("{}\n", "x".repeat(100)).repeat(12_000);
+    assert_eq!(specs(&[("list", &long)], "-a list -- true").unwrap().len(), 2);
+    for option in ["--parallel 1", "--halt now,fail=1"] {
+        let error = specs(&[("list", &long)], &format!("{option} -a list -- true")).unwrap_err();
+        assert!(error.contains(option.split(' ').next().unwrap()) && error.contains("2 arrays"), "{error}");
+    }
+}
+
+#[test]
+fn steps_get_local_files_and_their_program_from_the_directory_of_the_flow() {
+    let flow = r#"
+        steps.a = { run = "./train params.csv", files_in = ["params.csv"] }
+        steps.b = { run = "cat part{}", array.range = "1-2", files_in = ["part{}"] }
+        steps.c = { run = "a/built", files_from = ["a"] }
+        steps.d = { run = "./train", cwd = "/opt" }
+    "#;
+    let files = ["sub/train", "sub/params.csv", "sub/part1", "sub/part2", "sub/a/built"].map(|name| (name, "text"));
+    let mut steps = specs(&[&files[..], &[("sub/f.toml", flow)]].concat(), "-f sub/f.toml").unwrap();
+    steps.sort_by_key(|step| step["name"].to_string());
+    let names =
+        |step: &Value| step["files_in"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect();
+    let names: Vec<Vec<String>> = steps.iter().map(names).collect();
+    assert_eq!(names, [&["params.csv", "train"][..], &["part{}"], &[], &[]]);
+    let error = specs(&[("sub/f.toml", flow), ("params.csv", "")], "-f sub/f.toml").unwrap_err();
+    assert!(error.contains("step a") && error.contains("sub/params.csv"), "{error}");
+}
