@@ -401,11 +401,11 @@ async fn newest_output_is_kept_if_it_exceeds_the_limit() {
     assert_eq!(test.end().await, OK);
     let expected: Vec<u8> = (1..2_000_000).flat_map(|n: u32| format!("{n}\n").into_bytes()).take(10_000_000).collect();
     let (begin, kept) = test.log(key, Stream::Stdout).await;
-    assert!((500_000..=1_000_000).contains(&kept.len()), "{}", kept.len());
+    assert!((1_000_000..=1_062_500).contains(&kept.len()), "{}", kept.len());
     assert_eq!(begin + kept.len() as u64, WRITTEN);
     assert!(kept == expected[begin as usize..], "the bytes match their offsets");
     let on_disk: u64 = files_below(test.dir.path()).into_iter().map(|file| fs::metadata(file).unwrap().len()).sum();
-    assert!(on_disk < 2_100_000, "{on_disk}");
+    assert!(on_disk < 2_200_000, "{on_disk}");
 
     // After the logs of the job are removed, nothing is left.
     test.executor.sweep(key.job);

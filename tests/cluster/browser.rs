@@ -103,6 +103,11 @@ impl Browser {
             assert!(read > 0, "Chromium ended before it answered {method}: {:?}", self.process.try_wait());
             let message: Value = serde_json::from_slice(&message[..read - 1]).unwrap();
             if message["id"] == self.latest {
+                // The page went to another address by itself, so the new page is asked.
+                if message["error"]["message"] == "Inspected target navigated or closed" {
+                    self.requests.write_all(format!("{request}\0").as_bytes()).await.unwrap();
+                    continue;
+                }
                 assert_eq!(message["error"], Value::Null, "{method}");
                 return message["result"].clone();
             }

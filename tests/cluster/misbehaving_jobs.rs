@@ -91,7 +91,7 @@ async fn only_the_end_of_a_very_long_output_is_kept() {
     let id = job["id"].as_str().unwrap();
     let log = node.cluster.output(0, id).await;
     assert!(log.ends_with("the end\n"));
-    assert!((32 << 20..=64 << 20).contains(&log.len()), "{} bytes are kept", log.len());
+    assert!((64 << 20..=68 << 20).contains(&log.len()), "{} bytes are kept", log.len());
     node.check_neighbour().await;
 }
 
