@@ -2,6 +2,7 @@
 
 mod destination;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,7 @@ use super::Session;
 use super::answers::Job;
 use super::client::{Client, Request};
 use super::failure::{Failure, Kind, Outcome, exit};
-use super::input_files::progress_bar;
+use super::input_files::{progress_bar, reference_of};
 use super::jobs::for_each_job;
 use super::render::{note, printable};
 use destination::Destination;
@@ -84,15 +85,18 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let mut trees: Vec<Tree> = stream::iter(listing).buffered(MAX_PARALLEL_READS).try_collect().await?;
     let directory_modes = trees.iter().flat_map(|tree| tree.attributes.directories.clone()).collect();
     select(&args.paths, &mut trees)?;
-    let (mut all, mut files) = (Tree::default(), Vec::new());
+    let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
     for (Source { id, .. }, tree) in sources.iter().zip(&trees) {
         files.extend(tree.files.keys().filter(|path| !all.files.contains_key(*path)).map(|path| (id, path)));
-        all.merge(tree).map_err(|path| {
+        all.merge(tree, &mut contested).map_err(|path| {
             let other = sources.iter().zip(&trees).find(|(_, tree)| tree.select(&path).is_some());
             let other = other.map_or(id, |(source, _)| &source.id);
             Failure::new(Kind::Failed, format!("jobs {other} and {id} have different files `{path}`"))
                 .with_hint("fetch the tasks one by one, with --to DIR")
         })?;
+    }
+    if let Some(links) = listed(contested.iter().cloned(), contested.len()) {
+        note(&format!("warning: left out links that differ between tasks; fetch one task for them: {links}"));
     }
     if all.entries() == 0 {
         let message = format!("job {} has left no such files", job.id);
@@ -100,6 +104,10 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         return Err(Failure::new(Kind::NotFound, message).with_hint(hint));
     }
     let to = &args.to;
+    // `--in` sends the targets of links, and `--out` may bring them back unchanged.
+    files.retain(|(_, path)| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[*path]));
+    all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
+    let is_there = |path: &str, target: &str| to.join(path).read_link().is_ok_and(|found| found == Path::new(target));
     let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
     let bar = progress_bar(all.files.values().map(|file| file.size).sum());
     // The files of one job follow each other, because a node remembers only the last lists.
@@ -112,7 +120,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     for path in all.attributes.directories.keys() {
         destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
     }
-    for (path, target) in &all.attributes.links {
+    for (path, target) in all.attributes.links.iter().filter(|(path, target)| !is_there(path, target)) {
         destination.link(Path::new(path), target).map_err(|error| cannot_write(&to.join(path), &error))?;
     }
     destination.complete().map_err(|error| cannot_write(to, &error))?;
@@ -123,6 +131,16 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         session.printer.line(&printable(&shown.strip_prefix(".").unwrap_or(&shown).to_string_lossy()))?;
     }
     Ok(exit::SUCCESS)
+}
+
+/// Whether `path`, or a directory above it, is a link in `dir`.
+fn is_behind_link(dir: &Path, path: &str) -> bool {
+    Path::new(path).ancestors().any(|part| !part.as_os_str().is_empty() && dir.join(part).is_symlink())
+}
+
+fn has_content(path: &Path, file: FileRef) -> bool {
+    path.metadata().is_ok_and(|found| found.is_file() && found.len() == file.size)
+        && reference_of(path).is_ok_and(|found| found.id == file.id)
 }
 
 /// Shows the notes about files that the tasks of an array did not keep. The array has succeeded, so an error is a note too.

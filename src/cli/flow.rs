@@ -15,12 +15,14 @@ use serde_json::{Map, Value, json};
 
 use super::Session;
 use super::client::{Client, Request, RetrySafety};
+use super::earlier_specs::EarlierField;
 use super::failure::{Failure, Kind};
 use super::file_defaults::FileDefaults;
+use super::job_options::JobOptions;
 use super::spec_file::{check_spec, read_spec};
 use super::submit::{accepted, submit_all};
 use super::text::one_line;
-use super::warnings::has_shell_characters;
+use super::warnings::{self, has_shell_characters};
 use inputs::{Inputs, Store};
 
 /// The steps of a flow in the order of their submit. No step depends on a later one.
@@ -35,6 +37,8 @@ struct Step {
     /// The spec, without its references to other steps.
     spec: Value,
     inputs: Inputs,
+    /// The command with `run` as the file has it, if that differs from the spec.
+    written_command: Option<Value>,
     after: Vec<Reference>,
     /// The steps whose files this one uses. Each is also in `after`.
     files_from: Vec<String>,
@@ -69,13 +73,18 @@ impl Flow {
             let wrong = |why: String| wrong(format!("step {name}: {why}"));
             let first_word = fields.get("run").and_then(|run| run.as_str()?.split_whitespace().next());
             let program = first_word.or_else(|| fields.get("command")?[0].as_str()).map(str::to_owned);
+            let mut written_command = None;
             if let Some(run) = fields.remove("run") {
                 if fields.contains_key("command") {
                     return Err(wrong("`run` and `command` exclude each other".to_owned()));
                 }
                 let mut run: String = serde_json::from_value(run).map_err(|error| wrong(format!("run: {error}")))?;
                 let lines = fields.get("array").and_then(|array| array["lines"].as_array());
-                if lines.into_iter().flatten().filter_map(Value::as_str).any(has_shell_characters) {
+                let lines = || lines.into_iter().flatten().filter_map(Value::as_str);
+                // A step that is only `{}` is meant to run its lines.
+                if run.trim() != "{}" && run.contains("{}") && lines().any(has_shell_characters) {
+                    warnings::of_options_in_one_word(&name, lines());
+                    written_command = Some(json!(["sh", "-c", run]));
                     run = shell_line::with_variable(&run).map_err(|why| wrong(format!("run: {why}")))?;
                 }
                 fields.insert("command".to_owned(), json!(["sh", "-c", run]));
@@ -103,7 +112,7 @@ impl Flow {
             if let Some(program) = program {
                 inputs.add_program(&program, &spec, &files_from);
             }
-            steps.insert(name.clone(), Step { name, spec, inputs, after, files_from });
+            steps.insert(name.clone(), Step { name, spec, inputs, written_command, after, files_from });
         }
         in_order(steps).map(|steps| Self { steps }).map_err(wrong)
     }
@@ -119,6 +128,17 @@ impl Flow {
             })?;
         }
         Ok(())
+    }
+
+    /// Gives the steps the specs that version 0.2.0 wrote, if it has created their jobs with the same keys.
+    pub(super) async fn restore_earlier_specs(&mut self, client: &Client, options: &JobOptions) -> Result<(), Failure> {
+        for step in &mut self.steps {
+            if let Some(earlier) = step.written_command.clone() {
+                let field = EarlierField { name: "command", current: step.spec["command"].clone(), earlier };
+                field.restore(client, [&mut step.spec]).await;
+            }
+        }
+        options.restore_earlier_inputs(client, self.steps.iter_mut().map(|step| &mut step.spec)).await
     }
 
     /// Returns the specs for `--dry-run`. In them, `after` has the names of steps instead of ids.
@@ -247,6 +267,7 @@ mod tests {
                 name: name.to_string(),
                 spec: json!({}),
                 inputs: Inputs::default(),
+                written_command: None,
                 after: after.iter().map(reference).collect(),
                 files_from: Vec::new(),
             };

@@ -5,7 +5,7 @@ mod scan;
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use flockwork::model::blob::Blob;
@@ -55,7 +55,16 @@ enum Form {
     PerTask,
 }
 
-/// Stores the files, and returns the field `files_in` of the job. A path with `{}` stands for one file or directory for
+/// The inputs of a job, after they were stored.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Stored {
+    /// The field of the spec.
+    pub(crate) files_in: BTreeMap<String, FileRef>,
+    /// That field as version 0.2.0 wrote it. Its directories are not stored.
+    pub(crate) without_attributes: BTreeMap<String, FileRef>,
+}
+
+/// Stores the files. A path with `{}` stands for one file or directory for
 /// each of `tasks`. Nothing is sent unless all inputs can be read and are within the limits.
 ///
 /// A `program` with a relative path is sent too, because the job starts in an empty directory. Without a client, nothing
@@ -66,7 +75,7 @@ pub(crate) async fn store(
     inputs: &[InputFile],
     program: Option<&str>,
     tasks: &[Task],
-) -> Result<BTreeMap<String, FileRef>, Failure> {
+) -> Result<Stored, Failure> {
     let values: Vec<&str> = inputs.iter().map(|input| input.0.as_str()).collect();
     let mut places = places_of(base, &values, tasks)?;
     if let Some(program) = program.map(plain_path)
@@ -78,9 +87,10 @@ pub(crate) async fn store(
     }
     let listings = places.into_iter().map(list).collect::<Result<Vec<_>, _>>()?;
     check_limits(&listings)?;
-    let special = || listings.iter().flat_map(|(.., listing)| &listing.left_out).map(|path| path.display().to_string());
-    if let Some(paths) = listed(special(), special().count()) {
-        note(&format!("warning: --in leaves out pipes, sockets and devices: {paths}"));
+    for (_, _, listing) in &listings {
+        warn_of("leaves out pipes, sockets and devices", &listing.left_out);
+        warn_of("leaves out links to nothing, or to a directory above them", &listing.unfollowed);
+        warn_of("sends the targets of links that leave their directory", &listing.followed);
     }
     let bar =
         progress_bar(listings.iter().flat_map(|(.., listing)| listing.files.values()).map(|file| file.size).sum());
@@ -96,18 +106,31 @@ pub(crate) async fn store(
         }
     }
     stream::iter(sending).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>().await?;
-    let mut stored = BTreeMap::new();
+    let mut stored = Stored::default();
     for (tree, (name, form, listing)) in trees.into_iter().zip(listings) {
+        let own_files = tree.files.iter().filter(|(path, _)| !listing.files[*path].is_behind_link);
+        let own_files: BTreeMap<String, FileRef> = own_files.map(|(path, file)| (path.clone(), *file)).collect();
+        let plain = match own_files.values().next() {
+            Some(file) if form == Form::File => *file,
+            _ => FileContent::Directory(own_files).reference(),
+        };
+        stored.without_attributes.insert(name.clone(), plain);
         // Only a directory has modes, so a private file is stored in one. The job finds it there by its fixed name.
         let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(&name);
         let file = match tree.files.values().next() {
             Some(file) if form == Form::File && !is_private() => *file,
             _ => send_tree(client, tree, form == Form::PerTask && !listing.directories.is_empty()).await?,
         };
-        stored.insert(name, file);
+        stored.files_in.insert(name, file);
     }
     bar.finish_and_clear();
     Ok(stored)
+}
+
+fn warn_of(what: &str, paths: &[PathBuf]) {
+    if let Some(paths) = listed(paths.iter().map(|path| path.display().to_string()), paths.len()) {
+        note(&format!("warning: --in {what}: {paths}"));
+    }
 }
 
 /// Whether the job gets something at the path of its program from this place.
@@ -196,7 +219,7 @@ async fn send_tree(client: Option<&Client>, mut tree: Tree, has_task_directories
 }
 
 /// The reference that the file will have when it is stored.
-fn reference_of(path: &Path) -> std::io::Result<FileRef> {
+pub(super) fn reference_of(path: &Path) -> std::io::Result<FileRef> {
     let mut file = std::fs::File::open(path)?;
     let mut pieces = Vec::new();
     loop {

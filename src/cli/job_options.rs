@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use flockwork::model::dependency::Dependency;
-use flockwork::model::file::{FileRef, plain_path, plain_pattern};
+use flockwork::model::file::{plain_path, plain_pattern};
 use flockwork::model::id::ObjectId;
 use flockwork::model::queue::Queue;
 use flockwork::model::resources::{Cpus, Gpus, Memory};
@@ -22,6 +22,8 @@ use flockwork::model::time::duration;
 use serde_json::Value;
 
 use super::Session;
+use super::client::Client;
+use super::earlier_specs::EarlierField;
 use super::failure::Failure;
 use super::input_files::{self, InputFile, Task};
 use super::render::shortened;
@@ -72,7 +74,7 @@ pub(crate) struct JobOptions {
     #[arg(long = "in", value_name = "[NAME=]PATH")]
     inputs: Vec<InputFile>,
     #[arg(skip)]
-    files_in: BTreeMap<String, FileRef>,
+    stored: input_files::Stored,
     /// Send the files that another job left (--out) to this job, in the directory NAME. The job starts after the other one
     /// has succeeded. May be repeated
     #[arg(long, value_name = "NAME=ID", value_parser = key_value)]
@@ -217,9 +219,21 @@ impl JobOptions {
         if !self.inputs.is_empty() {
             let client = if is_dry_run { None } else { Some(session.client()?) };
             let program = command.first().map(String::as_str);
-            self.files_in =
+            self.stored =
                 input_files::store(client.as_ref(), std::path::Path::new(""), &self.inputs, program, tasks).await?;
         }
+        Ok(())
+    }
+
+    /// Gives the specs the inputs that version 0.2.0 wrote, if it has created their jobs with `--key`.
+    pub(crate) async fn restore_earlier_inputs(
+        &self,
+        client: &Client,
+        specs: impl IntoIterator<Item = &mut serde_json::Value>,
+    ) -> Result<(), Failure> {
+        let (current, earlier) = (&self.stored.files_in, &self.stored.without_attributes);
+        let (current, earlier) = (serde_json::to_value(current)?, serde_json::to_value(earlier)?);
+        EarlierField { name: "files_in", current, earlier }.restore(client, specs).await;
         Ok(())
     }
 
@@ -252,7 +266,7 @@ impl JobOptions {
         };
         let env = self.env.iter().cloned().collect();
         let mut context = SubmitContext::read(driver, self.cwd.as_deref(), &env)?;
-        if self.own_dir || !(self.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
+        if self.own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
             (context.cwd, context.cwd_optional) = (None, false);
         }
         let SubmitContext { cwd, cwd_optional, submitter_env } = context;
@@ -302,7 +316,7 @@ impl JobOptions {
             handler: None,
             payload: None,
             files_from: self.files_from.iter().map(source).collect::<Result<_, _>>()?,
-            files_in: self.files_in.clone(),
+            files_in: self.stored.files_in.clone(),
             files_out: self.files_out.iter().map(|pattern| plain_pattern(pattern)).collect(),
             keep_output: self.keep_output.clone(),
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),

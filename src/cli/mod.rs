@@ -20,6 +20,7 @@ mod cluster_dir;
 mod config;
 mod cut;
 mod demo;
+mod earlier_specs;
 mod elastic_cluster;
 mod events;
 mod failure;

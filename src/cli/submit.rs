@@ -26,6 +26,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::Session;
 use super::answers::{Explained, Job, Receipt, Submitted};
 use super::client::{Client, Request, RetrySafety, random_key};
+use super::earlier_specs::exists_with;
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::failures::Failures;
 use super::file_defaults::FileDefaults;
@@ -175,6 +176,9 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     if args.dry_run {
         return dry_run(session, &[serde_json::to_value(&spec)?]);
     }
+    let mut sent = serde_json::to_value(&spec)?;
+    args.options.restore_earlier_inputs(&session.client()?, [&mut sent]).await?;
+    let spec: Spec = serde_json::from_value(sent)?;
     if args.detach {
         let client = session.client()?;
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, true, outcomes);
@@ -480,7 +484,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let tasks = if args.options.has_inputs_for_tasks() { tasks_of(&args, &lines)? } else { Vec::new() };
     args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await?;
     let args = &args;
-    let specs = match (&args.file, &args.arg_file) {
+    let mut specs = match (&args.file, &args.arg_file) {
         (Some(file), _) => match spec_file::read(file)? {
             SpecFile::Flow(flow) => return submit_flow(session, args, file, &flow).await,
             SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs, replaced.as_mut())?,
@@ -526,6 +530,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let is_single = specs.len() == 1;
     let is_array = specs.iter().any(|spec| spec.get("array").is_some());
     let mut client = session.client()?;
+    args.options.restore_earlier_inputs(&client, &mut specs).await?;
     if args.wait {
         client = client.persistent();
     }
@@ -656,6 +661,7 @@ async fn submit_flow(session: &Session, args: &SubmitArgs, file: &str, text: &st
     }
     let client = session.client()?.persistent();
     flow.store_inputs(Some(&client), directory).await?;
+    flow.restore_earlier_specs(&client, &args.options).await?;
     let steps = flow.submit(session, &client).await?;
     let is_for_people = session.printer.is_for_people() && std::io::stdout().is_terminal();
     for (name, id) in &steps {
@@ -963,7 +969,15 @@ async fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>
         template.command.push("{}".to_owned());
     }
     let Some(file) = input_of_each else {
-        return arrays_of(&template, lines, args.tasks_per_job);
+        if template.key.is_some() && !args.dry_run && lines.iter().any(|line| line.trim().is_empty()) {
+            let with_blanks = arrays_of(&template, (1..).zip(lines.clone()), args.tasks_per_job).unwrap_or_default();
+            if let [only] = with_blanks.as_slice()
+                && exists_with(&session.client()?, only, "array", &only["array"]).await
+            {
+                return Ok(with_blanks);
+            }
+        }
+        return arrays_of(&template, numbered(lines), args.tasks_per_job);
     };
     if args.tasks_per_job.is_some() {
         return Err(Failure::usage("--tasks-per-job cannot be used with {} in --stdin: each line is a job of its own"));
@@ -979,10 +993,14 @@ async fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>
 }
 
 /// Returns the specs of the fewest arrays that hold these lines.
-fn arrays_of(template: &Spec, lines: Vec<String>, tasks_per_job: Option<u32>) -> Result<Vec<Value>, Failure> {
+fn arrays_of(
+    template: &Spec,
+    lines: impl Iterator<Item = Task>,
+    tasks_per_job: Option<u32>,
+) -> Result<Vec<Value>, Failure> {
     let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(template)?.len() + ARRAY_BYTES);
     let (mut arrays, mut bytes, mut previous): (Vec<Vec<Task>>, usize, u32) = (Vec::new(), 0, 0);
-    for (number, line) in numbered(lines) {
+    for (number, line) in lines {
         // A line is written with its quotes and a comma.
         let size = serde_json::to_string(&line)?.len() + 1 + if number > previous + 1 { GAP_BYTES } else { 0 };
         match arrays.last_mut().filter(|array| array.len() < MAX_TASKS && bytes + size <= space) {
@@ -1025,14 +1043,14 @@ mod tests {
     #[test]
     fn many_lines_become_several_arrays() {
         let spec = Spec { command: vec!["gzip".into(), "{}".into()], key: Some("k".into()), ..Spec::default() };
-        let lines = |count: usize| (0..count).map(|at| format!("{at:06}")).collect::<Vec<_>>();
+        let lines = |count: usize| numbered((0..count).map(|at| format!("{at:06}")).collect());
         let [one] = arrays_of(&spec, lines(3), None).unwrap().try_into().unwrap();
         assert_eq!((&one["array"]["lines"][2], &one["key"]), (&"000002".into(), &"k".into()));
         let many = arrays_of(&spec, lines(2 * MAX_TASKS + 5), None).unwrap();
         let ranges: Vec<&Value> = many.iter().map(|spec| &spec["array"]["range"]).collect();
         assert_eq!(ranges, ["1-65536", "65537-131072", "131073-131077"]);
         let long = vec!["x".repeat(MAX_SPEC_BYTES / 3); 5];
-        assert_eq!(arrays_of(&spec, long, None).unwrap().len(), 3);
+        assert_eq!(arrays_of(&spec, numbered(long), None).unwrap().len(), 3);
     }
 
     #[test]

@@ -278,15 +278,22 @@ impl ClusterFiles {
         };
         let reading = stream::iter(left).map(|directory| self.tree(directory)).buffered(MAX_PARALLEL_FILES);
         let mut directories = std::pin::pin!(reading);
-        let mut all = Tree::default();
+        let (mut all, mut contested) = (Tree::default(), BTreeSet::new());
         // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
-        while all.entries() <= MAX_INPUT_FILES
+        while all.entries() + contested.len() <= MAX_INPUT_FILES
             && let Some(left) = directories.try_next().await?
         {
-            left.map(|left| all.merge(&left)).transpose().map_err(|name| {
+            left.map(|left| all.merge(&left, &mut contested)).transpose().map_err(|name| {
                 let message = format!("several tasks of job {job} have left different files `{name}`");
                 RequestError::new(ErrorCode::Conflict, message)
             })?;
+        }
+        if let Some(link) = contested.first() {
+            if all.entries() + contested.len() > MAX_INPUT_FILES {
+                let message = format!("the tasks of job {job} have left more than {MAX_INPUT_FILES} files and links");
+                return Err(RequestError::new(ErrorCode::Conflict, message));
+            }
+            tracing::warn!(%job, ?link, count = contested.len(), "left out links that differ between tasks");
         }
         self.write_tree(&all, dir, inputs).await
     }

@@ -41,7 +41,7 @@ fn option_has_its_effect_or_is_refused_with_each_source() {
         ("--cron=@daily", "/schedule/cron", json!("@daily"), "ynnnynnn"),
         ("--array=4-5", "/array/range", json!("4-5"), "ynnnnnnn"),
         ("--retries=4", "/retries", json!(4), "yyyyyyyy"),
-        ("--queue=q", "/queue", json!("q"), "yyyyyyyy"),
+        ("--queue=q", "/queue/name", json!("q"), "yyyyyyyy"),
         ("--lost-after=7s", "/lost_after", json!("7s"), "yyyyyyyy"),
         ("--out=o", "/files_out", json!(["o"]), "yyyyyyyy"),
     ] {

@@ -235,6 +235,28 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
 const INSECURE: &str = "--slots 8 --insecure";
 
 #[tokio::test]
+async fn key_finds_the_job_that_the_previous_release_created() {
+    let cluster = Cluster::of(1).await;
+    let old = OldClient::of(&cluster);
+    let prepare = r#"mkdir -p d/empty; echo 1 >d/f; echo 2 >own; chmod 664 d/f; chmod 600 own; ln -s f d/in; ln -s ../own d/out
+        printf 'd/f\n' >files; printf 'a\n\nb\n' >blank
+        echo 'steps.a = { run = "echo {}", array.lines = ["a b"] }' >flow.toml"#;
+    assert!(Command::new("sh").args(["-ec", prepare]).current_dir(old.home.path()).status().unwrap().success());
+    let submit = async |program: &str, options: &str| {
+        let key = format!("--key={options}");
+        let arguments: Vec<&str> = ["submit", &key].into_iter().chain(options.split(' ')).collect();
+        old.run(program, "", &arguments).await
+    };
+    let new = env!("CARGO_BIN_EXE_flockwork");
+    for options in ["--in d true", "--in own true", "-a files --in {} true", "-a blank true", "-f flow.toml --in d"] {
+        let id = submit("flockwork", options).await.success();
+        assert_eq!(submit(new, options).await.success(), id, "{options}");
+    }
+    std::fs::write(old.home.path().join("d/f"), "changed").unwrap();
+    assert_eq!(submit(new, "--in d true").await.code, Some(4));
+}
+
+#[tokio::test]
 async fn record_that_hangs_version_0_1_0_is_quarantined() {
     let old = program_of("0.1.0");
     let mut cluster = Cluster::of_program(1, &old, INSECURE).await;

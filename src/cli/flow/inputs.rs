@@ -61,7 +61,7 @@ impl<'a> Store<'a> {
         if !self.stored.contains_key(&key) {
             let program = inputs.program.as_deref();
             let files = input_files::store(self.client, self.directory, &inputs.paths, program, &key.1).await?;
-            self.stored.insert(key.clone(), files);
+            self.stored.insert(key.clone(), files.files_in);
         }
         for (name, file) in &self.stored[&key] {
             spec["files_in"][name] = serde_json::to_value(file)?;

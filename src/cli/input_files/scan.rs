@@ -1,6 +1,7 @@
 //! Lists the local files, links and directories that one stored directory of `--in` will have.
 //!
-//! - A link that stays within the sent directory stays a link. Any other link is followed.
+//! - A link that stays within the sent directory stays a link. Any other link is followed, unless it leads to nothing
+//!   or to a directory above it.
 //! - All limits are checked here, before the first byte is sent.
 
 use std::collections::BTreeMap;
@@ -21,6 +22,8 @@ pub(super) struct Upload {
     pub(super) path: PathBuf,
     pub(super) size: u64,
     pub(super) mode: u32,
+    /// Whether the way to it has a link that leaves the sent directory.
+    pub(super) is_behind_link: bool,
 }
 
 /// The local entries of one stored directory, by their paths in it.
@@ -31,6 +34,12 @@ pub(super) struct Listing {
     pub(super) directories: BTreeMap<String, u32>,
     /// Pipes, sockets and devices in directories.
     pub(super) left_out: Vec<PathBuf>,
+    /// Links that leave the directory, and are replaced by their targets.
+    pub(super) followed: Vec<PathBuf>,
+    /// Links that leave the directory, and cannot be followed.
+    pub(super) unfollowed: Vec<PathBuf>,
+    /// The number of followed links on the way to the entry that is being read.
+    links_above: usize,
 }
 
 impl Listing {
@@ -68,7 +77,9 @@ impl Listing {
             }
             // The mode of a pipe says nothing about its content.
             let mode = if found.is_file() { found.mode() } else { 0o644 };
-            self.files.insert(name.to_owned(), Upload { path: path.to_owned(), size: found.len(), mode });
+            let upload =
+                Upload { path: path.to_owned(), size: found.len(), mode, is_behind_link: self.links_above > 0 };
+            self.files.insert(name.to_owned(), upload);
             return self.check_count(path);
         }
         if above.contains(&identity(found)) {
@@ -90,26 +101,38 @@ impl Listing {
     }
 
     fn add_entry(&mut self, name: &str, path: &Path, within: &str, above: &mut Vec<(u64, u64)>) -> Result<(), Failure> {
-        let (mut found, mut within) = (fs::symlink_metadata(path).map_err(|error| unreadable(path, &error))?, within);
-        if found.is_symlink() {
-            let target = fs::read_link(path).map_err(|error| unreadable(path, &error))?;
-            if let Some(target) = target.to_str().filter(|target| link_destination(within, target).is_some()) {
-                if !self.files.contains_key(name) && !self.directories.contains_key(name) {
-                    self.links.insert(name.to_owned(), target.to_owned());
-                }
-                return self.check_count(path);
-            }
-            within = "";
-            found = fs::metadata(path).map_err(|error| {
-                let (link, target) = (path.display(), target.display());
-                Failure::usage(format!("--in: the link {link} leads out of its directory, to {target}: {error}"))
-            })?;
+        let found = fs::symlink_metadata(path).map_err(|error| unreadable(path, &error))?;
+        if found.is_file() || found.is_dir() {
+            return self.add_found(name, path, &found, within, above);
         }
-        if !found.is_file() && !found.is_dir() {
+        if !found.is_symlink() {
             self.left_out.push(path.to_owned());
             return Ok(());
         }
-        self.add_found(name, path, &found, within, above)
+        let target = fs::read_link(path).map_err(|error| unreadable(path, &error))?;
+        if let Some(target) = target.to_str().filter(|target| link_destination(within, target).is_some()) {
+            if !self.files.contains_key(name) && !self.directories.contains_key(name) {
+                self.links.insert(name.to_owned(), target.to_owned());
+            }
+            return self.check_count(path);
+        }
+        self.follow(name, path, above)
+    }
+
+    /// Adds the target of a link that leaves its directory.
+    fn follow(&mut self, name: &str, link: &Path, above: &mut Vec<(u64, u64)>) -> Result<(), Failure> {
+        let contains_link = || Some(fs::canonicalize(link.parent()?).ok()?.starts_with(fs::canonicalize(link).ok()?));
+        match fs::metadata(link) {
+            Ok(found) if !found.is_file() && !found.is_dir() => self.left_out.push(link.to_owned()),
+            Ok(found) if contains_link() == Some(false) && !above.contains(&identity(&found)) => {
+                self.followed.push(link.to_owned());
+                self.links_above += 1;
+                self.add_found(name, link, &found, "", above)?;
+                self.links_above -= 1;
+            }
+            Ok(_) | Err(_) => self.unfollowed.push(link.to_owned()),
+        }
+        Ok(())
     }
 
     fn check_count(&self, at: &Path) -> Result<(), Failure> {
@@ -194,10 +217,10 @@ mod tests {
         assert_eq!(tree.files.keys().collect::<Vec<_>>(), ["all/a", "all/again"]);
         assert_eq!(tree.attributes.links, [("inner".to_owned(), "all/a".to_owned())].into());
         assert!(tree.attributes.directories.contains_key("empty"));
-        for (target, expected) in [("../none", "sent/wrong leads out"), ("..", "contains itself")] {
+        for target in ["../none", ".."] {
             symlink(target, at("sent/wrong")).unwrap();
-            let message = list(&at("sent")).unwrap_err();
-            assert!(message.contains(expected), "{message}");
+            let listing = list(&at("sent")).unwrap();
+            assert_eq!((listing.outline(), listing.unfollowed), (tree.clone(), vec![at("sent/wrong")]));
             fs::remove_file(at("sent/wrong")).unwrap();
         }
     }

@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use flockwork::model::array::{fill_text, task_spec};
-use flockwork::model::id::ObjectId;
 use flockwork::model::spec::{Spec, Stdin};
 use futures_util::future::join_all;
 use serde_json::Value;
 
 use crate::cli::answers::Job;
-use crate::cli::client::{Client, Request};
-use crate::cli::failure::{Failure, Kind};
+use crate::cli::client::Client;
+use crate::cli::earlier_specs::job_with_key;
+use crate::cli::failure::Failure;
 use crate::cli::job_options::check;
 use crate::cli::render::note;
 
@@ -94,15 +94,10 @@ fn searched_lines(lines: usize) -> impl Iterator<Item = usize> {
     (0..count).map(move |step| step * (lines - 1) / (count - 1).max(1))
 }
 
-/// Reads the job that has the key of `spec`. The key decides the first digits of the job's id.
 async fn job_with_key_of(client: &Client, spec: &Spec) -> Result<Option<Job>, Failure> {
-    let Some(key) = &spec.key else { return Ok(None) };
-    let (low, high) = ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32]).key_range();
-    let digits = (low.0 ^ high.0).leading_zeros() as usize / 4;
-    match client.read(&Request::get(format!("/v1/jobs/{}", &low.to_string()[..digits]))).await {
-        Ok(job) => Ok(Some(job)),
-        Err(failure) if failure.kind == Kind::NotFound => Ok(None),
-        Err(failure) => Err(failure),
+    match &spec.key {
+        Some(key) => job_with_key(client, key).await,
+        None => Ok(None),
     }
 }
 

@@ -4,7 +4,7 @@
 //! - A directory with only usual files has no such file. So it has the same id in all versions.
 //! - No link leads out of its directory: see [`link_destination`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
@@ -140,24 +140,28 @@ impl Tree {
 
     /// Adds the entries of another directory, without result and outputs. Of two modes, only the common bits count.
     ///
+    /// A link is left out if another directory has something else at its path, such as a link `latest` of each task.
+    /// `contested` collects these paths over all calls.
+    ///
     /// # Errors
-    /// The path at which both directories have different files or links.
-    pub fn merge(&mut self, other: &Self) -> Result<(), String> {
+    /// The path at which both directories have different files.
+    pub fn merge(&mut self, other: &Self, contested: &mut BTreeSet<String>) -> Result<(), String> {
         for (path, file) in other.files.iter().filter(|(path, _)| !path.starts_with('/')) {
             let mut mode = other.mode_of(path, *file);
             match self.files.get(path) {
                 Some(known) if known.id != file.id => return Err(path.clone()),
                 Some(known) => mode &= self.mode_of(path, *known),
-                None if self.attributes.links.contains_key(path) => return Err(path.clone()),
-                None => {}
+                None => contested.extend(self.attributes.links.remove_entry(path).map(|(path, _)| path)),
             }
             self.attributes.modes.remove(path);
             self.add_file(path.clone(), *file, mode);
         }
         for (path, target) in &other.attributes.links {
             let known = self.attributes.links.insert(path.clone(), target.clone());
-            if known.is_some_and(|known| known != *target) || self.files.contains_key(path) {
-                return Err(path.clone());
+            if known.is_some_and(|known| known != *target) || self.files.contains_key(path) || contested.contains(path)
+            {
+                self.attributes.links.remove(path);
+                contested.insert(path.clone());
             }
         }
         for (path, mode) in &other.attributes.directories {
@@ -276,8 +280,20 @@ mod tests {
     #[test]
     fn merge_refuses_different_files_and_widens_no_mode() {
         let mut all = tree(&[("a", "1", 0o600)], &[]);
-        all.merge(&tree(&[("a", "1", 0o755), ("/stdout", "2", 0o644)], &[("d", 0o700)])).unwrap();
+        all.merge(&tree(&[("a", "1", 0o755), ("/stdout", "2", 0o644)], &[("d", 0o700)]), &mut BTreeSet::new()).unwrap();
         assert_eq!(all, tree(&[("a", "1", 0o600)], &[("d", 0o700)]));
-        assert_eq!(all.merge(&tree(&[("a", "2", 0o600)], &[])), Err("a".to_owned()));
+        assert_eq!(all.merge(&tree(&[("a", "2", 0o600)], &[]), &mut BTreeSet::new()), Err("a".to_owned()));
+    }
+
+    #[test]
+    fn link_with_another_target_in_each_directory_is_left_out() {
+        let (mut all, mut contested) = (Tree::default(), BTreeSet::new());
+        for target in ["a", "b", "a"] {
+            let mut own = tree(&[(target, target, 0o644)], &[]);
+            own.attributes.links = [("last".to_owned(), target.to_owned()), ("first".into(), "a".into())].into();
+            all.merge(&own, &mut contested).unwrap();
+        }
+        assert_eq!((all.files.len(), contested), (2, ["last".to_owned()].into()));
+        assert_eq!(all.attributes.links.keys().collect::<Vec<_>>(), ["first"]);
     }
 }
