@@ -59,7 +59,7 @@ struct File {
     file: FileRef,
 }
 
-/// What is known about a job before its files are listed.
+/// A job whose files are fetched.
 struct Source {
     id: String,
     /// The note of its node, which names the files that were not kept.

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::job::Job;
 
-/// What a record stands for.
+/// The purpose of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -38,7 +38,7 @@ impl Kind {
 }
 
 impl Job {
-    /// What this record stands for.
+    /// The purpose of this record.
     pub fn kind(&self) -> Kind {
         let spec = self.spec();
         if self.is_file() {

@@ -87,7 +87,7 @@ pub enum Request {
     Schedule {
         /// The id of the schedule.
         job: JobIdPrefix,
-        /// What to do.
+        /// The change that the client asks for.
         action: ScheduleAction,
     },
     /// Explain why a job runs or does not run. The answer is [`Response::Explanation`].

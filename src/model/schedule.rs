@@ -73,7 +73,7 @@ pub enum Missed {
     None,
 }
 
-/// What a client can ask of a schedule, besides a pause.
+/// A client's request to a schedule, other than a pause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleAction {
     /// Begin a run now.

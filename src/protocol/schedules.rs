@@ -49,7 +49,7 @@ pub fn due_runs(
     DueRuns { begin, last }
 }
 
-/// What an owner does about the planned times that have passed.
+/// An owner's next step for the planned times that have passed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ScheduleStep {
     /// Begin these runs, and leave out the other times.
