@@ -13,7 +13,7 @@ use flockwork::model::file::FileContent;
 use flockwork::model::id::ObjectId;
 use flockwork::model::request::{JobDraft, Response, SubmitOutcome};
 use flockwork::model::schedule::{Overlap, Schedule};
-use flockwork::model::spec::Spec;
+use flockwork::model::spec::{Durability, Spec};
 use flockwork::protocol::sabotage::Bug;
 
 use crate::explore::{Run, explore};
@@ -121,7 +121,9 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 6] = [
+    const SCENARIOS: [(Bug, Scenario); 8] = [
+        (Bug::IgnoreLateReports, executor_returns_after_its_jobs_were_replaced),
+        (Bug::LeaveWithoutHandoff, node_with_the_only_copy_is_stopped),
         (Bug::TrustMinority, node_is_cut_off_while_others_run_long_jobs),
         (Bug::ForgetHalt, task_succeeds_after_its_array_ended),
         (Bug::StopWatchingAtEnd, task_succeeds_after_its_array_ended),
@@ -179,10 +181,40 @@ fn task_succeeds_after_its_array_ended(bug: Bug, seed: u64) -> World {
 /// A node with free slots is cut off for so long that it starts the jobs of the others. Then it returns.
 fn node_is_cut_off_while_others_run_long_jobs(bug: Bug, seed: u64) -> World {
     let mut world = cluster(bug, seed, 3);
-    submit(&mut world, vec![work(90_000, 0); 4]);
+    world.drain(0, true);
+    world.run_for(SECOND * 2);
+    submit(&mut world, vec![work(120_000, 0); 4]);
+    world.run_for(SECOND * 2);
+    world.drain(0, false);
     world.run_for(SECOND * 2);
     world.partition_network(&[0]);
-    world.run_for(SECOND * 30);
+    world.run_for(world.options.repair_after + SECOND * 15);
+    world.heal_and_check();
+    world
+}
+
+/// A node is cut off until the others have started its jobs again. Then it returns, and stops its attempts.
+fn executor_returns_after_its_jobs_were_replaced(bug: Bug, seed: u64) -> World {
+    let mut world = cluster(bug, seed, 3);
+    submit(&mut world, vec![work(60_000, 0); 4]);
+    world.run_for(SECOND * 2);
+    let executor = world.ledger.running().map(|run| run.node).next().expect("the jobs run");
+    world.partition_network(&[executor]);
+    world.run_for(SECOND * 20);
+    world.heal_and_check();
+    world
+}
+
+/// A node accepts a job while it is cut off. It is stopped shortly before the network is back.
+fn node_with_the_only_copy_is_stopped(bug: Bug, seed: u64) -> World {
+    let mut world = cluster(bug, seed, 3);
+    world.partition_network(&[0]);
+    world.run_for(SECOND * 10);
+    submit(&mut world, vec![Spec { durability: Durability::One, ..work(100, 0) }]);
+    world.leave(0);
+    world.run_for(SECOND * 2);
+    world.heal();
+    world.run_for(SECOND * 10);
     world.heal_and_check();
     world
 }

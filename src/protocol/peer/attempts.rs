@@ -95,6 +95,7 @@ impl Peer {
                 }
                 _ if !self.may_decide(job) => return,
                 ExecutorAction::Revive => _ = self.write(now, job, |record, dot| record.revive(dot, *claim)),
+                ExecutorAction::ReportNotStarted if self.sabotage.has(Bug::IgnoreLateReports) => {}
                 ExecutorAction::ReportNotStarted => self.report_not_started(now, AttemptKey { job, claim: *claim }),
                 ExecutorAction::ReturnAttempt(reason) => self.return_attempt(now, job, *claim, reason),
                 ExecutorAction::ReportLostInRestart => {

@@ -15,6 +15,7 @@ use crate::model::time::Now;
 use crate::model::wire::Message;
 
 use super::super::lifecycle::{OwnerAction, owner_decides};
+use super::super::sabotage::Bug;
 use super::Peer;
 
 impl Peer {
@@ -123,7 +124,7 @@ impl Peer {
         let queue_fence = queue.map(|queue| self.records.queues().next_fence(&queue.name, now.wall));
         self.scheduler.remove(job);
         self.counters.claimed += 1;
-        let is_cut_off = self.is_from_before_cut(job);
+        let is_cut_off = self.is_from_before_cut(job) && !self.sabotage.has(Bug::TrustMinority);
         self.write(now, job, |record, dot| {
             record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
             if is_cut_off {
