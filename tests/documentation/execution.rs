@@ -27,8 +27,7 @@ use tempfile::TempDir;
 use super::{Block, Page, ShellCommand, calls, pages};
 
 /// Beginnings of the commands that the test does not run, and why.
-const NOT_RUN: [(&str, &str); 7] = [
-    ("curl -fsSL https://", "downloads flockwork; packaging/test runs it with a local web server"),
+const NOT_RUN: [(&str, &str); 6] = [
     ("cargo ", "builds from source; .ci/run and tests/examples.rs run most of them"),
     ("FLOCKWORK_BENCH_PYTHON=", "takes an hour"),
     ("apt-get install", "changes the machine"),
