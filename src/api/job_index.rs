@@ -27,7 +27,7 @@ use super::attention::AttentionKind;
 use super::reason::of_exit;
 use super::turns::Work;
 use crate::model::array::{ArrayProgress, TaskOf};
-use crate::model::attempt::{Attempt, Phase};
+use crate::model::attempt::{Attempt, NOTE_PREFIX, Phase};
 use crate::model::id::{Dot, NodeId, ObjectId};
 use crate::model::job::{Job, JobState, StopKind};
 use crate::model::member::ClusterView;
@@ -179,7 +179,7 @@ fn failure(record: &Job) -> Option<String> {
     let Some(last) = record.representative_attempt() else { return Some("no attempt ran".to_owned()) };
     Some(match (last.outcome.phase, last.outcome.exit, last.outcome.reason.as_str()) {
         (Phase::Lost, _, _) => "too many attempts were lost with their nodes".to_owned(),
-        (_, Some(exit), "") => of_exit(exit),
+        (_, Some(exit), reason) if reason.is_empty() || reason.starts_with(NOTE_PREFIX) => of_exit(exit),
         (_, Some(exit), reason) => format!("{}: {}", of_exit(exit), first_clause(reason)),
         (_, None, "") => "failed without a reason".to_owned(),
         (_, None, reason) => first_clause(reason).to_owned(),

@@ -4,7 +4,7 @@
 //! for instance the length of a queue, come from the owner (`GET /v1/jobs/{id}/explain`).
 
 use crate::model::array::TaskCounts;
-use crate::model::attempt::{Attempt, Exit, Phase};
+use crate::model::attempt::{Attempt, Exit, NOTE_PREFIX, Phase};
 use crate::model::id::NodeId;
 use crate::model::job::{Job, JobState, StopKind};
 use crate::model::member::ClusterView;
@@ -154,8 +154,12 @@ fn end_of(attempt: &Attempt, names: Names<'_>) -> String {
     with_reason(&what, &outcome.reason)
 }
 
-fn with_reason(what: &str, reason: &str) -> String {
-    if reason.is_empty() { what.to_owned() } else { format!("{what}: {reason}") }
+pub(super) fn with_reason(what: &str, reason: &str) -> String {
+    match reason {
+        "" => what.to_owned(),
+        _ if reason.starts_with(NOTE_PREFIX) => format!("{what}; {reason}"),
+        _ => format!("{what}: {reason}"),
+    }
 }
 
 fn retries_used(record: &Job) -> String {

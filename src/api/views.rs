@@ -113,7 +113,7 @@ pub(super) struct JobView {
     /// The result of the job, or what a running attempt has stored so far. Lists leave it out.
     #[schema(value_type = Option<TextOrBytes>)]
     pub(super) result: Option<Content>,
-    /// Size of the result in bytes.
+    /// Size of the result in bytes. Lists leave it and `result_attempt` out for a result above 64 KiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) result_bytes: Option<u64>,
     /// Number of the attempt that returned the result.
@@ -625,7 +625,9 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
         timed_out: exit.timed_out,
         reason: match (attempt.outcome.exit, attempt.outcome.reason.as_str()) {
             _ if attempt.is_live() && attempt.was_revived() => "continues: its node is back".to_owned(),
-            (Some(exit), "") => reason::of_exit(exit),
+            (Some(exit), note) if note.is_empty() || note.starts_with(crate::model::attempt::NOTE_PREFIX) => {
+                reason::with_reason(&reason::of_exit(exit), note)
+            }
             (_, reason) => reason.to_owned(),
         },
         stdout_bytes: attempt.tails.stdout.map(|tail| tail.end()),

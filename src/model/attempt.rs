@@ -19,6 +19,9 @@ use super::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
 pub use super::deprecated::attempt::*;
 
+/// The beginning of a reason that names a circumstance of a failure, and not its cause.
+pub const NOTE_PREFIX: &str = "note: ";
+
 /// The phase of an attempt.
 ///
 /// - `claimed`: a node was chosen to run the attempt.

@@ -113,7 +113,9 @@ async fn missing_working_directory_is_reported_if_the_job_fails() {
     let job = end(spec("[ $(pwd) = $FLOCKWORK_TMPDIR ]")).await;
     assert_eq!((&job["state"], &last_attempt(&job)["remark"]), (&json!("succeeded"), &Value::Null), "{job}");
     let job = end(spec("exit 3")).await;
-    assert!(job["exit_code"] == 3 && job["reason"].as_str().unwrap().contains(because), "{job}");
+    let reason = format!("exit code 3 on node-0; note: {because}");
+    assert!(job["exit_code"] == 3 && job["reason"].as_str().unwrap().contains(&reason), "{job}");
+    assert!(last_attempt(&job)["reason"].as_str().unwrap().starts_with("exit code 3; note: "), "{job}");
     let mut relative = spec("");
     relative["command"] = json!(["./script.sh"]);
     let job = end(relative).await;

@@ -7,7 +7,7 @@
 //! - If a pattern of `files_out` matched nothing, the note names the files that existed.
 //! - If a failed job wrote a checkpoint to a file that is not saved, the note says how to save it.
 
-use crate::model::attempt::Exit;
+use crate::model::attempt::{Exit, NOTE_PREFIX};
 use crate::protocol::effect::PodEnd;
 
 /// Facts about the end of an attempt, besides the exit of its pod.
@@ -40,7 +40,8 @@ impl Circumstances {
         let end = if is_lost { PodEnd::ResultLost } else { end };
         let has_failed = end != PodEnd::Exited(Exit::Code(0));
         let displaced = self.displaced.filter(|_| has_failed || self.deleted_files > 0);
-        let displaced = displaced.map(|why| format!("{why}, so the job ran in an empty directory"));
+        let prefix = if has_failed { NOTE_PREFIX } else { "" };
+        let displaced = displaced.map(|why| format!("{prefix}{why}, so the job ran in an empty directory"));
         if let PodEnd::CouldNotStart { code, reason } = end {
             let reason = [Some(reason), displaced].into_iter().flatten().collect::<Vec<_>>().join("; ");
             return (PodEnd::CouldNotStart { code, reason }, String::new());
@@ -81,12 +82,12 @@ mod tests {
     fn missing_directory_is_named_if_the_job_fails_or_loses_files() {
         assert_eq!(displaced().conclude(DONE), (DONE, String::new()));
         let (end, remark) = displaced().conclude(FAILED);
-        assert!(end == FAILED && remark.starts_with("/here does not exist on node b"), "{remark}");
+        assert!(end == FAILED && remark.starts_with("note: /here does not exist on node b"), "{remark}");
         let (_, remark) = Circumstances { deleted_files: 2, ..displaced() }.conclude(DONE);
         assert!(remark.starts_with("/here does not exist on node b") && remark.contains("2 files"), "{remark}");
         let end = PodEnd::CouldNotStart { code: 127, reason: "no such program".to_owned() };
         let (PodEnd::CouldNotStart { reason, .. }, _) = displaced().conclude(end) else { panic!("it did not start") };
-        assert!(reason.starts_with("no such program; /here does not exist on node b"), "{reason}");
+        assert!(reason.starts_with("no such program; note: /here does not exist on node b"), "{reason}");
     }
 
     #[test]
