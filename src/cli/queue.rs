@@ -34,9 +34,9 @@ pub(crate) enum QueueCommand {
     Set {
         /// Name of the queue
         queue: String,
-        /// How many of its jobs may run at once
-        #[arg(long, value_name = "N")]
-        limit: u32,
+        /// How many of its jobs may run at once [default with --rate: the limit that is set, or else any number]
+        #[arg(long, value_name = "N", required_unless_present = "rate")]
+        limit: Option<u32>,
         /// How many of its jobs may start within a time, such as 10/1m
         #[arg(long, value_name = "N/TIME")]
         rate: Option<Rate>,
@@ -87,7 +87,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Outcome 
     let client = session.client()?;
     match command {
         QueueCommand::Ls => return list(session, &client).await,
-        QueueCommand::Set { queue, limit: 0, .. } => {
+        QueueCommand::Set { queue, limit: Some(0), .. } => {
             let hint = format!("`flockwork queue pause {queue}` stops it");
             return Err(Failure::usage("the limit must be 1 or more").with_hint(hint));
         }
@@ -145,11 +145,21 @@ async fn setting_of(client: &Client, queue: &str) -> Result<Option<Setting>, Fai
 async fn set(
     client: &Client,
     queue: &str,
-    limit: u32,
+    limit: Option<u32>,
     rate: Option<Rate>,
     replaced: Option<Replaced>,
 ) -> Result<(), Failure> {
     let previous = setting_of(client, queue).await?;
+    let is_first_rate = limit.is_none() && previous.is_none();
+    let limit = match (limit, &previous) {
+        (Some(limit), _) => limit,
+        (None, Some(setting)) if setting.is_pause() => {
+            return Err(Failure::new(Kind::Refused, format!("queue {queue} is paused, so its limit is not known"))
+                .with_hint(format!("add --limit N, or `flockwork queue resume {queue}` first")));
+        }
+        (None, Some(setting)) => setting.limit,
+        (None, None) => queue::MAX_LIMIT,
+    };
     if replaced.is_none() && previous.as_ref().is_some_and(|setting| (setting.limit, setting.rate) == (limit, rate)) {
         return Ok(());
     }
@@ -165,6 +175,9 @@ async fn set(
         Some(replaced) => replaced.explain(refused),
         None => refused,
     })?;
+    if is_first_rate {
+        note(&format!("only the rate limits queue {queue} now, whatever its jobs say: --limit N adds a limit"));
+    }
     if pause.is_some() {
         // So `set_by` changes for the next `--replace`. And an owner of version 0.2.0 follows the newest setting.
         submit_setting(client, queue, 0, None, None).await?;

@@ -18,7 +18,7 @@ use super::time::{Timestamp, duration};
 const MAX_NAME_BYTES: usize = 128;
 
 /// The maximum number of jobs that a queue may run at once.
-const MAX_LIMIT: u32 = 100_000;
+pub const MAX_LIMIT: u32 = 100_000;
 
 /// The maximum window of a rate.
 pub const MAX_RATE_WINDOW: Duration = Duration::from_secs(24 * 3_600);
