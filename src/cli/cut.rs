@@ -49,7 +49,7 @@ pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
     try_join_all(requests).await.map_err(partial_failure)?;
     let printer = session.printer;
     match printer.form {
-        OutputForm::Table | OutputForm::Wide => printer.line(&format!(
+        OutputForm::Table | OutputForm::Wide => printer.message(&format!(
             "simulated network partition\n\
              side 1: {}\n\
              side 2: {}\n\n\
@@ -73,7 +73,7 @@ pub(crate) async fn heal(session: &Session, _: HealArgs) -> Outcome {
     let printer = session.printer;
     let nodes: Vec<&Node> = targets.iter().map(|target| &target.node).collect();
     match printer.form {
-        OutputForm::Table | OutputForm::Wide => printer.line(&format!(
+        OutputForm::Table | OutputForm::Wide => printer.message(&format!(
             "no simulated network partition is left between {}\n\n\
              Do the nodes agree?         flockwork debug --watch\n\
              Which jobs ran twice?       flockwork merges",

@@ -98,13 +98,13 @@ pub(crate) async fn revoke(session: &Session, args: &RevokeArgs) -> Outcome {
     let answer = client.ask(&request).await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
-            session.printer.line(&format!(
+            session.printer.message(&format!(
                 "{} is removed: no node accepts its key any more. All invites and tokens have ended, too",
                 printable(&node.name)
             ))?;
             let Revoked { secrets } = answer.read()?;
             if !secrets.is_empty() {
-                session.printer.line(&format!("it knows these secrets, so replace them: {}", secrets.join(", ")))?;
+                session.printer.message(&format!("it knows these secrets, so replace them: {}", secrets.join(", ")))?;
             }
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,

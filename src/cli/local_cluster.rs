@@ -220,7 +220,7 @@ impl ReadyCluster {
         });
         printer.table(&["NODE", "ID", "HTTP", "CLUSTER", "PID", "LOG"], &[], rows.collect())?;
         let addresses: Vec<&str> = self.nodes.iter().map(|node| node.http_addr.as_str()).collect();
-        printer.line(&format!(
+        printer.message(&format!(
             "\nData in {} ({})\n\n\
              Open one of the addresses in a browser, or in {} terminal:\n\n  \
              export FLOCKWORK_ADDR={}\n  \

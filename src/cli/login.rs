@@ -236,7 +236,7 @@ pub(crate) async fn curl_config(session: &Session) -> Outcome {
     let keys: Vec<String> =
         hashes.iter().map(|hash| format!("sha256//{}", data_encoding::BASE64.encode(hash))).collect();
     keep_output_private();
-    session.printer.line(&format!(
+    session.printer.message(&format!(
         "# Use: curl -K THIS_FILE https://{}/v1/jobs\n\
          # `insecure` only means that no certificate authority is asked. curl accepts the keys below, and no others.\n\
          insecure\n\

@@ -106,7 +106,7 @@ pub(crate) async fn merges(session: &Session, _: MergesArgs) -> Outcome {
                 printer.line(&job.id)?;
             }
         }
-        OutputForm::Table | OutputForm::Wide => printer.line(&format_report(printer, &report, now()))?,
+        OutputForm::Table | OutputForm::Wide => printer.message(&format_report(printer, &report, now()))?,
     }
     Ok(exit::SUCCESS)
 }

@@ -92,7 +92,7 @@ pub(crate) struct Node {
     #[serde(default)]
     pub(crate) labels: BTreeMap<String, String>,
     #[serde(default)]
-    version: String,
+    pub(crate) version: String,
 }
 
 impl Node {
@@ -302,10 +302,12 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
     }
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide if args.no_wait => {
-            session.printer.line(&format!("{name} is draining: it finishes its jobs and takes no new ones"))?;
+            session.printer.message(&format!("{name} is draining: it finishes its jobs and takes no new ones"))?;
         }
         OutputForm::Table | OutputForm::Wide => {
-            session.printer.line(&format!("{name} has drained: no job runs there, and other nodes have its data"))?;
+            session
+                .printer
+                .message(&format!("{name} has drained: no job runs there, and other nodes have its data"))?;
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&node.id)?,
@@ -318,7 +320,7 @@ pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
     let answer = itself.ask(&Request::delete(format!("/v1/nodes/{}/drain", node.id), RetrySafety::Freely)).await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
-            session.printer.line(&format!("{} takes jobs again", printable(&node.name)))?;
+            session.printer.message(&format!("{} takes jobs again", printable(&node.name)))?;
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&node.id)?,
@@ -348,7 +350,7 @@ pub(crate) async fn forget(session: &Session, args: &NodeNameArgs) -> Outcome {
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let name = printable(&node.name);
-            session.printer.line(&format!("{name} is forgotten; other nodes take its place"))?;
+            session.printer.message(&format!("{name} is forgotten; other nodes take its place"))?;
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&node.id)?,

@@ -145,6 +145,16 @@ impl Printer {
         })
     }
 
+    /// Returns sentences for people, broken between words at the width of the terminal.
+    pub(crate) fn wrapped(self, text: &str) -> Cow<'_, str> {
+        wrap_lines(text, self.columns)
+    }
+
+    /// Prints sentences for people.
+    pub(crate) fn message(self, text: &str) -> io::Result<()> {
+        self.line(&self.wrapped(text))
+    }
+
     /// Prints one JSON value in the requested format.
     pub(crate) fn json(self, value: &Value) -> io::Result<()> {
         match self.form {
@@ -291,6 +301,18 @@ fn wrap_text(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
+/// Breaks the lines of `text` between words, so that they fit into `columns`. The parts of a line keep its indentation.
+fn wrap_lines(text: &str, columns: Option<usize>) -> Cow<'_, str> {
+    let Some(columns) = columns else { return Cow::Borrowed(text) };
+    let wrap = |line: &str| {
+        let words = line.trim_start_matches(' ');
+        let indent = &line[..line.len() - words.len()];
+        let parts = wrap_text(words, columns.saturating_sub(indent.len()).max(MIN_TEXT_WIDTH));
+        format!("{indent}{}", parts.join(&format!("\n{indent}")))
+    };
+    Cow::Owned(text.split('\n').map(wrap).collect::<Vec<_>>().join("\n"))
+}
+
 /// Decides about colours by `is_terminal` and the variables NO_COLOR and TERM.
 pub(crate) fn wants_colour(is_terminal: bool) -> bool {
     let unwanted = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
@@ -319,6 +341,8 @@ pub(crate) fn note(text: &str) {
 /// Writes complete lines to standard error. Progress bars are hidden meanwhile. Errors are ignored, because there is no
 /// other place to report them.
 pub(crate) fn write_stderr(lines: &str) {
+    // The size of a terminal is unknown for a file or a pipe, so programs get whole lines.
+    let lines = wrap_lines(lines, Term::stderr().size_checked().map(|(_, columns)| usize::from(columns)));
     let _ = BARS.suspend(|| io::stderr().write_all(lines.as_bytes()));
 }
 

@@ -77,7 +77,7 @@ fn format_summary(printer: Printer, summary: &Summary) -> String {
         "differing" | "member_suspect" => Tone::Busy,
         _ => Tone::Bad,
     };
-    let mut text = printer.paint(&printable(&summary.sentence), tone);
+    let mut text = printer.paint(&printer.wrapped(&printable(&summary.sentence)), tone);
     let JobNumbers { complete, by_state, ran_twice, .. } = &summary.jobs;
     let states =
         [JobState::Pending, JobState::Running, JobState::Succeeded, JobState::Failed, JobState::Cancelled].into_iter();

@@ -85,6 +85,6 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Resul
     } else {
         printer.paint("not safe to stop: drain it first", Tone::Bad)
     };
-    printer.line(&format!("{} ({}), {}: {verdict}", printable(&report.name), report.node, report.state))?;
+    printer.message(&format!("{} ({}), {}: {verdict}", printable(&report.name), report.node, report.state))?;
     printer.table(&["IF IT STOPPED NOW", "COUNT", "RESULT"], &["RESULT"], rows)
 }
