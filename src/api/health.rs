@@ -225,9 +225,9 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
     text.family(
         "flockwork_jobs",
         "gauge",
-        "Jobs by role: held: stored here; open: of these, not ended; owned: of these, this node decides where they run; \
-         waiting: of these, due and without free capacity; impossible: of these, no live node can run them; \
-         running_here: run on this node.",
+        "Jobs by role: held: stored here; open: of these, not ended, with schedules and queue settings; owned: of these, \
+         this node decides where they run; waiting: of these, due and without free capacity; impossible: of these, no \
+         live node can run them; running_here: run on this node.",
     );
     let roles = [
         ("held", held),
