@@ -19,6 +19,7 @@ pub mod kind;
 pub mod member;
 pub mod output_order;
 pub mod packed;
+pub mod ports;
 pub mod queue;
 pub mod report;
 pub mod request;

@@ -1,4 +1,4 @@
-//! Counts processors, memory, slots, GPUs and named resources, and tests whether a job fits on a node.
+//! Counts processors, memory, slots, GPUs, ports and named resources, and tests whether a job fits on a node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,6 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::gpu::GpuShares;
+use super::ports::Ports;
 
 /// The maximum number of named resources of a node or a job.
 pub const MAX_NAMED_RESOURCES: usize = 32;
@@ -206,6 +207,9 @@ pub struct Resources {
     /// Resources that the operator named, such as licenses. A name that is missing counts as 0.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub named: BTreeMap<String, u32>,
+    /// The TCP ports of services. Version 0.2.0 ignores them.
+    #[serde(skip_serializing_if = "Ports::is_empty")]
+    pub ports: Ports,
 }
 
 impl Resources {
@@ -216,6 +220,7 @@ impl Resources {
             && need.slots <= self.slots
             && need.named.iter().all(|(name, number)| *number <= self.number_of(name))
             && self.gpus.fits(&need.gpus)
+            && self.ports.fits(&need.ports)
     }
 
     /// The number of a named resource.
@@ -267,10 +272,11 @@ impl Resources {
             slots: self.slots.saturating_add(more.slots),
             gpus: self.gpus.plus(&more.gpus),
             named,
+            ports: self.ports.plus(&more.ports),
         }
     }
 
-    /// The difference of both. Each resource is at least zero.
+    /// The difference of both. Each resource except for [`Ports`] is at least zero.
     #[must_use]
     pub fn minus(&self, used: &Self) -> Self {
         let named = self.named.iter().map(|(name, all)| (name.clone(), all.saturating_sub(used.number_of(name))));
@@ -280,6 +286,7 @@ impl Resources {
             slots: self.slots.saturating_sub(used.slots),
             gpus: self.gpus.minus(&used.gpus),
             named: named.filter(|(_, left)| *left > 0).collect(),
+            ports: self.ports.minus(&used.ports),
         }
     }
 }
@@ -333,6 +340,7 @@ mod tests {
             slots: 1,
             gpus: GpuShares::whole(1),
             named: [("license".to_owned(), 2)].into(),
+            ports: Ports::default(),
         };
         assert!(free.fits(&free));
         assert!(!free.fits(&Resources { slots: 2, ..Resources::default() }));

@@ -14,6 +14,7 @@ use super::dependency::{Dependency, MAX_DEPENDENCIES};
 use super::file::{FileRef, TOP, check_path};
 use super::gpu::{GpuShares, MAX_GPUS};
 use super::id::{KeyId, ObjectId};
+use super::ports::Ports;
 use super::queue::Queue;
 use super::resources::{Cpus, Gpus, Memory, Resources, invalid_named_resources};
 use super::roster::{Role, check_secret_name};
@@ -523,6 +524,7 @@ impl Spec {
             slots: self.slots,
             gpus: GpuShares::needed(self.gpus),
             named: self.resources.clone(),
+            ports: Ports::needed(self.serve.iter().map(|service| service.port)),
         }
     }
 

@@ -217,7 +217,8 @@ fn count_fitting(free: &Resources, need: &Resources) -> u32 {
     let count = named
         .fold(times(free.memory.bytes, need.memory.bytes), u64::min)
         .min(times(free.cpus.millis.into(), need.cpus.millis.into()))
-        .min(times(free.slots.into(), need.slots.into()));
+        .min(times(free.slots.into(), need.slots.into()))
+        .min(if need.ports.is_empty() { u64::MAX } else { free.ports.fits(&need.ports).into() });
     free.gpus.take(&need.gpus, u32::try_from(count).unwrap_or(u32::MAX)).0
 }
 

@@ -47,13 +47,14 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// An early claim counts as a running attempt. Therefore tasks are left out if that would take a place in a queue, delay
 /// an exclusive job, or fail the job when the node dies. Input files and containers take time that the run time does not
-/// show.
+/// show. A service needs a free port, and not only a slot.
 pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
     let spec = task.spec();
     let is_eligible = spec.queue.is_none()
         && spec.on_partition == OnPartition::Run
         && spec.lost_limit > 0
         && !spec.has_input_files()
+        && spec.serve.is_empty()
         && spec.driver != Driver::Container;
     task.submission.task_of.filter(|_| is_eligible).map(|task| task.array)
 }

@@ -3,7 +3,7 @@
 //! Every node can compute the reason from the job's record and its own view of the members. Therefore `job`, `explain`,
 //! the web page and the API all show the same reason.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -153,9 +153,14 @@ pub fn wait_for_nodes(
     Some(format!("attempt {number} may still run on {name}, which does not answer; it counts as lost {end}"))
 }
 
-/// Names the GPUs or the named resource that no node has free, or returns `None` if some node has enough of each. `free`
+/// Names the port, the GPUs or the named resource that no node has free, or returns `None` if some node has enough of each. `free`
 /// returns the free resources of the nodes that can run the job.
 fn scarce_devices<I: Iterator<Item = Resources>>(need: &Resources, free: impl Fn() -> I) -> Option<String> {
+    if !free().any(|free| free.ports.fits(&need.ports)) {
+        let taken: BTreeSet<u16> = free().filter_map(|free| free.ports.taken(&need.ports).next()).collect();
+        let taken: Vec<String> = taken.iter().map(u16::to_string).collect();
+        return Some(format!("another job serves port {} on every node that can run it", taken.join(" or ")));
+    }
     if !free().any(|free| free.gpus.fits(&need.gpus)) {
         let total = need.gpus.total();
         return Some(match total.millis {

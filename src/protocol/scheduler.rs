@@ -548,10 +548,19 @@ impl Scheduler {
             let waiting = self.waiting.get(&position.job);
             waiting.is_some_and(|waiting| now.since(waiting.due_since.moment()) >= PATIENCE)
         };
-        let job = self.heads.iter().take(MAX_CLASSES_PER_PASS).find(is_starved)?.job;
+        // A service keeps its port for long. Slots that are kept for a job which needs this port would stay idle.
+        let has_ports = |job: ObjectId, member: &Member| {
+            let ports = self.waiting.get(&job).map(|waiting| &waiting.class.shape.need.ports);
+            ports.is_none_or(|ports| ports.is_empty() || member.info.free().ports.fits(ports))
+        };
+        let is_candidate = |job: ObjectId, member: &Member| {
+            self.may_run_on(now, job, member.info.node, view) && has_ports(job, member)
+        };
+        let mut starved = self.heads.iter().take(MAX_CLASSES_PER_PASS).filter(is_starved).map(|position| position.job);
+        let job = starved.find(|job| view.values().any(|member| is_candidate(*job, member)))?;
         let need = self.need_of(job)?;
         let lacking = |member: &Member| self.free_on(member).missing_permille(&need, &member.info.capacity);
-        let fitting = view.values().filter(|member| self.may_run_on(now, job, member.info.node, view));
+        let fitting = view.values().filter(|member| is_candidate(job, member));
         let on = fitting.min_by_key(|member| (lacking(member), member.info.node))?.info.node;
         let renew_at = now + RESERVATION_INTERVAL;
         self.reservation = Some(Reservation { job, on, ends_at: now + MAX_RESERVATION, renew_at });

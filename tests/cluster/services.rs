@@ -81,3 +81,21 @@ async fn service_that_does_not_answer_is_unhealthy() {
         assert!(text(&error["error"]["field"]).starts_with(field), "{error}");
     }
 }
+
+#[tokio::test]
+async fn job_waits_for_a_node_on_which_its_port_is_free() {
+    let cluster = Cluster::with(2, |_| "--slots 4".to_owned()).await;
+    let spec = json!({"command": ["sleep", "1000"], "serve": [{"name": "web", "port": free_port().await}]});
+    let (first, second) = (cluster.submit(0, spec.clone()).await, cluster.submit(0, spec.clone()).await);
+    let node = cluster.runs_on(0, &first).await;
+    assert_ne!(cluster.runs_on(0, &second).await, node);
+    let third = cluster.submit(1, spec.clone()).await;
+    let reason = format!("another job serves port {} on every node that can run it", spec["serve"][0]["port"]);
+    eventually("explain names the port", seconds(45), async || {
+        let explained = cluster.flockwork(&[0], &["explain", &third]).await.success();
+        if explained.contains(&reason) { Ok(()) } else { Err(explained) }
+    })
+    .await;
+    cluster.cancel(0, &first, "").await;
+    assert_eq!(cluster.runs_on(0, &third).await, node);
+}

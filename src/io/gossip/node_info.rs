@@ -162,6 +162,10 @@ pub(super) fn encode(info: &NodeInfo) -> Result<Keys, EncodeNodeInfoError> {
     let mut work = Work { load: info.load.clone(), idle_since: info.idle_since, waiting: info.waiting.clone() };
     // The smallest demands come last. Without them, only the number of needed nodes is less exact.
     while json(LOAD, &work)?.len() > MAX_VALUE_BYTES && work.waiting.pop().is_some() {}
+    // Without some ports, the node gets offers that it must decline.
+    while !work.load.used.ports.is_empty() && json(LOAD, &work)?.len() > MAX_VALUE_BYTES {
+        work.load.used.ports.keep_lower_half();
+    }
     let held = rmp_serde::to_vec(&info.held_partitions)
         .map_err(|error| EncodeNodeInfoError::Unencodable { key: HELD.to_owned(), reason: error.to_string() })?;
     let mut keys = Keys::from([
@@ -333,6 +337,7 @@ pub(super) mod tests {
     use crate::model::gpu::{GpuShares, MAX_GPU_TEXT_BYTES, MAX_GPUS};
     use crate::model::id::{ObjectId, Partition};
     use crate::model::member::WIRE_VERSION;
+    use crate::model::ports::Ports;
     use crate::model::resources::{Cpus, MAX_NAMED_RESOURCES, Memory};
     use crate::model::service::MAX_SERVICES_OF_NODE;
 
@@ -353,6 +358,7 @@ pub(super) mod tests {
                 slots: 4,
                 gpus: GpuShares::whole(1),
                 named: BTreeMap::from([("license".to_owned(), 3)]),
+                ports: Ports::default(),
             },
             gpus: vec![Gpu { index: "0".to_owned(), model: Some("NVIDIA H200".to_owned()), memory: None }],
             weight: 3,
@@ -433,6 +439,16 @@ pub(super) mod tests {
         let plain = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || b"._/-".contains(&c);
         assert!(keys.keys().all(|key| key.bytes().all(plain)));
         assert_eq!(decode(NodeId(1), Generation(2), &keys), Ok(info));
+    }
+
+    #[test]
+    fn ports_that_do_not_fit_into_a_gossip_value_are_left_out() {
+        let mut info = info(1, 2, addr());
+        let gossiped = |info: &NodeInfo| decode(NodeId(1), Generation(2), &encode(info).unwrap()).unwrap().free().ports;
+        info.load.used.ports = Ports::needed([80, 8_080]);
+        assert_eq!(gossiped(&info), info.free().ports);
+        info.load.used.ports = Ports::needed(1..5_000);
+        assert!(!gossiped(&info).fits(&Ports::needed([80])));
     }
 
     #[test]
