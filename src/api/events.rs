@@ -74,6 +74,13 @@ pub(super) enum EventView {
         /// ID of the job.
         #[schema(value_type = String)]
         id: ObjectId,
+        /// ID of the array, if the job is a task.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>)]
+        array: Option<ObjectId>,
+        /// Number of the task, if the job is one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u32>,
         /// Name of the job, or its command.
         title: String,
         /// New state of the job.
@@ -113,6 +120,13 @@ pub(super) enum EventView {
         /// ID of the job.
         #[schema(value_type = String)]
         id: ObjectId,
+        /// ID of the array, if the job is a task.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>)]
+        array: Option<ObjectId>,
+        /// Number of the task, if the job is one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u32>,
         /// Name of the job, or its command.
         title: String,
         /// The two attempts.
@@ -147,14 +161,16 @@ impl EventView {
                 Self::Member { told_by, at, node, name, state, status, was, reason }
             }
             EventKind::Forgotten { node, name } => Self::Forgotten { told_by, at, node, name },
-            EventKind::Job { job, title, state, attempt, node, reason } => {
+            EventKind::Job { job, task_of, title, state, attempt, node, reason } => {
+                let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
                 let node_name = node.map(|node| names.of(node));
-                Self::Job { told_by, at, id: job, title, state, attempt, node, node_name, reason }
+                Self::Job { told_by, at, id: job, array, number, title, state, attempt, node, node_name, reason }
             }
-            EventKind::Overlap { job, title, attempts, certain } => {
+            EventKind::Overlap { job, task_of, title, attempts, certain } => {
+                let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
                 let attempts =
                     attempts.map(|(number, node)| OverlappingAttemptView { number, node, node_name: names.of(node) });
-                Self::Overlap { told_by, at, id: job, title, attempts: attempts.into(), certain }
+                Self::Overlap { told_by, at, id: job, array, number, title, attempts: attempts.into(), certain }
             }
             EventKind::Rejected { job, from, reason } => Self::Rejected { told_by, at, id: job, from, reason },
         }

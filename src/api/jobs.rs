@@ -125,7 +125,7 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             Some(array) => {
                 let record = app.job(array).await?.record;
                 if !record.has_tasks() {
-                    return Err(ApiError::invalid("array", format!("job {} has no tasks", record.id)));
+                    return Err(ApiError::invalid("array", format!("job {} has no tasks", record.shown_id())));
                 }
                 Some(record.id)
             }

@@ -8,10 +8,13 @@
 //! - Their containers use only official images, and images that the node has already.
 //! - They cannot set the limit of a whole queue, because it also holds for the jobs of others.
 
+use std::fmt::Display;
+
 use super::App;
 use super::errors::ApiError;
 use crate::io::executor::MAX_PROCESSES_APART;
-use crate::model::id::{JobIdPrefix, ObjectId};
+use crate::model::id::JobIdPrefix;
+use crate::model::job::Job;
 use crate::model::roster::{Permission, Role};
 use crate::model::spec::{Driver, ISOLATED_USER, Limit, Pull, Spec};
 
@@ -71,7 +74,7 @@ impl Requester {
     ///
     /// # Errors
     /// The job belongs to somebody else.
-    pub(super) fn check_change(&self, id: ObjectId, spec: &Spec) -> Result<(), ApiError> {
+    pub(super) fn check_change(&self, id: impl Display, spec: &Spec) -> Result<(), ApiError> {
         if self.owns(spec) {
             return Ok(());
         }
@@ -150,13 +153,20 @@ fn is_official(image: &str) -> bool {
 /// # Errors
 /// There is no such job, or it belongs to somebody else.
 pub(super) async fn job_to_change(app: &App, prefix: JobIdPrefix) -> Result<JobIdPrefix, ApiError> {
-    let requester = Requester::current();
-    if requester.role() == Some(Role::Admin) {
+    if Requester::current().role() == Some(Role::Admin) {
         return Ok(prefix);
     }
-    let record = app.job(prefix).await?.record;
-    requester.check_change(record.id, record.spec())?;
-    Ok(record.id.into())
+    checked_for_change(&app.job(prefix).await?.record, prefix)
+}
+
+/// The same as [`job_to_change`], if the record that `prefix` names was read already.
+pub(super) fn checked_for_change(record: &Job, prefix: JobIdPrefix) -> Result<JobIdPrefix, ApiError> {
+    Requester::current().check_change(record.shown_id(), record.spec())?;
+    Ok(match record.submission.task_of {
+        // The job may run several tasks, so its owner must learn which one is meant.
+        Some(task) if prefix.task.is_some() => JobIdPrefix { task: prefix.task, ..task.array.into() },
+        Some(_) | None => record.id.into(),
+    })
 }
 
 #[cfg(test)]

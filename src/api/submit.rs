@@ -182,12 +182,13 @@ pub(super) async fn retry_draft(
 ) -> Result<JobDraft, ApiError> {
     let old = app.job(prefix).await?.record;
     // The sender of a retry can read the input of the new job.
-    Requester::current().check_change(old.id, old.spec())?;
+    Requester::current().check_change(old.shown_id(), old.spec())?;
+    prefix.task.map_or(Ok(()), |number| old.check_own_number(number, "retry"))?;
     let state = old.state();
     if !state.is_terminal() {
         return Err(ApiError::conflict(format!(
             "job {} is {}: only a job that has ended can be retried",
-            old.id,
+            old.shown_id(),
             state.as_str()
         ))
         .with_hint("cancel it first, or wait until it ends"));

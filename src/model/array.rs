@@ -251,6 +251,14 @@ pub struct ArrayJobs {
 }
 
 impl ArrayJobs {
+    /// Returns the position of the job that runs the task `number`, or `None` if the array has no such task.
+    pub fn position_of(&self, number: u32) -> Option<usize> {
+        let part = self.parts.get(self.parts.partition_point(|(_, part)| part.last < number));
+        let is_in_part =
+            part.is_some_and(|(_, part)| part.first <= number && (number - part.first).is_multiple_of(part.step));
+        self.numbers.binary_search(&number).map_or_else(|next| next.checked_sub(1).filter(|_| is_in_part), Some)
+    }
+
     /// Returns the spec of the job at position `at` of the numbers. If the jobs run several tasks, the field `array` of this
     /// spec has those of the job.
     pub fn spec(&self, array: &Array, template: &Spec, at: usize) -> Spec {
@@ -649,6 +657,16 @@ mod tests {
     fn array(range: &str, lines: &[&str]) -> Array {
         let range = Some(range.to_owned()).filter(|range| !range.is_empty());
         Array { range, lines: lines.iter().map(|line| (*line).to_owned()).collect(), tasks_per_job: None }
+    }
+
+    #[test]
+    fn number_of_a_task_leads_to_its_job() {
+        let positions = |tasks_per_job| {
+            let jobs = Array { tasks_per_job, ..Array::of_range("1-5:2,7-8") }.jobs().unwrap();
+            (0..10).filter_map(|number| Some((number, jobs.position_of(number)?))).collect::<Vec<_>>()
+        };
+        assert_eq!(positions(None), [(1, 0), (3, 1), (5, 2), (7, 3), (8, 4)]);
+        assert_eq!(positions(Some(2)), [(1, 0), (3, 0), (5, 1), (7, 1), (8, 2)]);
     }
 
     #[test]

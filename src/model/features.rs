@@ -17,6 +17,9 @@ pub const OUTPUT_ORDER_LEVEL: u16 = 1;
 /// The lowest feature level of nodes that know [protected](super::attempt::Attempt::is_protected) attempts.
 pub const PROTECTED_ATTEMPTS_LEVEL: u16 = 2;
 
+/// The lowest feature level of nodes that answer requests about tasks which their array has not created.
+pub const UNCREATED_TASKS_LEVEL: u16 = 2;
+
 /// A field of a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
 struct Feature {

@@ -31,6 +31,7 @@ pub mod schedule;
 pub mod service;
 pub mod shape;
 pub mod spec;
+mod task;
 pub mod time;
 pub mod trace;
 pub mod unknown;

@@ -32,7 +32,7 @@ pub struct Summary {
     /// The state of the job.
     pub state: JobState,
     flags: SummaryFlags,
-    /// The number of attempts, at most 255.
+    /// The number of attempts, at most [`MANY_ATTEMPTS`]. An array has none, and has the value [`ARRAY`] instead.
     attempts: u8,
     /// The hour after which the record may be deleted, as three little-endian bytes: enough for 1900 years from 1970.
     /// [`NEVER`] if the record is not sealed.
@@ -41,6 +41,12 @@ pub struct Summary {
 
 /// The value of `expires_hour` for a record that is not sealed.
 const NEVER: u32 = (1 << 24) - 1;
+
+/// The value of `attempts` for this and all higher numbers.
+const MANY_ATTEMPTS: u8 = 254;
+
+/// The value of `attempts` for an array. All bits of the flags are in use.
+const ARRAY: u8 = 255;
 
 /// The boolean values in a [`Summary`], with one bit for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -74,7 +80,10 @@ impl Summary {
         Self {
             state: record.state(),
             flags: SummaryFlags(flags),
-            attempts: u8::try_from(record.attempts.len()).unwrap_or(u8::MAX),
+            attempts: match record.attempts.len() {
+                0 if record.has_tasks() && record.spec().schedule.is_none() => ARRAY,
+                attempts => attempts.min(MANY_ATTEMPTS.into()) as u8,
+            },
             expires_hour: [hour[0], hour[1], hour[2]],
         }
     }
@@ -87,13 +96,18 @@ impl Summary {
 
     /// Whether the job has any attempt.
     pub fn has_attempts(&self) -> bool {
-        self.attempts > 0
+        self.attempts > 0 && !self.is_array()
     }
 
-    /// Whether both records have the same number of attempts. Always `false` from 255 attempts on, because they are not
+    /// Whether the job is an array. This is false for a job of an array that runs several tasks itself.
+    pub fn is_array(&self) -> bool {
+        self.attempts == ARRAY
+    }
+
+    /// Whether both records have the same number of attempts. Always `false` from 254 attempts on, because they are not
     /// counted.
     pub fn has_as_many_attempts(&self, other: &Self) -> bool {
-        self.attempts == other.attempts && self.attempts < u8::MAX
+        self.attempts == other.attempts && self.attempts != MANY_ATTEMPTS
     }
 
     /// Whether the record refers to any blob.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::array::TaskOf;
 use super::blob::Blob;
 use super::id::{JobIdPrefix, NodeId, ObjectId};
 use super::job::{Job, JobState, Submission, Version};
@@ -629,6 +630,9 @@ pub enum EventKind {
     Job {
         /// The id of the job.
         job: ObjectId,
+        /// The array and the number, if the job is a task. Version 0.2.0 sends none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        task_of: Option<TaskOf>,
         /// The title of the job, for users.
         title: String,
         /// The new state.
@@ -644,6 +648,9 @@ pub enum EventKind {
     Overlap {
         /// The id of the job.
         job: ObjectId,
+        /// The array and the number, if the job is a task. Version 0.2.0 sends none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        task_of: Option<TaskOf>,
         /// The title of the job, for users.
         title: String,
         /// The number and the node of both attempts.

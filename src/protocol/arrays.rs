@@ -11,15 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::array::{ArrayJobs, ArrayProgress, Halt, TaskCounts, TaskOf, template};
+use crate::model::array::{ArrayProgress, Halt, TaskCounts};
 use crate::model::id::ObjectId;
 use crate::model::job::{Job, StopKind, Submission};
 use crate::model::shape::Shape;
-use crate::model::spec::Spec;
 use crate::model::time::{Moment, Now};
 
 use super::autoscale::WaitingJobs;
 use super::sabotage::{Bug, Sabotage};
+use super::task_plan::{ARRAY_HALTED, ARRAY_STOPPED, TaskPlan};
 
 /// The number of unfinished tasks for each slot of the cluster. With two, the next task is ready when one ends.
 const TASKS_PER_SLOT: u32 = 2;
@@ -38,21 +38,21 @@ const MAX_CREATED_BYTES: usize = 2 << 20;
 pub struct Arrays {
     running: BTreeMap<ObjectId, RunningArray>,
     changed: BTreeSet<ObjectId>,
+    /// The plan that was read last of an array that does not run. A cancel of many tasks needs it for each.
+    last_plan: Option<Arc<TaskPlan>>,
     sabotage: Sabotage,
 }
 
 #[derive(Debug)]
 struct RunningArray {
-    submission: Arc<Submission>,
-    template: Spec,
+    plan: Arc<TaskPlan>,
     shape: Shape,
-    jobs: ArrayJobs,
     halt: Option<Halt>,
     stop: Option<StopKind>,
     /// The counts in the record.
     stored: Option<ArrayProgress>,
     stored_at: Option<Moment>,
-    /// The positions in `jobs` of tasks that may not exist yet.
+    /// The positions in the plan of tasks that may not exist yet.
     missing: std::ops::Range<usize>,
     /// When the present period of `RATE_PERIOD` began, and how many tasks had ended then.
     period: (Moment, u32),
@@ -104,13 +104,11 @@ impl Arrays {
     /// Handles the present record of an array that this node owns.
     pub fn update(&mut self, now: Moment, record: &Job) {
         let array = self.running.entry(record.id).or_insert_with(|| {
-            let jobs = record.spec().array.as_ref().and_then(|array| array.jobs().ok()).unwrap_or_default();
+            let plan = Arc::new(TaskPlan::of(record));
             RunningArray {
-                submission: Arc::clone(&record.submission),
-                template: template(record.spec()),
                 shape: Shape::of(record.spec()),
-                missing: 0..jobs.numbers.len(),
-                jobs,
+                missing: 0..plan.jobs.numbers.len(),
+                plan,
                 halt: record.halt(),
                 stop: None,
                 stored: None,
@@ -121,6 +119,17 @@ impl Arrays {
         });
         array.stop = record.stop.as_ref().map(|stop| stop.kind);
         array.stored = record.tasks.as_ref().map(|progress| ***progress);
+    }
+
+    /// Returns the plan of an array, which need not run.
+    pub fn plan_of(&mut self, array: &Job) -> Arc<TaskPlan> {
+        if let Some(running) = self.running.get(&array.id) {
+            return Arc::clone(&running.plan);
+        }
+        // A key can give one id to several submissions.
+        self.last_plan
+            .take_if(|plan| (plan.array, plan.submission.submitted_at) != (array.id, array.submission.submitted_at));
+        Arc::clone(self.last_plan.get_or_insert_with(|| Arc::new(TaskPlan::of(array))))
     }
 
     /// Forgets an array that has ended, or that another node owns now.
@@ -153,13 +162,13 @@ impl Arrays {
         let creates_more = |array: &RunningArray| {
             array.stop.is_none()
                 && array.stored.is_none_or(|stored| !stored.is_halted && stored.tasks.unfinished() > 0)
-                && array.shape.require.len() == array.template.require.len()
+                && array.shape.require.len() == array.plan.template.require.len()
         };
         self.running.iter().filter(move |(_, array)| creates_more(array)).map(move |(id, array)| {
-            let (tasks, spec) = (tasks(*id), &array.submission.spec);
-            let uncreated = (array.jobs.numbers.len() as u32).saturating_sub(tasks.total());
+            let (tasks, spec) = (tasks(*id), &array.plan.submission.spec);
+            let uncreated = (array.plan.jobs.numbers.len() as u32).saturating_sub(tasks.total());
             let allowed = spec.parallel.unwrap_or(u32::MAX).saturating_sub(tasks.unfinished());
-            let since = array.stored.map_or(array.submission.submitted_at, |stored| stored.started_at);
+            let since = array.stored.map_or(array.plan.submission.submitted_at, |stored| stored.started_at);
             WaitingJobs {
                 shape: &array.shape,
                 queue: spec.queue.as_ref(),
@@ -190,7 +199,7 @@ impl Arrays {
             return steps;
         }
         let mut counts = tasks;
-        let uncreated = (array.jobs.numbers.len() as u32).saturating_sub(tasks.total());
+        let uncreated = (array.plan.jobs.numbers.len() as u32).saturating_sub(tasks.total());
         counts.pending += uncreated;
         let is_halted =
             array.stored.is_some_and(|stored| stored.is_halted) || array.halt.is_some_and(|halt| halt.applies(&counts));
@@ -200,7 +209,7 @@ impl Arrays {
             let running = array.stop.is_some() || array.halt.is_some_and(|halt| halt.stops_running);
             steps.stop = (tasks.pending > 0 || running && tasks.running > 0).then(|| TasksToStop {
                 kind: array.stop.unwrap_or(StopKind::Cancelled),
-                reason: if array.stop.is_some() { "its array was stopped" } else { "its array was ended by --halt" },
+                reason: if array.stop.is_some() { ARRAY_STOPPED } else { ARRAY_HALTED },
                 running,
             });
         } else if uncreated > 0 && array.stored.is_some_and(|stored| stored.tasks.unfinished() == 0) {
@@ -209,7 +218,7 @@ impl Arrays {
         } else if let Some(delay) = context.hold_for {
             steps.again_at = Some(now.moment + delay);
         } else if uncreated > 0 {
-            steps.create = array.create_tasks(now.moment, id, tasks, context, exists);
+            steps.create = array.create_tasks(now.moment, tasks, context, exists);
         }
         let progress = ArrayProgress {
             revision: array.stored.map_or(1, |stored| stored.revision.saturating_add(1)),
@@ -245,7 +254,6 @@ impl RunningArray {
     fn create_tasks(
         &mut self,
         now: Moment,
-        id: ObjectId,
         tasks: TaskCounts,
         context: ArrayContext,
         exists: impl Fn(ObjectId) -> bool,
@@ -256,7 +264,7 @@ impl RunningArray {
             self.period = (now, tasks.ended());
         }
         let wanted = context.slots.saturating_mul(TASKS_PER_SLOT).saturating_add(self.rate);
-        let wanted = wanted.min(self.submission.spec.parallel.unwrap_or(u32::MAX)).max(1);
+        let wanted = wanted.min(self.plan.submission.spec.parallel.unwrap_or(u32::MAX)).max(1);
         let mut created = Vec::new();
         // New tasks share commits and pushes if they are created only when half of the spare ones have started.
         if tasks.unfinished() > wanted - wanted.saturating_sub(context.slots) / 2 {
@@ -266,26 +274,14 @@ impl RunningArray {
         while (created.len() as u32) < wanted.saturating_sub(tasks.unfinished()) && bytes < MAX_CREATED_BYTES {
             let next = if context.has_majority { self.missing.next() } else { self.missing.next_back() };
             let Some(at) = next else { break };
-            let task = id.of_task(self.jobs.numbers[at]);
+            let task = self.plan.id_at(at);
             if !exists(task) {
-                let submission = self.submission_of(id, at);
+                let submission = self.plan.submission_at(at);
                 bytes += submission.spec.memory_bytes();
                 created.push((task, submission));
             }
         }
         created
-    }
-
-    /// Returns the submission of the task at this position of the numbers. It is equal on all nodes, because it follows
-    /// from that of the array.
-    fn submission_of(&self, array: ObjectId, at: usize) -> Submission {
-        let Submission { submitted_at, coordinator, preference_list, .. } = &*self.submission;
-        let spec = match &self.submission.spec.array {
-            Some(array) => self.jobs.spec(array, &self.template, at),
-            None => self.template.clone(),
-        };
-        let task_of = Some(TaskOf { array, number: self.jobs.numbers[at] });
-        Submission { task_of, ..Submission::new(spec, *submitted_at, *coordinator, preference_list.clone()) }
     }
 }
 
@@ -295,6 +291,7 @@ mod tests {
     use crate::model::array::Array;
     use crate::model::id::{Actor, Dot, Generation, NodeId};
     use crate::model::job::{JobState, StopRequest};
+    use crate::model::spec::Spec;
     use crate::model::time::Timestamp;
 
     const ID: ObjectId = ObjectId(7 << 120);
@@ -383,7 +380,7 @@ mod tests {
         let mut next = Owner { tasks: owner.tasks.clone(), ..Owner::new(owner.record.clone()) };
         next.end_tasks(JobState::Failed, 2);
         assert_eq!(next.step(ArrayContext { has_majority: false, ..CONTEXT }), [10, 9]);
-        assert_eq!(owner.arrays.running[&ID].submission_of(ID, 8), next.arrays.running[&ID].submission_of(ID, 8));
+        assert_eq!(owner.arrays.running[&ID].plan.submission_at(8), next.arrays.running[&ID].plan.submission_at(8));
     }
 
     #[test]

@@ -63,6 +63,12 @@ impl<C> LongPolls<C> {
         numbers.into_iter().filter_map(|number| self.remove(now, topic, number)).collect()
     }
 
+    /// Returns the jobs from `first` to `last` for whose news requests wait.
+    pub fn watched_jobs(&self, first: ObjectId, last: ObjectId) -> BTreeSet<ObjectId> {
+        let waiting = self.waiting.range((Topic::Job(first), 0)..=(Topic::Job(last), u64::MAX));
+        waiting.filter_map(|((topic, _), _)| if let Topic::Job(job) = topic { Some(*job) } else { None }).collect()
+    }
+
     /// Removes and returns a request whose time is over. It has no patience left.
     pub fn take_overdue(&mut self, now: Moment) -> Option<(C, Request)> {
         let (_, topic, number) = self.deadlines.first().copied().filter(|(until, ..)| *until <= now)?;

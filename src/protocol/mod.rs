@@ -48,4 +48,5 @@ pub mod schedules;
 pub mod sequence_numbers;
 pub mod snapshot;
 pub mod storage_queue;
+pub mod task_plan;
 pub mod unlisted_holders;

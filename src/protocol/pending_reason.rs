@@ -75,6 +75,12 @@ pub fn pending_reason(
         let sentence = format!("waits for a newer node: this version does not know `{field}`");
         return because(WaitingFor::FittingNode, sentence);
     }
+    if let Some(task) = record.submission.task_of.filter(|_| record.is_uncreated()) {
+        return match Shape::of(record.spec()).no_fitting_node(view) {
+            Some(sentence) => because(WaitingFor::FittingNode, sentence),
+            None => because(WaitingFor::Resources, format!("waits for its turn in array {}", task.array)),
+        };
+    }
     if waits_for_jobs(record) {
         let jobs: Vec<String> =
             record.spec().after.iter().map(|after| format!("{} {}", after.job, after.verb())).collect();

@@ -56,6 +56,8 @@ pub struct Records {
     lists: Lists,
     /// The tasks of each array that this node holds, by the part of their IDs that they share.
     tasks: BTreeMap<u128, TaskCounts>,
+    /// The arrays that this node holds, by the same part of the IDs of their tasks.
+    arrays: BTreeMap<u128, ObjectId>,
     /// The jobs in queues.
     queues: Queues,
     /// The times of all reviews, in order. Each is also in the job's entry.
@@ -170,6 +172,8 @@ impl Records {
         for (job, entry) in held.iter().filter(|(_, entry)| entry.summary.is_task()) {
             *tasks.entry(job.without_task_number()).or_default().of(entry.state()) += 1;
         }
+        let arrays = held.iter().filter(|(_, entry)| entry.summary.is_array());
+        let arrays = arrays.map(|(array, _)| (array.of_task(0).without_task_number(), *array)).collect();
         let mut queues = Queues::default();
         for (job, entry) in held.iter().filter(|(_, entry)| entry.summary.is_in_queue()) {
             queues.insert(&entry.body.record(*job));
@@ -183,6 +187,7 @@ impl Records {
             to_seal,
             lists,
             tasks,
+            arrays,
             queues,
             reviews: ChunkedSortedSet::default(),
             digests,
@@ -278,6 +283,9 @@ impl Records {
         };
         if entry.summary.is_task() {
             *self.tasks.entry(id.without_task_number()).or_default().of(entry.state()) += 1;
+        }
+        if entry.summary.is_array() {
+            self.arrays.insert(id.of_task(0).without_task_number(), id);
         }
         self.lists.of(summary).for_each(|list| list.insert(position));
         if !entry.state().is_terminal() {
@@ -408,6 +416,9 @@ impl Records {
         if entry.summary.is_task() {
             self.uncount_task(job, entry.state());
         }
+        if entry.summary.is_array() {
+            self.arrays.remove(&job.of_task(0).without_task_number());
+        }
         let position_of = || ListPosition::from(ListCursor::of(&entry.body.record(job)));
         self.lists.remove(entry.summary, position, position_of);
         if entry.summary.is_in_queue() {
@@ -441,6 +452,11 @@ impl Records {
     /// Returns the states of the tasks that this node holds for an array.
     pub fn task_counts(&self, array: ObjectId) -> TaskCounts {
         self.tasks.get(&array.of_task(0).without_task_number()).copied().unwrap_or_default()
+    }
+
+    /// Returns the array from whose ID the ID `task` is derived, if this node holds it. The task need not exist.
+    pub fn array_of_task(&self, task: ObjectId) -> Option<ObjectId> {
+        self.arrays.get(&task.without_task_number()).copied()
     }
 
     /// Returns the tasks of an array that have not ended, in the order of their numbers.

@@ -78,22 +78,21 @@ impl Peer {
         self.records.get(array.of_task(self.records.newest_task(array)?.0))
     }
 
-    /// Stops tasks, but only as many waiting ones as one step allows. Their changes cause another call.
+    /// Stops as many waiting tasks as one step allows. Their changes cause another call. The running tasks are stopped
+    /// last, so that no waiting task gets their slots.
     pub(super) fn stop_tasks(&mut self, now: Now, array: ObjectId, stop: &TasksToStop) {
-        let is_meant = |task: &ObjectId| match self.records.get(*task).map(|held| held.state()) {
-            Some(JobState::Pending) => true,
-            Some(JobState::Running) => stop.running,
-            Some(JobState::Succeeded | JobState::Failed | JobState::Cancelled) | None => false,
-        };
-        let tasks: Vec<ObjectId> = self.records.open_tasks(array).filter(is_meant).collect();
+        let is_waiting =
+            |task: &ObjectId| self.records.get(*task).is_some_and(|held| held.state() == JobState::Pending);
+        let (waiting, running): (Vec<_>, Vec<_>) = self.records.open_tasks(array).partition(is_waiting);
         let most_work = self.work + MAX_WORK_PER_STEP;
-        for task in tasks {
-            if self.records.get(task).is_some_and(|held| held.state() == JobState::Pending) {
-                if self.work >= most_work {
-                    return;
-                }
-                self.count_work(task);
+        for task in waiting {
+            if self.work >= most_work {
+                return;
             }
+            self.count_work(task);
+            self.stop_job(now, task, stop.kind, stop.reason.to_owned(), false);
+        }
+        for task in running.into_iter().filter(|_| stop.running) {
             self.stop_job(now, task, stop.kind, stop.reason.to_owned(), false);
         }
     }

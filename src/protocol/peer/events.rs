@@ -162,6 +162,7 @@ impl Peer {
         let shown = record.representative_attempt();
         let kind = EventKind::Job {
             job,
+            task_of: record.submission.task_of,
             title: record.spec().title(),
             state: after.state,
             attempt: shown.map(|attempt| attempt.claim.number),
@@ -185,8 +186,8 @@ impl Peer {
     fn publish_overlap(&mut self, now: Now, record: &Job, attempts: [&Attempt; 2], certain: bool) {
         self.counters.overlaps_published += 1;
         let attempts = attempts.map(|attempt| (attempt.claim.number, attempt.claim.executor.node));
-        let (job, title) = (record.id, record.spec().title());
-        self.publish_event(now, EventKind::Overlap { job, title, attempts, certain });
+        let (job, task_of, title) = (record.id, record.submission.task_of, record.spec().title());
+        self.publish_event(now, EventKind::Overlap { job, task_of, title, attempts, certain });
     }
 
     /// Publishes the attempts of this node's copy that are missing in a sealed record, as overlaps. The seal replaces

@@ -58,6 +58,7 @@ mod retention;
 mod ring_changes;
 mod schedules;
 mod serve;
+mod uncreated_tasks;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

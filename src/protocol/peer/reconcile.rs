@@ -123,6 +123,7 @@ impl Peer {
         }
         self.jobs_to_reconcile.insert(job);
         self.serve_waiting(now, Topic::Job(job));
+        self.serve_watchers_of_uncreated_tasks(now, job);
         self.publish_state_change(now, job, before);
         put
     }

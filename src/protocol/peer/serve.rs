@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::model::features::{UNCREATED_TASKS_LEVEL, lowest_level};
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use crate::model::job::{Job, JobState, StopKind, Submission};
 use crate::model::member::{Member, Status};
@@ -78,6 +79,10 @@ impl Peer {
     }
 
     fn weight_if_heavy(&self, request: &Request) -> Option<usize> {
+        let weight_of = |job| self.records.get(job).filter(Held::is_heavy).map(|held| held.weight());
+        if let Some(task) = self.task_without_record(request) {
+            return weight_of(task.array);
+        }
         let job = match request {
             Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => return Some(MAX_WEIGHT_PER_STEP),
             Request::Job(job)
@@ -91,11 +96,17 @@ impl Peer {
                 return None;
             }
         };
-        self.records.get(job).filter(Held::is_heavy).map(|held| held.weight())
+        weight_of(job)
     }
 
     /// Answers a request, or lets it wait for news.
     pub(super) fn serve_now(&mut self, now: Now, caller: Caller, request: Request) {
+        if let Some(task) = self.task_without_record(&request) {
+            if let Some(response) = self.serve_task_without_record(now, caller, request, task) {
+                self.storage_queue.send_when_stored(outgoing(caller, response));
+            }
+            return;
+        }
         let (Ok(response) | Err(response)) = match request {
             Request::Submit { jobs, accept_without_ownership } => {
                 return self.serve_submit(now, caller, jobs, accept_without_ownership);
@@ -158,7 +169,7 @@ impl Peer {
     }
 
     /// Returns the only job whose ID begins with the prefix, or the response to send if there is not exactly one.
-    fn find(&self, prefix: JobIdPrefix) -> Result<ObjectId, Response> {
+    pub(super) fn find(&self, prefix: JobIdPrefix) -> Result<ObjectId, Response> {
         // The ids of tasks begin with the first digits of their arrays, so only their full ids count.
         let is_full = prefix.low == prefix.high;
         let is_job = |held: &Held<'_>| !held.summary.is_task() && !held.summary.is_file();
@@ -199,10 +210,11 @@ impl Peer {
             return Err(Response::NotOwner);
         }
         let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
-        // Reading the numbers of a large array takes too long to do it for each such request.
-        let creates_more = self.records.get(array).is_some_and(|held| !held.state().is_terminal());
-        Err(Response::Refused(if creates_more {
-            error.with_hint("the tasks of an array are created when nodes have capacity for them")
+        let creates_more =
+            self.records.get(array).is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
+        let has_older_node = lowest_level(self.membership.view()) < UNCREATED_TASKS_LEVEL;
+        Err(Response::Refused(if creates_more && has_older_node {
+            error.with_hint("until all nodes are upgraded, a task can be named only after its array has created it")
         } else {
             error
         }))
@@ -491,7 +503,7 @@ impl Peer {
         }
     }
 
-    fn explain(&self, now: Now, job: ObjectId) -> Response {
+    pub(super) fn explain(&self, now: Now, job: ObjectId) -> Response {
         let partition = self.records.partition_of(job);
         let Some(held) = self.records.get(job).filter(|_| self.ownership.is_caught_up(partition)) else {
             return Response::NotOwner;

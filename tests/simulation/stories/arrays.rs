@@ -1,10 +1,14 @@
 //! Tests arrays while nodes die and the network is partitioned.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flockwork::model::array::Array;
-use flockwork::model::id::ObjectId;
+use flockwork::model::dependency::{Condition, Dependency};
+use flockwork::model::id::{JobIdPrefix, ObjectId};
 use flockwork::model::job::JobState;
+use flockwork::model::request::{Request, RequestError, Response};
+use flockwork::model::service::{Check, Service};
 use flockwork::model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
@@ -195,4 +199,99 @@ fn early_claims_delay_other_jobs_only_briefly() {
         world.wait_for(job, JobState::Succeeded);
         assert!((world.now - begun).as_secs_f64() < 2.5, "{:?}", world.now - begun);
     }
+}
+
+fn cancel_task(world: &mut World, array: ObjectId, number: u32) -> Result<Response, RequestError> {
+    let job = JobIdPrefix { task: Some(number), ..array.into() };
+    let request = world.ask(0, Request::Cancel { job, reason: "not needed".into() }).expect("the node is up");
+    world.answer(request)
+}
+
+fn after_task(task: ObjectId, condition: Condition) -> Spec {
+    Spec { after: vec![Dependency { job: task, condition }], ..work(100, 0) }
+}
+
+#[test]
+fn task_that_was_cancelled_before_its_creation_never_runs_under_the_next_owner() {
+    let mut world = cluster(4);
+    let id = world.submit(0, Spec { parallel: Some(1), ..array(8, 2_000) });
+    assert_eq!(world.state(id.of_task(7)), None);
+    cancel_task(&mut world, id, 7).unwrap();
+    world.run_for(SECOND);
+    let owner = world.owner(id);
+    world.kill(owner);
+    let tasks = world.wait_for(id, JobState::Failed).tasks.unwrap().tasks;
+    assert_eq!((tasks.succeeded, tasks.cancelled, world.pods(id.of_task(7))), (7, 1, 0));
+    world.assert_recovers();
+}
+
+#[test]
+fn job_waits_for_an_uncreated_task_while_the_owner_of_the_array_dies() {
+    let mut world = cluster(4);
+    let id = world.submit(0, Spec { parallel: Some(1), ..array(8, 2_000) });
+    let next = world.submit(0, after_task(id.of_task(6), Condition::Succeeded));
+    world.run_for(SECOND);
+    assert_eq!(world.state(id.of_task(6)), None, "the wait creates no task");
+    let owner = world.owner(id);
+    world.kill(owner);
+    world.wait_for_pod(next);
+    assert_eq!(world.state(id.of_task(6)), Some(JobState::Succeeded));
+    assert_eq!(world.state(id), Some(JobState::Running));
+    world.assert_recovers();
+}
+
+#[test]
+fn task_that_its_array_never_creates_counts_as_cancelled_at_once() {
+    for is_halted in [false, true] {
+        let mut world = cluster(3);
+        let failing = Spec { retries: 0, array: array(50, 0).array, ..work(5_000, 1) };
+        let id = world.submit(0, Spec { parallel: Some(1), halt: Some("soon,fail=1".into()), ..failing });
+        let [if_ok, if_failed, in_any_case] = [Condition::Succeeded, Condition::Failed, Condition::Ended]
+            .map(|condition| world.submit(1, after_task(id.of_task(40), condition)));
+        world.run_for(SECOND);
+        assert_eq!(world.pods(in_any_case), 0);
+        if !is_halted {
+            world.cancel(2, id).unwrap();
+        }
+        // A long poll that nothing wakes would take 30 s.
+        world.run_for(SECOND * 10);
+        let states = [if_ok, if_failed, in_any_case, id.of_task(40)].map(|job| world.state(job));
+        assert_eq!(states, [Some(JobState::Cancelled), Some(JobState::Cancelled), Some(JobState::Succeeded), None]);
+        world.assert_recovers();
+    }
+}
+
+#[test]
+fn task_that_shares_a_job_is_not_cancelled_alone() {
+    let mut world = cluster(3);
+    let tasks = Array { tasks_per_job: Some(5), ..Array::of_range("1-15") };
+    let id = world.submit(0, Spec { parallel: Some(1), array: Some(Box::new(tasks)), ..work(2_000, 0) });
+    let refusal = cancel_task(&mut world, id, 7).unwrap_err();
+    assert_eq!(refusal.message, format!("cannot cancel task {id}.7 alone: one job runs the tasks 6-10"));
+    assert_eq!(world.state(id.of_task(6)), None);
+    cancel_task(&mut world, id, 6).unwrap();
+    let Ok(Response::Job(answer)) = cancel_task(&mut world, id, 7) else { panic!("its job is cancelled") };
+    assert_eq!((answer.record.id, answer.record.state()), (id.of_task(6), JobState::Cancelled));
+    world.wait_for(id, JobState::Failed);
+    assert_eq!([1, 6, 11].map(|number| world.pods(id.of_task(number))), [1, 0, 1]);
+    world.assert_recovers();
+}
+
+#[test]
+fn tasks_that_serve_one_port_never_share_a_node() {
+    let mut world = cluster(3);
+    let serve = vec![Service { name: "web".into(), port: 8_080, check: Check::Tcp }];
+    let arrays = [0, 1, 2].map(|node| world.submit(node, Spec { serve: serve.clone(), ..array(3, 3_000) }));
+    let mut most = 0;
+    while arrays.iter().any(|id| world.state(*id) != Some(JobState::Succeeded)) {
+        let tasks = arrays.iter().flat_map(|id| (1..=3).map(|number| id.of_task(number)));
+        let runs = tasks.flat_map(|task| world.ledger.runs_of(task));
+        let nodes: Vec<usize> = runs.filter(|run| run.ended.is_none()).map(|run| run.node).collect();
+        assert_eq!(BTreeSet::from_iter(&nodes).len(), nodes.len(), "{nodes:?}");
+        most = most.max(nodes.len());
+        assert!(world.now < SECOND * 120, "the tasks do not end");
+        world.run_for(SECOND / 10);
+    }
+    assert_eq!(most, 3);
+    world.assert_recovers();
 }
