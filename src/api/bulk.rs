@@ -19,7 +19,7 @@ use super::App;
 use super::errors::{ApiError, ErrorBody, ErrorView};
 use super::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
 use super::jobs::check_reason;
-use super::requester::job_to_change;
+use super::requester::checked_for_change;
 use super::spec_limits::SpecBudget;
 use super::submit::{
     BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_drafts,
@@ -27,8 +27,9 @@ use super::submit::{
 };
 use super::turns::Work;
 use crate::model::id::{JobIdPrefix, ObjectId};
-use crate::model::job::JobState;
+use crate::model::job::{Job, JobState};
 use crate::model::request::JobDraft;
+use crate::protocol::cancel_order::{self, JobToCancel};
 
 /// A valid body, which errors show.
 const JOBS_EXAMPLE: &str = "{\"jobs\": [\"ID\", \"ID\"]}";
@@ -42,6 +43,10 @@ pub(super) struct CancelBody {
     /// The reason. The jobs show it to people.
     #[serde(default)]
     reason: Option<String>,
+    /// True: running jobs are left as they are. A client that needs several requests sends all with this field first,
+    /// and then names the jobs again whose state was `running`.
+    #[serde(default)]
+    skip_running: bool,
 }
 
 /// The jobs to retry.
@@ -70,6 +75,13 @@ pub(super) enum CancelOutcomeView {
         id: ObjectId,
         /// State of the job. It is `running` until the attempt of the job has stopped.
         state: JobState,
+        /// ID of the array, if the job is a task.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>)]
+        array: Option<ObjectId>,
+        /// Number of the task, if the job is one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u32>,
     },
     /// The job was not cancelled.
     Refused {
@@ -80,7 +92,16 @@ pub(super) enum CancelOutcomeView {
     },
 }
 
+impl CancelOutcomeView {
+    fn of(record: &Job) -> Self {
+        let (array, number) = record.submission.task_of.map(|task| (task.array, task.number)).unzip();
+        Self::Cancelled { id: record.id, state: record.state(), array, number }
+    }
+}
+
 /// Cancel many jobs
+///
+/// The waiting jobs are cancelled first, so that none of them gets the slot of a running one.
 ///
 /// The answer has a result for each job, in the order of the request. Its status is 207 if the results differ, else the
 /// status that they all have. A job that has already ended does not change, and counts as a success.
@@ -93,24 +114,41 @@ pub(super) enum CancelOutcomeView {
         (status = 422, description = "An id or the reason is invalid. No job was cancelled", body = ErrorBody),
     ))]
 pub(super) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
-    let CancelBody { jobs, reason } = read_json(&body, JOBS_EXAMPLE)?;
+    let CancelBody { jobs, reason, skip_running } = read_json(&body, JOBS_EXAMPLE)?;
     let reason = reason.unwrap_or_else(|| "a client requested it".to_owned());
     check_reason(&reason).map_err(|message| ApiError::invalid("reason", message))?;
-    let prefixes = prefixes_of(&jobs)?;
-    let requests = prefixes.into_iter().map(async |prefix| {
-        let job = job_to_change(&app, prefix).await?;
-        let record = app.answer(app.handle().cancel(job, reason.clone())).await?.record;
+    let reading = prefixes_of(&jobs)?.into_iter().map(async |prefix| {
+        let record = app.job(prefix).await?.record;
         // Records can be large, so they are not collected.
-        Ok((record.id, record.state()))
+        Ok((checked_for_change(&record, prefix)?, JobToCancel::of(&record), CancelOutcomeView::of(&record)))
     });
-    let answers: Vec<Result<(ObjectId, JobState), ApiError>> =
-        stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).collect().await;
+    let read: Vec<Result<_, ApiError>> = stream::iter(reading).buffered(MAX_CONCURRENT_JOBS).collect().await;
+    let (mut answers, mut targets, mut open) = (Vec::new(), Vec::new(), Vec::new());
+    for (at, read) in read.into_iter().enumerate() {
+        answers.push(read.map(|(prefix, job, present)| {
+            if !(skip_running && matches!(present, CancelOutcomeView::Cancelled { state: JobState::Running, .. })) {
+                targets.push((at, prefix));
+                open.push(job);
+            }
+            present
+        }));
+    }
+    for round in cancel_order::rounds(&open) {
+        let requests = round.into_iter().map(async |position| {
+            let (at, prefix) = targets[position];
+            let answer = app.answer(app.handle().cancel(prefix, reason.clone())).await;
+            (at, answer.map(|answer| CancelOutcomeView::of(&answer.record)))
+        });
+        for (at, answer) in stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).collect::<Vec<_>>().await {
+            answers[at] = answer;
+        }
+    }
     let statuses: Vec<StatusCode> =
         answers.iter().map(|answer| answer.as_ref().map_or_else(|error| error.status, |_| StatusCode::OK)).collect();
-    let outcomes = jobs.into_iter().zip(answers).map(|(id, answer)| match answer {
-        Ok((id, state)) => CancelOutcomeView::Cancelled { id, state },
-        Err(error) => CancelOutcomeView::Refused { id, error: error.view },
-    });
+    let outcomes = jobs
+        .into_iter()
+        .zip(answers)
+        .map(|(id, answer)| answer.unwrap_or_else(|error| CancelOutcomeView::Refused { id, error: error.view }));
     Ok((common_status(&statuses), Json(CancelledView { jobs: outcomes.collect() })).into_response())
 }
 

@@ -262,7 +262,12 @@ impl From<Job> for ListedJob {
     }
 }
 
-fn short_id_of(id: &str, array: Option<&str>, number: Option<u32>) -> String {
+/// Returns the whole id of a job as people see it: `ARRAY.NUMBER` for a task.
+pub(crate) fn shown_id_of(id: &str, array: Option<&str>, number: Option<u32>) -> String {
+    array.zip(number).map_or_else(|| id.to_owned(), |(array, number)| format!("{array}.{number}"))
+}
+
+pub(crate) fn short_id_of(id: &str, array: Option<&str>, number: Option<u32>) -> String {
     match (array, number) {
         (Some(array), Some(number)) => format!("{}.{number}", short_id(array)),
         _ => short_id(id),
@@ -287,6 +292,11 @@ impl Job {
     /// and the number of the task.
     pub(crate) fn short_id(&self) -> String {
         short_id_of(&self.id, self.array.as_deref(), self.number)
+    }
+
+    /// See [`shown_id_of`].
+    pub(crate) fn shown_id(&self) -> String {
+        shown_id_of(&self.id, self.array.as_deref(), self.number)
     }
 
     /// Returns the attempt to show first: the successful one, else the newest live one, else the newest.

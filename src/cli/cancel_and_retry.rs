@@ -1,9 +1,11 @@
 //! `flockwork cancel` and `flockwork retry` change given jobs, or all jobs that match a filter.
 //!
-//! - One request covers up to 1,000 jobs. Only `cancel -o json` sends one for each job, because it prints whole jobs.
+//! - One request covers up to 1,000 jobs. Only `cancel -o json` adds one for each job, because it prints whole jobs.
+//! - A cancel ends all waiting jobs before the first running one, also if it needs several requests.
 //! - The command first reads the ids of all jobs that match a filter. So users see how many jobs match before any is
 //!   cancelled, and jobs that are submitted meanwhile are not changed.
 
+use std::collections::HashSet;
 use std::io::{BufRead, IsTerminal, Write};
 use std::time::Duration;
 
@@ -11,14 +13,16 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use flockwork::model::job::JobState;
 use futures_util::stream::{self, StreamExt};
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::answers::{Job, RefusedJob, Submitted};
+use super::answers::{Job, RefusedJob, Submitted, shown_id_of};
 use super::client::{Client, Request, RetrySafety};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::jobs::{cancel_request, for_each_job, note_missing_jobs};
-use super::render::{OutputForm, note};
+use super::json_array::JsonArrayOption;
+use super::render::{OutputForm, Printer, add_bar, note};
 use super::{Session, flow_steps};
 
 /// The maximum number of jobs in one request.
@@ -55,6 +59,8 @@ pub(crate) struct CancelArgs {
     /// Reason to show with the job
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
 }
 
 /// `flockwork retry`.
@@ -75,6 +81,8 @@ pub(crate) struct RetryArgs {
     /// Retry the jobs that failed or were cancelled, of all that --after connects with these, and the jobs after them
     #[arg(long, conflicts_with_all = ["state", "name"])]
     flow: bool,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
 }
 
 /// The states of jobs that can be cancelled.
@@ -97,8 +105,12 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     let mut ids = named(session, &args.jobs)?;
     if let [id] = ids.as_slice() {
         let answer = client.ask(&cancel_request(id, args.reason.as_deref())).await?;
-        let job: Job = answer.read()?;
-        session.printer.line(&cancelled_text(session, &job.id, job.state, &answer.body))?;
+        match session.printer.form {
+            OutputForm::Json | OutputForm::Jsonl => session.print_result(&answer.body)?,
+            OutputForm::Table | OutputForm::Wide | OutputForm::Id => {
+                session.printer.line(&cancelled_text(session.printer, &answer.read()?))?;
+            }
+        }
         return Ok(exit::SUCCESS);
     }
     if ids.is_empty() {
@@ -116,55 +128,96 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
             return Ok(exit::FAILED);
         }
     }
+    let mut outcomes = Vec::new();
+    // The jobs that were cancelled before a failure are printed, too.
+    let finished = cancel_waiting_first(&client, &ids, args.reason.as_deref(), &mut outcomes).await;
+    let (mut code, mut cancelled) = (exit::SUCCESS, Vec::new());
+    for outcome in outcomes.into_iter().flatten() {
+        match outcome {
+            CancelOutcome::Cancelled(job) => cancelled.push(job),
+            CancelOutcome::Refused { error } => code = report_refusal(error.into_failure()),
+        }
+    }
     if matches!(session.printer.form, OutputForm::Json | OutputForm::Jsonl) {
-        return cancel_each(session, &client, &ids, args.reason.as_deref()).await;
+        finished?;
+        print_whole_jobs(session, &client, &cancelled).await?;
+        return Ok(code);
     }
-    let mut code = exit::SUCCESS;
-    for ids in ids.chunks(MAX_JOBS_PER_REQUEST) {
-        let body = json!({"jobs": ids, "reason": args.reason});
-        let mut lines = Vec::new();
-        for raw in ask_for_many(&client, Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body)).await? {
-            match CancelOutcome::deserialize(&raw)? {
-                CancelOutcome::Cancelled { id, state } => lines.push(cancelled_text(session, &id, state, &raw)),
-                CancelOutcome::Refused { error } => code = report_refusal(error.into_failure()),
-            }
-        }
-        if !lines.is_empty() {
-            session.printer.line(&lines.join("\n"))?;
-        }
+    let line = |job| cancelled_text(session.printer, job);
+    if !cancelled.is_empty() {
+        session.printer.line(&cancelled.iter().map(line).collect::<Vec<_>>().join("\n"))?;
     }
-    Ok(code)
+    finished.map(|()| code)
 }
 
-/// Cancels jobs with a request for each, and prints all their fields.
-async fn cancel_each(session: &Session, client: &Client, ids: &[String], reason: Option<&str>) -> Outcome {
-    let requests = stream::iter(ids).map(async |id| client.ask(&cancel_request(id, reason)).await);
+/// Reads the jobs with a request for each, and prints all their fields.
+async fn print_whole_jobs(session: &Session, client: &Client, jobs: &[CancelledJob]) -> Result<(), Failure> {
+    let requests = stream::iter(jobs).map(async |job| client.ask(&Request::get(format!("/v1/jobs/{}", job.id))).await);
     let mut answers = requests.buffered(MAX_CONCURRENT_REQUESTS);
-    let (mut code, mut printed) = (exit::SUCCESS, Ok(()));
     while let Some(answer) = answers.next().await {
-        match answer {
-            // If the output is closed, as by `head`, the other jobs are still cancelled.
-            Ok(answer) => printed = printed.and_then(|()| session.printer.json(&answer.body)),
-            Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
-            Err(failure) => code = report_refusal(failure),
-        }
+        session.print_result(&answer?.body)?;
     }
-    printed?;
-    Ok(code)
+    Ok(())
 }
 
 /// Cancels jobs, and returns why some of them were refused.
 pub(super) async fn cancel_all(client: &Client, jobs: &[String], reason: &str) -> Result<Vec<Failure>, Failure> {
-    let mut refused = Vec::new();
-    for jobs in jobs.chunks(MAX_JOBS_PER_REQUEST) {
-        let body = json!({"jobs": jobs, "reason": reason});
-        for raw in ask_for_many(client, Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body)).await? {
-            if let CancelOutcome::Refused { error } = serde_json::from_value(raw)? {
-                refused.push(error.into_failure());
+    let mut outcomes = Vec::new();
+    cancel_waiting_first(client, jobs, Some(reason), &mut outcomes).await?;
+    let refusal = |outcome| match outcome {
+        CancelOutcome::Refused { error } => Some(error.into_failure()),
+        CancelOutcome::Cancelled(_) => None,
+    };
+    Ok(outcomes.into_iter().flatten().filter_map(refusal).collect())
+}
+
+/// Cancels jobs. `outcomes` gets an entry for each job, which stays `None` if a request fails before its cancel.
+///
+/// The node orders the jobs of one request. With several requests, a first pass leaves out the running jobs.
+async fn cancel_waiting_first(
+    client: &Client,
+    ids: &[String],
+    reason: Option<&str>,
+    outcomes: &mut Vec<Option<CancelOutcome>>,
+) -> Result<(), Failure> {
+    outcomes.resize_with(ids.len(), || None);
+    let is_long = ids.len() > MAX_JOBS_PER_REQUEST;
+    let bar = if is_long { cancel_bar(ids.len()) } else { ProgressBar::hidden() };
+    for skip_running in [true, false].into_iter().filter(|skips| is_long || !skips) {
+        let left: Vec<usize> = (0..ids.len()).filter(|at| outcomes[*at].is_none()).collect();
+        for positions in left.chunks(MAX_JOBS_PER_REQUEST) {
+            let mut body = json!({"jobs": positions.iter().map(|at| &ids[*at]).collect::<Vec<_>>(), "reason": reason});
+            if skip_running {
+                body["skip_running"] = true.into();
+            }
+            let request = Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body);
+            let answers = match ask_for_many(client, request).await {
+                // Nodes of version 0.2.0 do not know the field.
+                Err(failure) if skip_running && failure.kind != Kind::Unreachable => break,
+                answers => answers?,
+            };
+            for (at, raw) in positions.iter().zip(answers) {
+                match serde_json::from_value(raw)? {
+                    CancelOutcome::Cancelled(job) if skip_running && job.state == JobState::Running => continue,
+                    outcome => outcomes[*at] = Some(outcome),
+                }
+                bar.inc(1);
             }
         }
     }
-    Ok(refused)
+    Ok(())
+}
+
+/// Returns a progress bar that disappears when it is dropped. It is hidden if standard error is no terminal.
+fn cancel_bar(jobs: usize) -> ProgressBar {
+    if !std::io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} cancelled, {elapsed}")
+        .expect("the template is a valid constant");
+    let bar = add_bar(ProgressBar::new(jobs as u64).with_style(style));
+    bar.enable_steady_tick(Duration::from_millis(200));
+    bar
 }
 
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
@@ -185,6 +238,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             Some(EndedState::Failed) | None => JobState::Failed,
         };
         ids = matching(&client, &[state], args.name.as_deref(), args.exact, false).await?;
+        ids.sort();
         if ids.is_empty() {
             note("no job matches: nothing was submitted");
             return Ok(exit::SUCCESS);
@@ -230,17 +284,24 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
 #[serde(untagged)]
 enum CancelOutcome {
     Refused { error: RefusedJob },
-    Cancelled { id: String, state: JobState },
+    Cancelled(CancelledJob),
 }
 
-fn cancelled_text(session: &Session, id: &str, state: JobState, raw: &Value) -> String {
-    match session.printer.form {
-        OutputForm::Table | OutputForm::Wide if state.is_terminal() => format!("{id}  {}", state.as_str()),
-        OutputForm::Table | OutputForm::Wide => format!("{id}  is being cancelled"),
-        OutputForm::Json => format!("{raw:#}"),
-        OutputForm::Jsonl => raw.to_string(),
-        OutputForm::Id => id.to_owned(),
+#[derive(Debug, Deserialize)]
+struct CancelledJob {
+    id: String,
+    state: JobState,
+    array: Option<String>,
+    number: Option<u32>,
+}
+
+/// Returns the line for a job in the forms other than JSON.
+fn cancelled_text(printer: Printer, job: &CancelledJob) -> String {
+    if !printer.is_for_people() {
+        return job.id.clone();
     }
+    let state = if job.state.is_terminal() { job.state.as_str() } else { "is being cancelled" };
+    format!("{}  {state}", shown_id_of(&job.id, job.array.as_deref(), job.number))
 }
 
 /// Prints the new job, and returns its id.
@@ -248,7 +309,7 @@ fn print_retried(session: &Session, new: &Submitted, raw: &Value) -> Result<Opti
     let id = new.id.clone().unwrap_or_default();
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide | OutputForm::Id => session.printer.line(&id)?,
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(raw)?,
+        OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
     }
     Ok(Some(id))
 }
@@ -272,8 +333,8 @@ async fn ask_for_many(client: &Client, request: Request) -> Result<Vec<Value>, F
     Ok(client.read::<Answers>(&request.answer_within(ANSWER_TIMEOUT)).await?.jobs)
 }
 
-/// Returns the ids of all jobs that are in one of the states and whose name matches. A schedule is in a state
-/// also between its runs, so it counts only `with_schedules`.
+/// Returns the ids of all jobs that are in one of the states and whose name matches, the newest first for each
+/// state. A schedule is in a state also between its runs, so it counts only `with_schedules`.
 async fn matching(
     client: &Client,
     states: &[JobState],
@@ -305,8 +366,8 @@ async fn matching(
         ));
     }
     // A job that starts between the two requests is in both lists.
-    ids.sort();
-    ids.dedup();
+    let mut seen = HashSet::new();
+    ids.retain(|id| seen.insert(id.clone()));
     Ok(ids)
 }
 

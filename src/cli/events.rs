@@ -5,9 +5,10 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Session;
+use super::answers::short_id_of;
 use super::client::Request;
 use super::failure::{Failure, Outcome};
-use super::render::{OutputForm, Printer, Tone, local_time, note, now, printable, short_id, shortened};
+use super::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened};
 
 /// An event of the cluster. Each kind has only some of the fields.
 #[derive(Debug, Default, Deserialize)]
@@ -16,6 +17,8 @@ struct Event {
     kind: String,
     at: Option<flockwork::model::time::Timestamp>,
     id: String,
+    array: Option<String>,
+    number: Option<u32>,
     title: String,
     name: String,
     state: String,
@@ -62,7 +65,11 @@ fn print(printer: Printer, raw: &Value) -> Result<(), Failure> {
 }
 
 fn format_event(printer: Printer, event: &Event) -> String {
-    let subject = if event.id.is_empty() { printable(&event.name).into_owned() } else { short_id(&event.id) };
+    let subject = if event.id.is_empty() {
+        printable(&event.name).into_owned()
+    } else {
+        short_id_of(&event.id, event.array.as_deref(), event.number)
+    };
     let (state, tone) = match event.kind.as_str() {
         "job" => (event.state.as_str(), state_tone(&event.state)),
         "member" => (event.state.as_str(), Tone::of_node(&event.state)),

@@ -22,6 +22,7 @@ use super::client::{Client, Request};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::input_files::{progress_bar, reference_of};
 use super::jobs::for_each_job;
+use super::json_array::JsonArrayOption;
 use super::render::{note, printable};
 use destination::Destination;
 
@@ -43,6 +44,8 @@ pub(crate) struct FetchArgs {
     /// Directory to copy into
     #[arg(long, value_name = "DIR", default_value = ".")]
     to: PathBuf,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
 }
 
 #[derive(Debug, Deserialize)]
@@ -62,6 +65,8 @@ struct File {
 /// A job whose files are fetched.
 struct Source {
     id: String,
+    /// The id for messages.
+    shown_id: String,
     /// The note of its node, which names the files that were not kept.
     note: Option<String>,
 }
@@ -69,7 +74,11 @@ struct Source {
 impl Source {
     fn of(job: &Job) -> Self {
         let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
-        Self { id: job.id.clone(), note: remark.map(|remark| format!("warning: {}: {remark}", job.short_id())) }
+        Self {
+            id: job.id.clone(),
+            shown_id: job.shown_id(),
+            note: remark.map(|remark| format!("warning: {}: {remark}", job.short_id())),
+        }
     }
 }
 
@@ -86,12 +95,12 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let directory_modes = trees.iter().flat_map(|tree| tree.attributes.directories.clone()).collect();
     select(&args.paths, &mut trees)?;
     let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
-    for (Source { id, .. }, tree) in sources.iter().zip(&trees) {
+    for (Source { id, shown_id, .. }, tree) in sources.iter().zip(&trees) {
         files.extend(tree.files.keys().filter(|path| !all.files.contains_key(*path)).map(|path| (id, path)));
         all.merge(tree, &mut contested).map_err(|path| {
             let other = sources.iter().zip(&trees).find(|(_, tree)| tree.select(&path).is_some());
-            let other = other.map_or(id, |(source, _)| &source.id);
-            Failure::new(Kind::Failed, format!("jobs {other} and {id} have different files `{path}`"))
+            let other = other.map_or(shown_id, |(source, _)| &source.shown_id);
+            Failure::new(Kind::Failed, format!("jobs {other} and {shown_id} have different files `{path}`"))
                 .with_hint("fetch the tasks one by one, with --to DIR")
         })?;
     }
@@ -99,7 +108,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         note(&format!("warning: left out links that differ between tasks; fetch one task for them: {links}"));
     }
     if all.entries() == 0 {
-        let message = format!("job {} has left no such files", job.id);
+        let message = format!("job {} has left no such files", job.shown_id());
         let hint = "a job keeps the files that match its option --out: `flockwork run --out 'plots/*' -- CMD`";
         return Err(Failure::new(Kind::NotFound, message).with_hint(hint));
     }
@@ -128,7 +137,12 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     copied.sort();
     for path in copied {
         let shown = to.join(path);
-        session.printer.line(&printable(&shown.strip_prefix(".").unwrap_or(&shown).to_string_lossy()))?;
+        let shown = shown.strip_prefix(".").unwrap_or(&shown).to_string_lossy();
+        if session.json_array.is_some() {
+            session.print_result(&shown.into())?;
+        } else {
+            session.printer.line(&printable(&shown))?;
+        }
     }
     Ok(exit::SUCCESS)
 }

@@ -17,10 +17,12 @@ use super::answers::{Attempt, Job, JobsPage, ListedJob};
 use super::client::{Client, Request, RetrySafety, unexpected_answer};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::flow_steps::is_skipped_within;
+use super::json_array::JsonArrayOption;
 use super::json_tables;
 use super::list::{Entry, List, state_hash, watch};
 use super::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
 use super::submit::show_status;
+use super::task_names::with_task_names;
 use super::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
 
 /// How long one `/wait` request waits for the end of a job before the next one.
@@ -115,6 +117,8 @@ pub(crate) struct WaitArgs {
     /// Stop waiting after this time, with exit code 124; the jobs continue
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     timeout: Option<Duration>,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
 }
 
 pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
@@ -303,7 +307,10 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
     let answer = client.ask(&Request::get(format!("/v1/jobs/{id}"))).await?;
     let job: Job = answer.read()?;
     match session.printer.form {
-        OutputForm::Table | OutputForm::Wide => print_job(session, &job, &answer.body)?,
+        OutputForm::Table | OutputForm::Wide => {
+            let reason = with_task_names(&client, &job, job.reason.as_deref().unwrap_or_default()).await;
+            print_job(session, &Job { reason: Some(reason), ..job }, &answer.body)?;
+        }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&job.id)?,
     }
@@ -356,7 +363,8 @@ fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
     // The reason of an array contains these numbers already.
     let progress = job.progress.as_ref().filter(|_| job.tasks.is_none());
     let progress = progress.map(|progress| progress.text()).unwrap_or_default();
-    let task = job.number.map(|number| format!("{number} of {}", job.array.as_deref().unwrap_or_default()));
+    // A job of an array may run several tasks.
+    let tasks = job.number.and(job.spec["array"]["range"].as_str());
     let checkpoint = job
         .checkpoint
         .as_ref()
@@ -374,8 +382,8 @@ fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
     let representative = job.representative_attempt().map(|attempt| attempt.number);
     let result_of = job.result_attempt.filter(|number| Some(*number) != representative);
     let pairs = [
-        ("id", job.id.clone()),
-        ("task", task.unwrap_or_default()),
+        ("id", job.shown_id()),
+        ("tasks", tasks.unwrap_or_default().to_owned()),
         ("job", printable(&job.title()).into_owned()),
         ("state", state),
         ("reason", printable(job.reason.as_deref().unwrap_or_default()).into_owned()),
@@ -476,10 +484,11 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
         match session.printer.form {
             OutputForm::Table | OutputForm::Wide => {
                 let state = session.printer.paint(job.state.as_str(), Tone::of_job(job.state));
-                let reason = printable(job.reason.as_deref().unwrap_or_default()).into_owned();
-                session.printer.line(format!("{}  {state}  {reason}", job.id).trim_end())?;
+                let reason = with_task_names(&client, job, job.reason.as_deref().unwrap_or_default()).await;
+                let reason = printable(&reason);
+                session.printer.line(format!("{}  {state}  {reason}", job.shown_id()).trim_end())?;
             }
-            OutputForm::Json | OutputForm::Jsonl => session.printer.json(raw)?,
+            OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
             OutputForm::Id => session.printer.line(&job.id)?,
         }
     }
@@ -605,6 +614,14 @@ async fn show_answer(session: &Session, job: &str, what: &str) -> Outcome {
                     if fields.contains_key(new) {
                         fields.remove(old);
                     }
+                }
+            }
+            if let Ok(job) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await
+                && answer.body.is_object()
+            {
+                answer.body["id"] = job.shown_id().into();
+                if let Some(Value::String(reason)) = answer.body.get_mut("reason") {
+                    *reason = with_task_names(&client, &job, reason).await;
                 }
             }
             session.printer.line(&json_tables::format_answer(session.printer, &answer.body))?;

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use flockwork::model::job::JobState;
 use flockwork::model::time::{Timestamp, duration};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -93,15 +94,15 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
     let mut code = exit::SUCCESS;
     for job in &args.jobs {
         let id = session.resolve(&client, job).await?;
+        let job: Job = client.read(&Request::get(format!("/v1/jobs/{id}"))).await?;
         if args.jobs.len() > 1 {
             match session.printer.form {
-                OutputForm::Table | OutputForm::Wide => note(&format!("output of {id}")),
+                OutputForm::Table | OutputForm::Wide => note(&format!("output of {}", job.shown_id())),
                 // The pieces of output that follow do not contain the id of their job.
                 OutputForm::Json | OutputForm::Jsonl => session.printer.line(&json!({"job": id}).to_string())?,
                 OutputForm::Id => {}
             }
         }
-        let job: Job = client.read(&Request::get(format!("/v1/jobs/{id}"))).await?;
         let shown = match job.tasks {
             _ if job.spec["schedule"].is_object() => logs_of_runs(session, args, &client, &id).await?,
             Some(_) => logs_of_tasks(session, args, &client, &id).await?,
@@ -126,10 +127,14 @@ pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, ar
 /// Shows the output of all tasks of an array, one after the other in the order of their numbers.
 async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, array: &str) -> Outcome {
     let mut code = exit::SUCCESS;
-    let (mut cursor, mut last_shown): (Option<String>, Option<u32>) = (None, None);
+    let (mut cursor, mut shown): (Option<String>, _) = (None, BTreeSet::new());
+    // The page with the last task that was created in its turn. A cancel creates tasks ahead of their turn.
+    let (mut page_of_newest, mut has_ended) = (None, false);
     loop {
-        // The owner creates tasks while others run. So the last page is read again until the array has ended.
-        let has_ended = client.read::<Job>(&Request::get(format!("/v1/jobs/{array}"))).await?.state.is_terminal();
+        // The owner creates tasks while others run. So the last pages are read again until the array has ended.
+        if cursor == page_of_newest {
+            has_ended = client.read::<Job>(&Request::get(format!("/v1/jobs/{array}"))).await?.state.is_terminal();
+        }
         let mut request = Request::get("/v1/jobs").query("array", array).query("limit", TASKS_PER_PAGE);
         if let Some(cursor) = &cursor {
             request = request.query("cursor", cursor);
@@ -138,8 +143,10 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
         for task in page.jobs {
             let input = task["spec"]["env"]["FLOCKWORK_INPUT"].as_str().map(|input| printable(input).into_owned());
             let task: Job = serde_json::from_value(task)?;
-            if last_shown < task.number {
-                last_shown = task.number;
+            if task.state != JobState::Cancelled || !task.attempts.is_empty() {
+                page_of_newest.clone_from(&cursor);
+            }
+            if shown.insert(task.number) {
                 let tag = args.tag.then(|| input.unwrap_or_else(|| task.number.unwrap_or_default().to_string()) + "\t");
                 code = match logs_of(session, args, client, task.id, tag).await? {
                     exit::SUCCESS => code,
@@ -150,7 +157,10 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
         match page.next_cursor {
             Some(next) => cursor = Some(next),
             None if has_ended || !args.follow => return Ok(code),
-            None => tokio::time::sleep(RETRY_DELAY).await,
+            None => {
+                cursor.clone_from(&page_of_newest);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
         }
     }
 }

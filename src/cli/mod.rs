@@ -36,6 +36,7 @@ mod invites;
 mod job_options;
 mod job_tasks;
 mod jobs;
+mod json_array;
 mod json_tables;
 mod list;
 mod local_cluster;
@@ -65,6 +66,7 @@ mod state;
 mod status;
 mod submit;
 mod submit_context;
+mod task_names;
 mod text;
 mod traces;
 mod trigger;
@@ -308,6 +310,8 @@ struct Session {
     addresses: Setting<Vec<String>>,
     login: Option<Login>,
     printer: Printer,
+    /// The results so far, if they are printed as one array.
+    json_array: Option<json_array::JsonArray>,
     state: StateFolder,
 }
 
@@ -428,12 +432,16 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> Outcome {
         let login = Login::read(&state)?;
         let form = sources.settle("output", cli.output, sources.file.output, OutputForm::default());
         let addresses = sources.addresses(cli.addr.clone(), login.as_ref(), &state);
-        Ok((Session { addresses, login, printer: Printer::new(form.value), state: state.clone() }, form))
+        Ok((
+            Session { addresses, login, printer: Printer::new(form.value), json_array: None, state: state.clone() },
+            form,
+        ))
     };
     match cli.command {
         Command::Cluster(command) => {
             let sources = sources()?;
-            let (session, _) = session(&sources)?;
+            let (mut session, _) = session(&sources)?;
+            session.begin_json_array(matches);
             let is_node = matches!(command, ClusterCommand::Node(_));
             if is_node {
                 invites::hide_from_arguments()?;
@@ -444,7 +452,9 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> Outcome {
             } else {
                 tokio::runtime::Builder::new_current_thread()
             };
-            block_on(runtime, perform(&session, command, matches, &sources))
+            let outcome = block_on(runtime, perform(&session, command, matches, &sources));
+            let printed = session.end_json_array();
+            outcome.and_then(|code| Ok(printed.map(|()| code)?))
         }
         Command::Local(LocalCommand::Slurm(command)) => {
             let session = || Ok(session(&sources()?)?.0);

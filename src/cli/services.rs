@@ -2,6 +2,7 @@
 
 use clap::Args;
 use flockwork::model::service::parse_name;
+use futures_util::stream::{self, StreamExt};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -9,6 +10,10 @@ use super::Session;
 use super::client::{Client, Request};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::render::{OutputForm, Printer, Tone, note, printable, short_id};
+use super::task_names::task_with_id;
+
+/// How many jobs are read at once, for the names of tasks.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// `flockwork services`.
 #[derive(Debug, Clone, Args)]
@@ -43,7 +48,8 @@ pub(crate) async fn services(session: &Session, args: &ServicesArgs) -> Outcome 
     if args.watch {
         return watch(session.printer, &session.client()?.persistent(), &path).await;
     }
-    print(session.printer, &session.client()?.ask(&Request::get(path)).await?.body)?;
+    let client = session.client()?;
+    print(session.printer, &client, &client.ask(&Request::get(path)).await?.body).await?;
     Ok(exit::SUCCESS)
 }
 
@@ -59,7 +65,7 @@ async fn watch(printer: Printer, client: &Client, path: &str) -> Outcome {
                 Err(error) => break error,
             };
             if services != printed {
-                print(printer, &services)?;
+                print(printer, client, &services).await?;
                 printed = services;
             }
         };
@@ -67,7 +73,7 @@ async fn watch(printer: Printer, client: &Client, path: &str) -> Outcome {
     }
 }
 
-fn print(printer: Printer, body: &Value) -> Result<(), Failure> {
+async fn print(printer: Printer, client: &Client, body: &Value) -> Result<(), Failure> {
     let unexpected = |error| Failure::new(Kind::Internal, format!("unexpected answer from the node: {error}"));
     let Services { services } = Services::deserialize(body).map_err(unexpected)?;
     match printer.form {
@@ -79,11 +85,15 @@ fn print(printer: Printer, body: &Value) -> Result<(), Failure> {
             }
         }
         OutputForm::Table | OutputForm::Wide => {
-            let rows = services.into_iter().map(|service| {
+            let reading = stream::iter(&services).map(async |service| {
+                task_with_id(client, &service.job).await.map_or_else(|| short_id(&service.job), |task| task.short_id())
+            });
+            let jobs: Vec<String> = reading.buffered(MAX_CONCURRENT_REQUESTS).collect().await;
+            let rows = services.into_iter().zip(jobs).map(|(service, job)| {
                 let healthy =
                     if service.healthy { printer.paint("yes", Tone::Good) } else { printer.paint("no", Tone::Bad) };
                 let name = printable(&service.name).into_owned();
-                vec![name, service.address, printable(&service.node).into_owned(), short_id(&service.job), healthy]
+                vec![name, service.address, printable(&service.node).into_owned(), job, healthy]
             });
             printer.table(&["NAME", "ADDRESS", "NODE", "JOB", "HEALTHY"], &[], rows.collect())?;
         }

@@ -34,6 +34,7 @@ use super::flow::Flow;
 use super::flow_steps::is_skipped_within;
 use super::job_options::{JobOptions, check};
 use super::jobs::{cancel_request, wait_once};
+use super::json_array::JsonArrayOption;
 use super::logs::{LogReader, show_output_with_tags};
 use super::nodes::{Node, NodeList};
 use super::own_input;
@@ -152,6 +153,8 @@ pub(crate) struct SubmitArgs {
     /// Print the specs and submit nothing
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
     /// The program and its arguments
     #[arg(value_name = "CMD", required_unless_present = "file", trailing_var_arg = true)]
     command: Vec<String>,
@@ -651,6 +654,10 @@ async fn submit_flow(session: &Session, args: &SubmitArgs, file: &str, text: &st
     let steps = flow.submit(session, &client).await?;
     let is_for_people = session.printer.is_for_people() && std::io::stdout().is_terminal();
     for (name, id) in &steps {
+        if session.json_array.is_some() {
+            session.print_result(&serde_json::json!({"id": id, "step": name}))?;
+            continue;
+        }
         session.printer.line(&if is_for_people { format!("{id}  {}", printable(name)) } else { id.clone() })?;
     }
     if !args.wait {
@@ -663,8 +670,8 @@ async fn submit_flow(session: &Session, args: &SubmitArgs, file: &str, text: &st
 /// Prints the specs that would be sent. Several specs are printed one per line.
 fn dry_run(session: &Session, specs: &[Value]) -> Outcome {
     for spec in specs {
-        if specs.len() == 1 {
-            session.printer.json(spec)?;
+        if specs.len() == 1 || session.json_array.is_some() {
+            session.print_result(spec)?;
         } else {
             session.printer.line(&spec.to_string())?;
         }
@@ -815,7 +822,9 @@ fn print_submitted(session: &Session, is_single: bool, outcomes: &[SubmittedJob]
             OutputForm::Table | OutputForm::Wide | OutputForm::Id => id.to_owned(),
         })
         .collect();
-    if !lines.is_empty() {
+    if session.json_array.is_some() {
+        accepted().try_for_each(|(outcome, _)| session.print_result(&outcome.raw))?;
+    } else if !lines.is_empty() {
         session.printer.line(&lines.join("\n"))?;
     }
     for (outcome, _) in accepted() {

@@ -9,6 +9,7 @@ pub mod agreement;
 pub mod arrays;
 pub mod autoscale;
 pub mod blobs;
+pub mod cancel_order;
 pub mod chunked_sorted_set;
 pub mod client_requests;
 pub mod comparison;

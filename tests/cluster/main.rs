@@ -59,6 +59,7 @@ mod services;
 mod settings;
 mod slurm;
 mod specs;
+mod task_names;
 mod thousand_jobs;
 mod upgrades;
 
