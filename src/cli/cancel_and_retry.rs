@@ -197,11 +197,12 @@ async fn cancel_waiting_first(
                 answers => answers?,
             };
             for (at, raw) in positions.iter().zip(answers) {
-                match serde_json::from_value(raw)? {
-                    CancelOutcome::Cancelled(job) if skip_running && job.state == JobState::Running => continue,
-                    outcome => outcomes[*at] = Some(outcome),
+                let outcome = serde_json::from_value(raw)?;
+                let is_running = matches!(&outcome, CancelOutcome::Cancelled(job) if job.state == JobState::Running);
+                if !(skip_running && is_running) {
+                    outcomes[*at] = Some(outcome);
+                    bar.inc(1);
                 }
-                bar.inc(1);
             }
         }
     }

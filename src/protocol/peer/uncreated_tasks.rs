@@ -60,22 +60,25 @@ impl Peer {
             Ok(record) => record,
             Err(error) => return Some(Response::Refused(error)),
         };
-        Some(match request {
-            Request::Watch { job, known, patience } if job == record.id => {
-                if known == Some(record.version()) && !self.long_polls.refuses(patience) {
-                    self.long_polls.insert(now.moment, Topic::Job(job), caller, request);
-                    return None;
-                }
-                self.task_answer(now, task.array, record)
+        if let Request::Watch { job, known, patience } = request {
+            if job != record.id {
+                return Some(Response::Refused(RequestError::no_such_job(job.into())));
             }
-            Request::Watch { job, .. } => Response::Refused(RequestError::no_such_job(job.into())),
-            Request::Cancel { reason, .. } if record.stop.is_none() && !record.state().is_terminal() => {
-                self.cancel_uncreated_task(now, task, &record, reason).unwrap_or_else(Response::Refused)
+            if known == Some(record.version()) && !self.long_polls.refuses(patience) {
+                self.long_polls.insert(now.moment, Topic::Job(job), caller, request);
+                return None;
             }
-            Request::Explain(_) if record.is_uncreated() => self.explain_uncreated_task(now, task.array, &record),
-            Request::Explain(_) => self.explain(now, record.id),
-            _ => self.task_answer(now, task.array, record),
-        })
+        }
+        if matches!(request, Request::Explain(_)) {
+            return Some(self.explain_task(now, task.array, &record));
+        }
+        if let Request::Cancel { reason, .. } = request
+            && record.stop.is_none()
+            && !record.state().is_terminal()
+        {
+            return Some(self.cancel_uncreated_task(now, task, &record, reason).unwrap_or_else(Response::Refused));
+        }
+        Some(self.task_answer(now, task.array, record))
     }
 
     /// Returns the job that runs the task: its stored record, or the one that stands for it.
@@ -104,10 +107,8 @@ impl Peer {
         if !record.is_uncreated() {
             return self.job_answer(now, record.id);
         }
-        match self.job_answer(now, array) {
-            Response::Job(of_array) => Response::Job(JobSnapshot { version: record.version(), record, ..of_array }),
-            other => other,
-        }
+        let Response::Job(of_array) = self.job_answer(now, array) else { return Response::NotOwner };
+        Response::Job(JobSnapshot { version: record.version(), record, ..of_array })
     }
 
     fn cancel_uncreated_task(
@@ -129,11 +130,11 @@ impl Peer {
         Ok(self.job_answer(now, record.id))
     }
 
-    fn explain_uncreated_task(&self, now: Now, array: ObjectId, record: &Job) -> Response {
-        let of_array = match self.explain(now, array) {
-            Response::Explanation(of_array) => of_array,
-            other => return other,
-        };
+    fn explain_task(&self, now: Now, array: ObjectId, record: &Job) -> Response {
+        if !record.is_uncreated() {
+            return self.explain(now, record.id);
+        }
+        let Response::Explanation(of_array) = self.explain(now, array) else { return Response::NotOwner };
         let reason = match (&record.stop, pending_reason(record, self.membership.view(), now.wall, None)) {
             (Some(stop), _) => format!("the job was cancelled: {}", stop.reason),
             (None, Some(own)) if of_array.state != JobState::Pending => own.sentence,
