@@ -39,6 +39,7 @@ mod job_index;
 mod jobs;
 mod logs;
 mod merges;
+mod named_inputs;
 mod nodes;
 mod open_connections;
 mod openapi;

@@ -15,12 +15,13 @@ use super::App;
 use super::errors::{ApiError, ErrorBody, ErrorView};
 use super::input::{JobPath, NoQuery, format_of, is_list, read_many, read_one};
 use super::requester::Requester;
-use super::secrets;
 use super::turns::Work;
 use super::views::SubmittedView;
+use super::{named_inputs, secrets};
 use crate::model::dependency::{Condition, Dependency};
 use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::job::JobState;
+use crate::model::kind::Kind;
 use crate::model::member::ClusterView;
 use crate::model::request::{ErrorCode, JobDraft, JobFilter, RequestError, Submitted};
 use crate::model::shape::Shape;
@@ -241,24 +242,36 @@ fn with_key(spec: Spec, key: Option<String>) -> Result<Spec, ApiError> {
     Ok(spec)
 }
 
-/// Checks for each spec that the jobs exist after which its job shall start. Asks about each of these jobs once, and
-/// about many at the same time.
+/// Checks for each spec the jobs and the stored files that it names.
+async fn check_references<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> + Clone) -> Vec<Result<(), ApiError>> {
+    let dependencies = check_dependencies(app, specs.clone()).await;
+    dependencies.into_iter().zip(named_inputs::check(app, specs).await).map(|(jobs, files)| jobs.and(files)).collect()
+}
+
+/// Checks for each spec that the jobs exist after which its job shall start, and that they can end in the named way. Asks
+/// about each of these jobs once, and about many at the same time.
 async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> + Clone) -> Vec<Result<(), ApiError>> {
     let jobs: BTreeSet<ObjectId> = specs.clone().flat_map(|spec| &spec.after).map(|after| after.job).collect();
-    let errors = stream::iter(jobs)
-        .map(|job| async move { Some((job, app.job(job.into()).await.err()?)) })
-        .buffer_unordered(MAX_CONCURRENT_JOBS)
-        .filter_map(std::future::ready);
-    let errors: BTreeMap<ObjectId, ApiError> = errors.collect().await;
-    let check = |spec: &Spec| {
-        let mut after = spec.after.iter().enumerate();
-        let first = after.find_map(|(at, after)| Some((at, after.job, errors.get(&after.job)?)));
-        first.map_or(Ok(()), |(at, job, error)| match error.status {
-            StatusCode::NOT_FOUND => Err(ApiError::invalid(format!("after[{at}]"), format!("there is no job {job}"))),
-            _ => Err(error.clone()),
-        })
+    let kinds = stream::iter(jobs)
+        .map(|job| async move { (job, app.job(job.into()).await.map(|found| found.record.kind())) })
+        .buffer_unordered(MAX_CONCURRENT_JOBS);
+    let kinds: BTreeMap<ObjectId, Result<Kind, ApiError>> = kinds.collect().await;
+    let check = |(at, Dependency { job, condition }): (usize, &Dependency)| {
+        let invalid = |message: String| ApiError::invalid(format!("after[{at}]"), message);
+        match &kinds[job] {
+            Err(error) if error.status == StatusCode::NOT_FOUND => Err(invalid(format!("there is no job {job}"))),
+            Err(error) => Err(error.clone()),
+            Ok(Kind::Schedule) if *condition != Condition::Ended => Err(invalid(format!(
+                "{job} is a schedule: its runs succeed or fail, but it does not"
+            ))
+            .with_hint(
+                "to act after each run, schedule sh -c 'CMD && NEXT' or sh -c 'CMD || HANDLER'; to wait for one run, \
+                     name its id from `flockwork ps SCHEDULE`; SCHEDULE:any waits until the schedule is cancelled",
+            )),
+            Ok(_) => Ok(()),
+        }
     };
-    specs.map(check).collect()
+    specs.map(|spec| spec.after.iter().enumerate().try_for_each(check)).collect()
 }
 
 /// Adds to a draft who submits it, and checks that its secrets exist.
@@ -288,7 +301,7 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
 
 async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     let draft = signed(app, draft)?;
-    check_dependencies(app, std::iter::once(&draft.spec)).await.into_iter().collect::<Result<(), ApiError>>()?;
+    check_references(app, std::iter::once(&draft.spec)).await.into_iter().collect::<Result<(), ApiError>>()?;
     let retry_of = draft.retry_of;
     let warning = Shape::of(&draft.spec).no_fitting_node(&app.handle().snapshot().view);
     // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
@@ -337,7 +350,7 @@ pub(super) async fn submit_drafts(
     let mut retried = Vec::with_capacity(read.len());
     let read: Vec<_> = read.into_iter().map(|draft| draft.and_then(|draft| signed(app, draft))).collect();
     let specs = read.iter().filter_map(|draft| draft.as_ref().ok()).map(|draft| &draft.spec);
-    let mut checks = check_dependencies(app, specs).await.into_iter();
+    let mut checks = check_references(app, specs).await.into_iter();
     for draft in read {
         let draft = draft.and_then(|draft| checks.next().unwrap_or(Ok(())).map(|()| draft));
         retried.push(draft.as_ref().ok().and_then(|draft| draft.retry_of));

@@ -25,6 +25,7 @@ use crate::model::file::{
 };
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::{Job, JobState};
+use crate::model::member::MemberState;
 use crate::model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
 use crate::model::wire::MAX_LIST_RECORDS;
 
@@ -190,6 +191,26 @@ impl ClusterFiles {
             }
         }
         Err(no_such_file())
+    }
+
+    /// Whether all nodes are alive that can have the file, as far as this node knows.
+    pub(crate) fn are_holders_alive(&self, file: FileRef) -> bool {
+        let snapshot = self.handle.snapshot();
+        let is_alive = |node| snapshot.view.get(&node).is_some_and(|member| member.state == MemberState::Alive);
+        snapshot.possible_holders(file.id).into_iter().all(is_alive)
+    }
+
+    /// Whether each member has answered that it lacks the file. A member that is down may have stored it meanwhile.
+    pub(crate) async fn is_surely_missing(&self, file: FileRef) -> bool {
+        let snapshot = self.handle.snapshot();
+        let members = snapshot.view.values().filter(|member| member.state != MemberState::Left);
+        let members: Vec<(NodeId, bool)> = members.map(|member| (member.info.node, member.is_live())).collect();
+        if members.iter().any(|(_, is_live)| !is_live) {
+            return false;
+        }
+        let answers = stream::iter(members).map(|(node, _)| self.handle.ask_node(node, Request::Copy(file.id.into())));
+        let lacks_it = |answer| std::future::ready(matches!(answer, Ok(Response::Copy(None))));
+        answers.buffer_unordered(MAX_PARALLEL_LOOKUPS).all(lacks_it).await
     }
 
     /// Reads a file from `offset` on, in parts of up to 4 MiB.

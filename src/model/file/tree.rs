@@ -175,6 +175,12 @@ impl Tree {
         self.files.len() + self.attributes.links.len() + self.attributes.directories.len()
     }
 
+    /// The paths that a job gets: those of files, links and directories, without result and outputs.
+    pub fn paths(&self) -> impl Iterator<Item = &str> {
+        let paths = self.files.keys().chain(self.attributes.links.keys()).chain(self.attributes.directories.keys());
+        paths.map(String::as_str).filter(|path| *path != TOP && !path.starts_with('/'))
+    }
+
     /// The paths that are missing or less private if only the files are stored.
     pub fn paths_that_need_attributes(&self) -> impl Iterator<Item = &str> {
         let Attributes { directories, links, modes } = &self.attributes;

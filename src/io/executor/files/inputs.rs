@@ -75,8 +75,7 @@ impl JobInputs {
     /// Counts a directory that is written into `dir`, and notes its links and directories for the end.
     pub(crate) fn add_tree(&self, tree: &Tree, dir: &Path) -> Result<(), RequestError> {
         let Attributes { directories, links, .. } = &tree.attributes;
-        let paths = tree.files.keys().chain(links.keys()).chain(directories.keys());
-        self.add(paths.map(String::as_str).filter(|path| *path != TOP && !path.starts_with('/')))?;
+        self.add(tree.paths())?;
         self.written.fetch_add(links.len(), Ordering::Relaxed);
         let later = Attributes { directories: directories.clone(), links: links.clone(), ..Attributes::default() };
         self.postponed.lock().unwrap_or_else(PoisonError::into_inner).push((dir.to_owned(), later));
