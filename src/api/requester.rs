@@ -119,7 +119,9 @@ impl Requester {
             let message = format!("a limit of more than {MAX_PROCESSES_APART} processes needs the role admin");
             return Err(ApiError::forbidden(message).with_field("limits.processes"));
         }
-        if let Some(image) = spec.image.as_deref().filter(|image| !is_official(image)) {
+        // A line of an array can turn any name into that of another registry.
+        let is_from_line = |image: &str| spec.array.is_some() && crate::model::array::has_placeholder(image);
+        if let Some(image) = spec.image.as_deref().filter(|image| !is_official(image) || is_from_line(image)) {
             if spec.pull == Pull::Always {
                 let message = format!("to pull `{image}` needs the role admin, because it is no official image");
                 return Err(ApiError::forbidden(message).with_field("pull").with_hint("leave out `pull`"));

@@ -7,6 +7,8 @@
 //! - The id of a task follows from the id of its array and its number ([`ObjectId::of_task`]). So all nodes give a task
 //!   the same id, and it lies in the partition of its array: one owner sees the array and all its tasks.
 
+mod placeholders;
+
 use std::borrow::Cow;
 use std::fmt::{self, Display, Formatter, Write as _};
 use std::ops::Range;
@@ -16,12 +18,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::dependency::{Condition, Dependency};
-use super::file::{plain_path, plain_pattern, quoted_pattern};
 use super::id::ObjectId;
 use super::job::JobState;
 use super::spec::{Driver, InvalidField, MAX_NAME_BYTES, MAX_SPEC_BYTES, Spec};
 use super::time::Timestamp;
 use super::unknown::Extensible;
+pub(super) use placeholders::has_lines_to_quote;
+use placeholders::newer_texts;
+pub use placeholders::{
+    differs_between_tasks, fill_text, has_newer_placeholders, has_placeholder, task_spec, with_literal_braces,
+};
 
 /// The maximum number of jobs of an array. Usually each job runs one task.
 pub const MAX_TASKS: usize = 1 << 16;
@@ -273,7 +279,10 @@ impl ArrayJobs {
             let name = fill_text(name, &tasks, &tasks);
             name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned()
         });
-        Spec { name, array: Some(Box::new(own)), ..template.clone() }
+        // The tasks share the directory, so only `{braces}` is replaced in it.
+        let cwd =
+            template.cwd.clone().map(|dir| if template.cwd_optional { dir } else { fill_text(&dir, "{}", "{#}") });
+        Spec { name, cwd, array: Some(Box::new(own)), ..template.clone() }
     }
 }
 
@@ -502,6 +511,7 @@ pub(super) fn validate(spec: &Spec) -> Result<(), InvalidField> {
     let payload = spec.payload.as_ref().map(Value::to_string);
     let texts = spec.command.iter().chain(spec.env.values()).chain(spec.require.values()).chain(&payload);
     let texts = texts.chain(spec.files_in.keys()).chain(&spec.files_out);
+    let texts = texts.chain(newer_texts(spec).map(|(_, text)| text).filter(|text| text.contains("{}")));
     let bytes = texts.map(|text| largest(text)).fold(longest, usize::saturating_add);
     if bytes > MAX_SPEC_BYTES {
         return wrong("array.lines", "are too long: each task must fit into 1 MiB after `{}` was replaced");
@@ -551,6 +561,14 @@ pub struct TaskMemory {
 /// The first invalid field.
 pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     let Some(array) = &spec.array else { return Ok(TaskMemory::default()) };
+    // `validate` leaves this out, because version 0.2.0 has stored such arrays.
+    let is_of_task = |(field, text): &(&str, &String)| match *field {
+        "cwd" => differs_between_tasks(text),
+        _ => has_placeholder(text),
+    };
+    if let Some((field, _)) = newer_texts(spec).find(is_of_task).filter(|_| array.tasks_per_job() > 1) {
+        return Err(InvalidField::new(field, "must not contain {} or {#} if each job runs several tasks"));
+    }
     let (jobs, template) = (array.jobs()?, template(spec));
     let last = jobs.numbers.last().copied().unwrap_or_default();
     // Numbers are equally valid, so one is enough.
@@ -565,7 +583,9 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     }
     let largest = memory_with(lengths().max().unwrap_or_default());
     // These fields are equal in all tasks, and can be large.
-    let template = Spec { stdin: None, after: Vec::new(), files_from: [].into(), ..template };
+    let mut template = Spec { stdin: None, ..template };
+    template.files_from.retain(|path, _| has_placeholder(path));
+    template.after.retain(|after| template.files_from.values().any(|job| *job == after.job));
     inputs.iter().try_for_each(|input| task_spec(&template, last, input).validate())?;
     Ok(TaskMemory { largest, total })
 }
@@ -577,77 +597,6 @@ pub fn template(array: &Spec) -> Spec {
     let sources = array.after.iter().filter(|after| array.files_from.values().any(|job| *job == after.job));
     let after = sources.map(|after| Dependency { condition: Condition::Ended, ..*after }).collect();
     Spec { after, halt: None, parallel: None, key: None, delay: None, total_timeout: None, ..without_lines }
-}
-
-/// Returns the spec of one task. In the command, the name, the required labels, the paths of files, the values of the
-/// environment and the texts of the payload, `{}` is replaced by `input` and `{#}` by the number. Both are in the
-/// environment, too.
-pub fn task_spec(template: &Spec, number: u32, input: &str) -> Spec {
-    let number = number.to_string();
-    let fill = |text: &String| fill_text(text, input, &number);
-    let mut spec = template.clone();
-    spec.command = template.command.iter().map(fill).collect();
-    spec.name = template.name.as_ref().map(fill);
-    spec.require = template.require.iter().map(|(label, value)| (label.clone(), fill(value))).collect();
-    spec.env = template.env.iter().map(|(name, value)| (name.clone(), fill(value))).collect();
-    spec.files_in = template.files_in.iter().map(|(path, file)| (fill_path(path, input, &number), *file)).collect();
-    spec.files_out = template.files_out.iter().map(|pattern| fill_pattern(pattern, input, &number)).collect();
-    spec.env.insert("FLOCKWORK_INPUT".to_owned(), input.to_owned());
-    spec.env.insert("FLOCKWORK_TASK".to_owned(), number.clone());
-    if let Some(payload) = &mut spec.payload {
-        fill_json(payload, &fill);
-    }
-    spec
-}
-
-/// Fills a path of `files_in`. The input may have any spelling, such as `./a/`.
-fn fill_path(path: &str, input: &str, number: &str) -> String {
-    plain_path(&fill_text(path, input, number)) + if path.ends_with('/') { "/" } else { "" }
-}
-
-/// Fills a pattern of `files_out`. The input is text, and matches only itself.
-fn fill_pattern(pattern: &str, input: &str, number: &str) -> String {
-    plain_pattern(&fill_text(pattern, &quoted_pattern(input), number))
-}
-
-/// Whether a line must be respelt or quoted for the paths of files. Nodes of version 0.2.0 insert lines as they are.
-pub(super) fn has_lines_to_quote(spec: &Spec) -> bool {
-    let lines = spec.array.as_ref().map_or(&[][..], |array| &array.lines);
-    let differs = |text: &String, fill: fn(&str, &str, &str) -> String| {
-        text.contains("{}") && lines.iter().any(|line| fill(text, line, "1") != fill_text(text, line, "1"))
-    };
-    spec.files_in.keys().any(|path| differs(path, fill_path))
-        || spec.files_out.iter().any(|out| differs(out, fill_pattern))
-}
-
-fn fill_json(value: &mut Value, fill: &impl Fn(&String) -> String) {
-    match value {
-        Value::String(text) => *text = fill(text),
-        Value::Array(values) => values.iter_mut().for_each(|value| fill_json(value, fill)),
-        Value::Object(fields) => fields.values_mut().for_each(|value| fill_json(value, fill)),
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
-}
-
-/// Replaces `{}` and `{#}` in one pass, so that a `{#}` within the input stays unchanged.
-pub fn fill_text(text: &str, input: &str, number: &str) -> String {
-    let mut filled = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find('{') {
-        filled.push_str(&rest[..at]);
-        rest = &rest[at..];
-        if let Some(after) = rest.strip_prefix("{}") {
-            filled.push_str(input);
-            rest = after;
-        } else if let Some(after) = rest.strip_prefix("{#}") {
-            filled.push_str(number);
-            rest = after;
-        } else {
-            filled.push('{');
-            rest = &rest[1..];
-        }
-    }
-    filled + rest
 }
 
 #[cfg(test)]

@@ -78,6 +78,12 @@ const FEATURES: &[Feature] = &[
         is_used: super::array::has_lines_to_quote,
         leave_out: None,
     },
+    Feature {
+        level: 2,
+        name: "`{braces}`, or `{}` in cwd, image, user, files_from, a check or the name of a variable or label",
+        is_used: super::array::has_newer_placeholders,
+        leave_out: None,
+    },
     // An older node ignores `cwd_optional` and would fail a job whose directory is missing.
     Feature { level: 1, name: "cwd_optional", is_used: |spec| spec.cwd_optional, leave_out: Some(leave_out_cwd) },
     Feature { level: 1, name: "submitter_env", is_used: uses_submitter_env, leave_out: Some(leave_out_submitter_env) },

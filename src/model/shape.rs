@@ -42,8 +42,8 @@ pub enum Obstacle {
 impl Shape {
     /// The shape of a job with this spec. For an array, it lacks the labels that differ between the tasks.
     pub fn of(spec: &Spec) -> Self {
-        let is_common = |value: &str| spec.array.is_none() || !value.contains("{}") && !value.contains("{#}");
-        let require = spec.require.iter().filter(|(_, value)| is_common(value));
+        let is_common = |text: &str| spec.array.is_none() || !super::array::has_placeholder(text);
+        let require = spec.require.iter().filter(|(label, value)| is_common(label) && is_common(value));
         Self {
             driver: spec.driver,
             require: require.map(|(label, value)| (label.clone(), value.clone())).collect(),

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use flockwork::model::array::{Array, Halt, MAX_TASKS, TaskCounts, range_text};
+use flockwork::model::array::{Array, Halt, MAX_TASKS, TaskCounts, has_placeholder, range_text, with_literal_braces};
 use flockwork::model::dependency::{Condition, Dependency};
 use flockwork::model::id::ObjectId;
 use flockwork::model::job::JobState;
@@ -289,7 +289,7 @@ fn template(args: &ParallelArgs, command: &[String]) -> Result<Spec, Failure> {
     let mut env: BTreeMap<String, String> = language.filter(|(name, _)| is_language(name)).collect();
     env.extend(args.env.iter().cloned());
     // The nodes replace `{}` and `{#}` in these values.
-    if let Some((name, _)) = env.iter().find(|(_, value)| value.contains("{}") || value.contains("{#}")) {
+    if let Some((name, _)) = env.iter().find(|(_, value)| has_placeholder(value)) {
         return Err(Failure::usage(format!("--env {name}: the value must not contain {{}} or {{#}}")));
     }
     env.insert("PARALLEL_SEQ".to_owned(), "{#}".to_owned());
@@ -302,7 +302,7 @@ fn template(args: &ParallelArgs, command: &[String]) -> Result<Spec, Failure> {
         command: vec![shell, "-c".to_owned(), "{}".to_owned()],
         name: Some(format!("parallel {}", program.replace(['{', '}'], "")).chars().take(64).collect()),
         env,
-        cwd,
+        cwd: cwd.as_deref().map(with_literal_braces),
         submitter_env,
         retries,
         backoff: Backoff { initial: RETRY_DELAY, ..Backoff::default() },

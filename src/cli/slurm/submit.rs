@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::Path;
 
-use flockwork::model::array::{Array, numbers_of};
+use flockwork::model::array::{Array, numbers_of, with_literal_braces};
 use flockwork::model::queue::Queue;
 use flockwork::model::resources::{Cpus, Gpus, Memory};
 use flockwork::model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
@@ -55,7 +55,8 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     };
     let mut spec = spec_of(session, &args.flags, job, array.as_ref().map(|(array, _)| array), default_name).await?;
     if let Some((array, parallel)) = array {
-        spec = Spec { array: Some(Box::new(array)), parallel, ..spec };
+        let cwd = spec.cwd.map(|dir| if spec.cwd_optional { dir } else { with_literal_braces(&dir) });
+        spec = Spec { array: Some(Box::new(array)), parallel, cwd, ..spec };
     }
     check(&spec)?;
     let client = session.client()?.persistent();

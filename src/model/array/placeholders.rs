@@ -1,0 +1,221 @@
+//! Replaces the placeholders in the spec of an array, for each of its tasks.
+//!
+//! | placeholder | value |
+//! |---|---|
+//! | `{}` | the input of the task: its line, or its number |
+//! | `{#}` | the number of the task |
+//! | `{braces}` | the text `{}` |
+//!
+//! `{{}}` and `\{}` are no escapes, because commands use them for an input between braces or after a backslash.
+
+use serde_json::Value;
+
+use crate::model::file::{plain_path, plain_pattern, quoted_pattern};
+use crate::model::service::Check;
+use crate::model::spec::{Pull, Spec};
+
+/// The placeholder for the text `{}`.
+const BRACES: &str = "{braces}";
+
+/// Returns the spec of one task. The placeholders are replaced in all texts and paths, except for the standard input and
+/// the directory of the submitter. The input and the number are in the environment, too.
+pub fn task_spec(template: &Spec, number: u32, input: &str) -> Spec {
+    let number = number.to_string();
+    let fill = |text: &String| fill_text(text, input, &number);
+    let mut spec = template.clone();
+    spec.command = template.command.iter().map(fill).collect();
+    spec.name = template.name.as_ref().map(fill);
+    spec.require = template.require.iter().map(|(label, value)| (fill(label), fill(value))).collect();
+    spec.env = template.env.iter().map(|(name, value)| (fill(name), fill(value))).collect();
+    spec.files_in = template.files_in.iter().map(|(path, file)| (fill_path(path, input, &number), *file)).collect();
+    spec.files_from = template.files_from.iter().map(|(path, job)| (plain_path(&fill(path)), *job)).collect();
+    spec.files_out = template.files_out.iter().map(|pattern| fill_pattern(pattern, input, &number)).collect();
+    if let Some(dir) = named_dir(template).filter(|dir| has_placeholder(dir)) {
+        spec.cwd = Some(plain_path(&fill(dir)));
+    }
+    spec.image = template.image.as_ref().map(fill);
+    // The rights of the role `submit` were checked for the template, so a line must not widen them.
+    if template.token_id.is_none() {
+        spec.user = template.user.as_ref().map(fill);
+    } else if spec.image != template.image {
+        spec.pull = Pull::Never;
+    }
+    for service in &mut spec.serve {
+        if let Check::Http(path) = &mut service.check {
+            *path = fill_text(path, &path_in_url(input), &number);
+        }
+    }
+    spec.env.insert("FLOCKWORK_INPUT".to_owned(), input.to_owned());
+    spec.env.insert("FLOCKWORK_TASK".to_owned(), number.clone());
+    if let Some(payload) = &mut spec.payload {
+        fill_json(payload, &fill);
+    }
+    spec
+}
+
+/// The working directory, unless it is only the one in which the job was submitted.
+fn named_dir(spec: &Spec) -> Option<&String> {
+    spec.cwd.as_ref().filter(|_| !spec.cwd_optional)
+}
+
+/// The texts with their fields that nodes of version 0.2.0 leave as they are.
+pub(super) fn newer_texts(spec: &Spec) -> impl Iterator<Item = (&'static str, &String)> {
+    let single = [("cwd", named_dir(spec)), ("image", spec.image.as_ref()), ("user", spec.user.as_ref())];
+    let checks = spec.serve.iter().filter_map(|service| match &service.check {
+        Check::Http(path) => Some(("serve", path)),
+        Check::Tcp => None,
+    });
+    let single = single.into_iter().filter_map(|(field, text)| Some((field, text?)));
+    single
+        .chain(checks)
+        .chain(spec.env.keys().map(|name| ("env", name)))
+        .chain(spec.require.keys().map(|label| ("require", label)))
+        .chain(spec.files_from.keys().map(|path| ("files_from", path)))
+}
+
+/// Whether the spec is an array with a placeholder that nodes of version 0.2.0 do not replace.
+pub fn has_newer_placeholders(spec: &Spec) -> bool {
+    if spec.array.is_none() {
+        return false;
+    }
+    let payload = spec.payload.as_ref().map(Value::to_string);
+    let texts = spec.command.iter().chain(&spec.name).chain(spec.env.values()).chain(spec.require.values());
+    let mut texts = texts.chain(spec.files_in.keys()).chain(&spec.files_out).chain(&payload);
+    texts.any(|text| text.contains(BRACES)) || newer_texts(spec).any(|(_, text)| has_placeholder(text))
+}
+
+/// Whether a task gets another text than this one.
+pub fn has_placeholder(text: &str) -> bool {
+    differs_between_tasks(text) || text.contains(BRACES)
+}
+
+/// Whether the text has `{}` or `{#}`.
+pub fn differs_between_tasks(text: &str) -> bool {
+    text.contains("{}") || text.contains("{#}")
+}
+
+/// Returns the text in which each `{}` reaches the tasks unchanged.
+pub fn with_literal_braces(text: &str) -> String {
+    text.replace("{}", BRACES)
+}
+
+/// Fills a path of `files_in`. The input may have any spelling, such as `./a/`.
+fn fill_path(path: &str, input: &str, number: &str) -> String {
+    plain_path(&fill_text(path, input, number)) + if path.ends_with('/') { "/" } else { "" }
+}
+
+/// Fills a pattern of `files_out`. The input is text, and matches only itself.
+fn fill_pattern(pattern: &str, input: &str, number: &str) -> String {
+    plain_pattern(&replace(pattern, [&quoted_pattern(input), number, &quoted_pattern("{}")]))
+}
+
+/// Percent-encodes the bytes that the path of a check must not have.
+fn path_in_url(input: &str) -> String {
+    let encode = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+    input.bytes().map(encode).collect()
+}
+
+/// Whether a line must be respelt or quoted for the paths of files. Nodes of version 0.2.0 insert lines as they are.
+pub(crate) fn has_lines_to_quote(spec: &Spec) -> bool {
+    let lines = spec.array.as_ref().map_or(&[][..], |array| &array.lines);
+    let differs = |text: &String, fill: fn(&str, &str, &str) -> String| {
+        text.contains("{}") && lines.iter().any(|line| fill(text, line, "1") != fill_text(text, line, "1"))
+    };
+    spec.files_in.keys().any(|path| differs(path, fill_path))
+        || spec.files_out.iter().any(|out| differs(out, fill_pattern))
+}
+
+fn fill_json(value: &mut Value, fill: &impl Fn(&String) -> String) {
+    match value {
+        Value::String(text) => *text = fill(text),
+        Value::Array(values) => values.iter_mut().for_each(|value| fill_json(value, fill)),
+        Value::Object(fields) => fields.values_mut().for_each(|value| fill_json(value, fill)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Replaces the placeholders in one pass, so that a `{#}` within the input stays unchanged.
+pub fn fill_text(text: &str, input: &str, number: &str) -> String {
+    replace(text, [input, number, "{}"])
+}
+
+/// `values` are those for `{}`, `{#}` and `{braces}`.
+fn replace(text: &str, values: [&str; 3]) -> String {
+    let mut filled = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(at) = rest.find('{') {
+        filled.push_str(&rest[..at]);
+        rest = &rest[at..];
+        let found = ["{}", "{#}", BRACES].into_iter().zip(values).find(|(name, _)| rest.starts_with(name));
+        let (name, value) = found.unwrap_or(("{", "{"));
+        filled.push_str(value);
+        rest = &rest[name.len()..];
+    }
+    filled + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::validate_tasks;
+    use super::*;
+    use crate::model::id::KeyId;
+
+    const JOB: &str = "3f2a9c0417be5d6880aa10c2fe49b7d1";
+
+    fn array_with(mut fields: Value) -> Spec {
+        fields["command"] = json!(["true"]);
+        fields["array"] = json!({"range": "7", "lines": ["a"]});
+        serde_json::from_value(fields).unwrap()
+    }
+
+    #[test]
+    fn each_text_and_path_is_filled_and_needs_newer_nodes() {
+        let serve = |check| json!([{"name": "web", "port": 80, "check": check}]);
+        for (field, template, filled) in [
+            ("cwd", json!("/s{}/./{#}/"), json!("/sa/7")),
+            ("image", json!("debian:{}"), json!("debian:a")),
+            ("user", json!("user{#}"), json!("user7")),
+            ("require", json!({"has.{}": "yes"}), json!({"has.a": "yes"})),
+            ("files_from", json!({"in/{}": JOB}), json!({"in/a": JOB})),
+            ("serve", serve("http:/{}"), serve("http:/a")),
+            ("name", json!("{braces} {{}} \\{}"), json!("{} {a} \\a")),
+            ("files_out", json!(["{braces}.*"]), json!(["\\{\\}.*"])),
+        ] {
+            let spec = array_with(json!({field: template}));
+            assert_eq!(serde_json::to_value(task_spec(&spec, 7, "a")).unwrap()[field], filled);
+            assert!(has_newer_placeholders(&spec), "{field}");
+            assert!(!has_newer_placeholders(&Spec { array: None, ..spec }), "{field}");
+        }
+    }
+
+    #[test]
+    fn directory_of_the_submitter_and_standard_input_stay() {
+        let spec = array_with(json!({"cwd": "/a{}", "cwd_optional": true, "stdin": "{}", "name": "{}"}));
+        let task = task_spec(&spec, 7, "a");
+        assert_eq!((&task.cwd, &task.stdin), (&spec.cwd, &spec.stdin));
+        assert!(!has_newer_placeholders(&spec));
+    }
+
+    #[test]
+    fn line_gives_the_role_submit_no_other_user_and_pulls_no_image() {
+        let spec = Spec { token_id: Some(KeyId(1)), ..array_with(json!({"user": "{}", "image": "{}"})) };
+        let task = task_spec(&spec, 7, "root");
+        assert_eq!((task.user.as_deref(), task.pull), (Some("{}"), Pull::Never));
+    }
+
+    #[test]
+    fn line_that_makes_a_field_invalid_is_refused() {
+        let field_with = |line: &str, tasks_per_job, fields: Value| {
+            let mut spec = array_with(fields);
+            let array = spec.array.as_mut().unwrap();
+            (array.lines, array.tasks_per_job) = (vec![line.to_owned()], Some(tasks_per_job));
+            validate_tasks(&spec).err().map(|invalid| invalid.field)
+        };
+        let from = || json!({"after": [JOB], "files_from": {"{}": JOB}});
+        assert_eq!((field_with("a", 1, from()), field_with("../a", 1, from())), (None, Some("files_from".into())));
+        assert_eq!(field_with("a", 2, json!({"cwd": "/{}"})).unwrap(), "cwd");
+        assert_eq!(field_with("a", 2, json!({"cwd": "/{braces}"})), None);
+    }
+}
