@@ -11,6 +11,8 @@
 mod file_options;
 #[path = "cli/many.rs"]
 mod many;
+#[path = "cli/messages.rs"]
+mod messages;
 #[path = "cli/terminal.rs"]
 mod terminal;
 #[path = "cli/text.rs"]

@@ -102,7 +102,17 @@ enum EndedState {
 
 pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     let client = session.client()?;
-    let mut ids = named(session, &args.jobs)?;
+    let mut ids = named(session, &session.with_whole_list(&args.jobs)?)?;
+    if ids.len() > args.jobs.len() {
+        // The end of an array can start the next one of its list, so the later ones are cancelled first.
+        for array in session.state.last_parts()?.iter().skip(1).rev() {
+            match client.ask(&cancel_request(&array.id.to_string(), args.reason.as_deref())).await {
+                Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
+                // The requests below report a refusal.
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
     if let [id] = ids.as_slice() {
         let answer = client.ask(&cancel_request(id, args.reason.as_deref())).await?;
         match session.printer.form {

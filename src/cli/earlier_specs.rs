@@ -1,10 +1,12 @@
 //! Lets a repeated submit with `--key` find the job that version 0.2.0 created.
 //!
-//! A key belongs to one spec, and version 0.2.0 wrote three fields in another way:
+//! A key belongs to one spec, and version 0.2.0 wrote these fields in another way:
 //!
 //! - `files_in` had no links, empty directories and modes.
 //! - `array` had the blank lines of a list.
-//! - `command` had the `{}` of a step's `run` as it was.
+//! - `command` had the `{}` of a step's `run` as it was. It ended with the line also if `--cwd` had a `{}`.
+//! - `cwd` had no `{braces}`, and began with the current directory also for absolute lines.
+//! - `after` had no other array of the same list.
 //!
 //! A field gets its earlier value only if the job with the key has exactly that value. So no new job gets one.
 

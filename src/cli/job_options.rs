@@ -41,7 +41,7 @@ pub(crate) struct JobOptions {
     env: Vec<(String, String)>,
     /// Directory to run in; the node must have it [default: the current directory, if the node has it]
     #[arg(short = 'w', long, value_name = "DIR")]
-    cwd: Option<String>,
+    pub(crate) cwd: Option<String>,
     /// Start the job in a new directory of its own, and not in the current directory
     #[arg(long, conflicts_with_all = ["cwd", "image"])]
     own_dir: bool,
@@ -186,9 +186,16 @@ impl JobOptions {
     /// Replaces the names of jobs in `--after` and `--files-from` by their full ids. Asks a node if only the beginning of
     /// an id is given. A job that uses the files of another one starts after it.
     pub(crate) async fn resolve_dependencies(&mut self, session: &Session) -> Result<(), Failure> {
-        for text in &mut self.after {
-            let (job, condition) = text.split_once(':').unwrap_or((text, "ok"));
-            *text = format!("{}:{condition}", session.resolve(&session.client()?, job).await?);
+        for text in std::mem::take(&mut self.after) {
+            let (job, condition) = text.split_once(':').unwrap_or((&text, "ok"));
+            let jobs = session.with_whole_list(&[job.to_owned()])?;
+            if jobs.len() > 1 && condition == "failed" {
+                return Err(Failure::usage(format!("--after {text}: `last` is a list in {} arrays", jobs.len()))
+                    .with_hint("name the id of one array, or use last:any"));
+            }
+            for job in jobs {
+                self.after.push(format!("{}:{condition}", session.resolve(&session.client()?, &job).await?));
+            }
         }
         let mut sources = BTreeMap::new();
         for (name, job) in &mut self.files_from {

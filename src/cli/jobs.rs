@@ -475,7 +475,7 @@ fn spaced_json(value: &Value) -> serde_json::Result<String> {
 pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut ids = Vec::new();
-    for text in &args.jobs {
+    for text in &session.with_whole_list(&args.jobs)? {
         ids.push(session.resolve(&client, text).await?);
     }
     let jobs = wait_for(&client, &ids, args.timeout).await?;
@@ -486,7 +486,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
                 let state = session.printer.paint(job.state.as_str(), Tone::of_job(job.state));
                 let reason = with_task_names(&client, job, job.reason.as_deref().unwrap_or_default()).await;
                 let reason = printable(&reason);
-                session.printer.line(format!("{}  {state}  {reason}", job.shown_id()).trim_end())?;
+                session.printer.message(format!("{}  {state}  {reason}", job.shown_id()).trim_end())?;
             }
             OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
             OutputForm::Id => session.printer.line(&job.id)?,

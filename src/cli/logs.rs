@@ -92,7 +92,7 @@ impl StreamName {
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut code = exit::SUCCESS;
-    for job in &args.jobs {
+    for job in &session.with_whole_list(&args.jobs)? {
         let id = session.resolve(&client, job).await?;
         let job: Job = client.read(&Request::get(format!("/v1/jobs/{id}"))).await?;
         if args.jobs.len() > 1 {

@@ -332,12 +332,31 @@ impl Session {
     /// an array a point and its number. `last` is replaced by the id of the job that this user submitted last.
     fn name_in_path(&self, text: &str) -> Result<String, Failure> {
         if let Some(task) = text.strip_prefix("last").filter(|task| task.is_empty() || task.starts_with('.')) {
-            return self.state.last().map(|id| format!("{id}{task}"));
+            let parts = self.state.last_parts()?;
+            if task.is_empty() && parts.len() > 1 {
+                let ids: Vec<String> = parts.iter().map(|part| render::short_id(&part.id.to_string())).collect();
+                render::note(&format!("warning: `last` is only the last array of its list here: {}", ids.join(" ")));
+            }
+            let number = task.strip_prefix('.').and_then(|number| number.parse().ok()).unwrap_or(u32::MAX);
+            let part = parts.iter().rfind(|part| part.first_task <= number).unwrap_or(&parts[0]);
+            return Ok(format!("{}{task}", part.id));
         }
         let _: JobIdPrefix = text.parse().map_err(|error: flockwork::model::id::ParseIdError| {
             Failure::usage(error.to_string()).with_hint("`flockwork ps` lists the jobs; `last` is the newest from here")
         })?;
         Ok(text.to_ascii_lowercase())
+    }
+
+    /// Returns these names of jobs. If the newest submit was a list in several arrays, all of them replace `last`.
+    fn with_whole_list(&self, names: &[String]) -> Result<Vec<String>, Failure> {
+        let mut all = Vec::with_capacity(names.len());
+        for name in names {
+            match name.as_str() {
+                "last" => all.extend(self.state.last_parts()?.iter().map(|part| part.id.to_string())),
+                _ => all.push(name.clone()),
+            }
+        }
+        Ok(all)
     }
 
     /// Returns the full id of the job that `text` names. Asks a node if `text` is only the beginning of an id.
@@ -395,24 +414,31 @@ fn start() -> Outcome {
                 render::write_stderr(&value_error_text(&error));
                 return Ok(exit::USAGE);
             }
-            let printed = error.print().and_then(|()| std::io::stdout().flush());
             if error.use_stderr() {
+                render::write_stderr(&error_text(&error));
                 return Ok(exit::USAGE);
             }
+            let printed = error.print().and_then(|()| std::io::stdout().flush());
             return Ok(printed.map(|()| exit::SUCCESS)?);
         }
     };
     let cli = Cli::from_arg_matches(&matches).map_err(|error| Failure::usage(error.to_string()))?;
-    dispatch(cli, innermost_matches(&matches))
+    let matches = innermost_matches(&matches);
+    warnings::of_options(matches);
+    dispatch(cli, matches)
+}
+
+/// Returns the message about wrong arguments, with colours for a terminal.
+fn error_text(error: &clap::Error) -> String {
+    let text = error.render();
+    if render::wants_colour(std::io::stderr().is_terminal()) { text.ansi().to_string() } else { text.to_string() }
 }
 
 /// Returns the message about an invalid value. Rust's messages about invalid numbers do not say what is allowed, so
 /// they are replaced.
 fn value_error_text(error: &clap::Error) -> String {
-    let text = error.render();
-    let text =
-        if render::wants_colour(std::io::stderr().is_terminal()) { text.ansi().to_string() } else { text.to_string() };
-    text.replace("invalid digit found in string", "it must be a whole number")
+    error_text(error)
+        .replace("invalid digit found in string", "it must be a whole number")
         .replace("number too large to fit in target type", "the number is too large")
 }
 

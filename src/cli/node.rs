@@ -232,6 +232,8 @@ impl NodePlan {
         plan.check()?;
         super::warnings::of_memory("memory", plan.memory.value.unwrap_or_default());
         super::warnings::of_memory("log_limit", plan.log_limit.value);
+        super::warnings::of_duration("retention", plan.retention.value);
+        super::warnings::of_duration("forget_after", plan.forget_after.value);
         Ok(plan)
     }
 

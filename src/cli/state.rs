@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::failure::{Failure, Kind};
 
 const LAST_JOB: &str = "last";
+const LAST_LIST: &str = "last-list.json";
 const LOCAL_CLUSTER: &str = "local-cluster.json";
 const CLUSTER_LOG: &str = "local-cluster.log";
 const INVITE: &str = "invite";
@@ -36,6 +37,14 @@ pub(crate) struct LocalCluster {
     pub(crate) addresses: Vec<String>,
     /// Directory with the data of the nodes.
     pub(crate) dir: PathBuf,
+}
+
+/// One of the arrays that together hold a long list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListPart {
+    pub(crate) id: ObjectId,
+    /// The number of its first task.
+    pub(crate) first_task: u32,
 }
 
 /// The state directory of the user. `None` if neither XDG_STATE_HOME nor HOME is set.
@@ -60,6 +69,20 @@ impl StateFolder {
             Failure::new(Kind::NotFound, "`last` is unknown: no job was submitted from here yet")
                 .with_hint("`flockwork ps` lists all jobs")
         })
+    }
+
+    /// Stores the arrays of a long list. They count while the last of them is the newest job.
+    pub(crate) fn remember_list(&self, parts: &[ListPart]) -> io::Result<()> {
+        self.write(LAST_LIST, &serde_json::to_vec(parts)?)
+    }
+
+    /// Returns the arrays of the newest submit if it was a long list, and else only the newest job.
+    pub(crate) fn last_parts(&self) -> Result<Vec<ListPart>, Failure> {
+        let id = self.last()?;
+        let stored = self.path(LAST_LIST).and_then(|path| std::fs::read(path).ok());
+        let parts = stored.and_then(|json| serde_json::from_slice::<Vec<ListPart>>(&json).ok());
+        let parts = parts.filter(|parts| parts.last().is_some_and(|part| part.id == id));
+        Ok(parts.unwrap_or_else(|| vec![ListPart { id, first_task: 0 }]))
     }
 
     /// Returns the invite with which nodes of this user found clusters on this machine. Creates it if there is none. So

@@ -6,6 +6,9 @@
 
 mod line_jobs;
 mod lines;
+mod long_lists;
+mod old_nodes;
+mod task_dirs;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -44,7 +47,7 @@ use super::replace::Replaced;
 use super::spec_file::{self, SpecFile};
 use super::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
 use super::{text, warnings};
-use lines::{read_lines, specs_of_lines, tasks_of};
+use lines::{ListSpecs, read_lines, specs_of_lines, specs_of_numbers, tasks_of};
 
 /// The maximum number of jobs in one request. With so many, the cost of the request itself does not matter.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
@@ -100,8 +103,8 @@ pub(crate) struct SubmitArgs {
     #[arg(short = 'f', long, value_name = "FILE|-", conflicts_with_all = ["command", "arg_file", "array"])]
     file: Option<String>,
     /// Run the command once for each line of this file (- for standard input), as the tasks of one job. In the command,
-    /// --name and the values of --env, {} is replaced by the line and {#} by its number. Without {} in the command or
-    /// --env, the line becomes the last argument. With {} in --stdin, each line is a job of its own
+    /// paths and texts, {} is replaced by the line, {#} by its number, and {braces} by {}. Without {} in the command, --env,
+    /// --cwd, --image or --user, the line becomes the last argument. With {} in --stdin, each line is a job of its own
     #[arg(short = 'a', long, value_name = "FILE|-", requires = "command")]
     arg_file: Option<String>,
     /// With --arg-file: create a job for each line instead of one array, and print all their ids. {} and {#} are also
@@ -164,10 +167,11 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
     args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
-    let spec = args.options.spec(args.command.clone())?;
+    let mut spec = args.options.spec(args.command.clone())?;
     check(&spec)?;
     warnings::of_spec(&spec);
     if args.each_node {
+        task_dirs::settle(&mut spec, args.options.cwd.as_deref(), &[])?;
         return run_on_each_node(session, spec).await;
     }
     if args.dry_run {
@@ -481,27 +485,22 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let tasks = if args.options.has_inputs_for_tasks() { tasks_of(&args, &lines)? } else { Vec::new() };
     args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await?;
     let args = &args;
-    let mut specs = match (&args.file, &args.arg_file) {
-        (Some(file), _) => match spec_file::read(file)? {
+    let ListSpecs { mut specs, condition } = match (&args.file, &args.arg_file, &args.array) {
+        (Some(file), ..) => match spec_file::read(file)? {
             SpecFile::Flow(flow) => return submit_flow(session, args, file, &flow).await,
-            SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs, replaced.as_mut())?,
+            SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs, replaced.as_mut())?.into(),
         },
-        (None, Some(_)) => specs_of_lines(session, args, lines).await?,
-        (None, None) => {
-            let mut spec = with_limits(args, args.options.spec(args.command.clone())?);
-            if let Some(text) = &args.array {
-                // `1-100%5` is the notation of Slurm for `--array 1-100 --parallel 5`.
-                let (range, parallel) = text.split_once('%').unwrap_or((text, ""));
-                let mut array = Array { tasks_per_job: args.tasks_per_job, ..Array::of_range(range) };
-                array.choose_tasks_per_job();
-                spec.array = Some(Box::new(array));
-                if !parallel.is_empty() {
-                    let number =
-                        parallel.parse().map_err(|_| Failure::usage(format!("--array: `{parallel}` is no number")))?;
-                    spec.parallel = Some(number);
-                }
+        (None, Some(_), _) => specs_of_lines(session, args, lines).await?,
+        (None, None, Some(range)) => {
+            let mut specs = specs_of_numbers(session, args, range).await?;
+            if let (Some(old), [only]) = (&mut replaced, specs.as_mut_slice()) {
+                prepare_replacement(old, only)?;
             }
-            if args.tasks_per_job.is_some() && spec.array.is_none() {
+            specs.into()
+        }
+        (None, None, None) => {
+            let mut spec = with_limits(args, args.options.spec(args.command.clone())?);
+            if args.tasks_per_job.is_some() {
                 return Err(Failure::usage("--tasks-per-job needs the tasks of --array or --arg-file"));
             }
             spec.schedule = schedule(args).map(Box::new);
@@ -510,7 +509,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             }
             check(&spec)?;
             warnings::of_spec(&spec);
-            vec![serde_json::to_value(&spec)?]
+            vec![serde_json::to_value(&spec)?].into()
         }
     };
     if specs.is_empty() {
@@ -521,6 +520,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         if let Some(times) = schedule(args).and_then(|schedule| schedule.times(now()).ok()) {
             let next: Vec<String> = times.following(now()).take(PREVIEWED_RUNS).map(|at| at.to_string()).collect();
             note(&format!("next runs: {}", next.join(", ")));
+        }
+        if condition.is_some() {
+            note("a submit adds to the field `after` of each array the id of the one before it");
         }
         return dry_run(session, &specs);
     }
@@ -536,7 +538,12 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         _ if !args.wait || is_array => None,
         _ => Some(EndedJobs::listen(&client).await),
     };
-    let submitted = submit_all(session, &client, specs, |outcomes| print_submitted(session, is_single, outcomes));
+    let submitted = async {
+        if args.arg_file.is_some() && is_array && !is_single {
+            return long_lists::submit(session, &client, specs, condition).await;
+        }
+        submit_all(session, &client, specs, |outcomes| print_submitted(session, is_single, outcomes)).await
+    };
     let submitted = match &mut events {
         Some(events) => events.during(submitted).await,
         None => submitted.await,
@@ -580,7 +587,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
 }
 
 /// Waits until the arrays have ended, and reports how. `code` is the exit code if all of them succeed.
-async fn report_arrays(client: &Client, arrays: &[String], mut code: u8) -> Outcome {
+async fn report_arrays(client: &Client, arrays: &[String], code: u8) -> Outcome {
+    // The first failure is the cause if later arrays were skipped.
+    let mut first_failure = None;
     for id in arrays {
         let (job, _) = wait_for_array(client, id, None).await?;
         note(&format!("{} {}: {}", short_id(id), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
@@ -589,10 +598,10 @@ async fn report_arrays(client: &Client, arrays: &[String], mut code: u8) -> Outc
         }
         if job.state != JobState::Succeeded {
             Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;
-            code = job.exit_code_for_shell();
+            first_failure.get_or_insert(job.exit_code_for_shell());
         }
     }
-    Ok(code)
+    Ok(first_failure.unwrap_or(code))
 }
 
 /// Waits until many jobs have ended, and reports how. `submitted` is their number, with those that were refused, and
@@ -713,6 +722,7 @@ pub(super) async fn submit_all(
     mut specs: Vec<Value>,
     show: impl Fn(&[SubmittedJob]) -> Result<(), Failure>,
 ) -> Result<Vec<SubmittedJob>, Failure> {
+    old_nodes::check_placeholders(client, &specs).await?;
     for spec in &mut specs {
         ensure_key(spec);
     }
@@ -912,14 +922,17 @@ fn specs_of_file(
         ([_, _, ..], _) if args.replace.is_some() => {
             return Err(Failure::usage(format!("--replace needs one new job, but {file} has {}", specs.len())));
         }
-        ([only], Some(old)) => {
-            let mut spec = serde_json::from_value(only.take())?;
-            old.prepare(&mut spec);
-            *only = serde_json::to_value(&spec)?;
-        }
+        ([only], Some(old)) => prepare_replacement(old, only)?,
         _ => {}
     }
     Ok(specs)
+}
+
+fn prepare_replacement(old: &mut Replaced, new: &mut Value) -> Result<(), Failure> {
+    let mut spec = serde_json::from_value(new.take())?;
+    old.prepare(&mut spec);
+    *new = serde_json::to_value(&spec)?;
+    Ok(())
 }
 
 /// Adds the options that concern the tasks of an array.

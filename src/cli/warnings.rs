@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use clap::ArgMatches;
 use flockwork::model::resources::Memory;
 use flockwork::model::spec::Spec;
 
@@ -22,6 +23,9 @@ pub(super) fn of_spec(spec: &Spec) {
         ("total_timeout", spec.total_timeout),
         ("delay", spec.delay),
         ("ttl", spec.ttl),
+        ("lost_after", spec.lost_after),
+        ("backoff", Some(spec.backoff.initial)),
+        ("backoff", Some(spec.backoff.max)),
         ("every", spec.schedule.as_ref().and_then(|schedule| schedule.every)),
     ] {
         time.into_iter().for_each(|time| of_duration(name, time));
@@ -34,13 +38,22 @@ pub(super) fn of_spec(spec: &Spec) {
     of_shell_command(&spec.command, &array.lines);
 }
 
+/// Warns of the durations in the options of a command, also of those from the environment.
+pub(super) fn of_options(matches: &ArgMatches) {
+    for id in matches.ids() {
+        if let Ok(Some(time)) = matches.try_get_one::<Duration>(id.as_str()) {
+            of_duration(id.as_str(), *time);
+        }
+    }
+}
+
 pub(super) fn of_memory(name: &str, memory: Memory) {
     if (1..1 << 20).contains(&memory.bytes) {
         warn(format!("{name} is {memory}, because a number without a unit counts bytes; write a size such as 512MiB"));
     }
 }
 
-fn of_duration(name: &str, time: Duration) {
+pub(super) fn of_duration(name: &str, time: Duration) {
     let months = time.as_secs() / MONTH_SECONDS;
     if months > 0 && time.as_secs().is_multiple_of(MONTH_SECONDS) {
         let unit = if months == 1 { "month" } else { "months" };

@@ -57,13 +57,48 @@ fn option_has_its_effect_or_is_refused_with_each_source() {
 }
 
 #[test]
-fn limits_of_a_list_that_needs_several_arrays_are_refused() {
+fn halt_that_counts_is_refused_for_a_list_that_needs_several_arrays() {
     let long = format!("{}\n", "x".repeat(100)).repeat(12_000);
-    assert_eq!(specs(&[("list", &long)], "-a list -- true").unwrap().len(), 2);
-    for option in ["--parallel 1", "--halt now,fail=1"] {
-        let error = specs(&[("list", &long)], &format!("{option} -a list -- true")).unwrap_err();
-        assert!(error.contains(option.split(' ').next().unwrap()) && error.contains("2 arrays"), "{error}");
+    for option in ["--retries 1", "--parallel 1", "--halt now,fail=1"] {
+        assert_eq!(specs(&[("list", &long)], &format!("{option} -a list -- true")).unwrap().len(), 2);
     }
+    for rule in ["now,fail=2", "soon,fail=1%", "now,success=1"] {
+        let error = specs(&[("list", &long)], &format!("--halt {rule} -a list -- true")).unwrap_err();
+        assert!(error.contains(rule) && error.contains("2 arrays"), "{error}");
+    }
+}
+
+#[test]
+fn line_is_the_last_argument_unless_it_says_where_the_task_runs() {
+    for (options, command) in [
+        ("--name {}", json!(["make", "{}"])),
+        ("--cwd s{#}", json!(["make", "{}"])),
+        ("-e A={braces}", json!(["make", "{}"])),
+        ("--cwd {}", json!(["make"])),
+        ("--image gcc:{}", json!(["make"])),
+        ("--cwd {} --job-per-line", json!(["make"])),
+    ] {
+        assert_eq!(specs(&FILES, &format!("{options} -a list -- make")).unwrap()[0]["command"], command, "{options}");
+    }
+}
+
+#[test]
+fn braces_stay_in_a_job_without_tasks() {
+    let [spec] = specs(&[], "-e CONFIG={} --cwd /{} -- find -exec {} {braces} ;").unwrap().try_into().unwrap();
+    assert_eq!((&spec["env"]["CONFIG"], &spec["cwd"]), (&json!("{}"), &json!("/{}")));
+    assert_eq!(spec["command"], json!(["find", "-exec", "{}", "{braces}", ";"]));
+}
+
+#[test]
+fn each_number_gets_its_own_standard_input_unless_the_file_has_braces_in_its_name() {
+    let files = [("in1", "one"), ("in2", "two"), ("all{}", "same")];
+    let inputs = |options: &str| {
+        let specs = specs(&files, &format!("--array 1-2 {options} -- cat"))?;
+        Ok::<Value, String>(specs.iter().map(|spec| spec["stdin"].clone()).collect())
+    };
+    assert_eq!(inputs("--stdin in{}"), Ok(json!(["one", "two"])));
+    assert_eq!(inputs("--stdin all{}"), Ok(json!(["same"])));
+    assert!(inputs("--stdin in{} --parallel 1").unwrap_err().contains("--parallel cannot"));
 }
 
 #[test]

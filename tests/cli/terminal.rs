@@ -242,3 +242,19 @@ fn unread_input_gives_one_hint() {
     assert_eq!((hint_count(&["run"]), hint_count(&["submit"])), (1, 1));
     drop(node);
 }
+
+#[test]
+fn messages_wrap_between_words() {
+    let words = "abcdefghijk ".repeat(30);
+    let warning = words.clone();
+    let node = FakeNode::new(move |line, _, _| match line {
+        "GET /v1/nodes" => json_reply(200, &json!({"nodes": [], "warnings": [warning]})),
+        _ => crate::refusal(422, &warning),
+    });
+    let addr = node.addr();
+    for arguments in [&["nodes", "--addr", &addr][..], &["job", JOB, "--addr", &addr], &["ps", "--state", &words]] {
+        let (_, lines) = Terminal::start(80, arguments, Stdio::null()).end();
+        let whole: usize = lines.iter().map(|line| line.matches("abcdefghijk").count()).sum();
+        assert_eq!(whole, 30, "{lines:#?}");
+    }
+}

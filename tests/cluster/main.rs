@@ -44,6 +44,7 @@ mod limits;
 mod local_clusters;
 mod misbehaving_jobs;
 mod old_behaviour;
+mod options;
 mod outages;
 mod output;
 mod parallel;

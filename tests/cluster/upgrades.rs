@@ -231,6 +231,38 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
     assert_eq!(printed, "HELLO\n285 saved\ncancelled ['slow'] 2\n");
 }
 
+#[tokio::test]
+async fn command_works_with_nodes_of_the_previous_release() {
+    const SCRIPT: &str = r#"
+        f() { "$0" "$@"; }
+        f run echo run
+        mkdir d; echo file >d/a
+        f run --in d/a --out b cp d/a b; f fetch last >&2; cat b
+        f submit --wait --array 1-2 echo {} >&2; f logs last
+        echo d/a | f submit -a - --in {} --wait cat >&2; f logs last
+        echo 'steps = { a.run = "echo a", b = { run = "echo flow", after = ["a"] } }' >flow.toml
+        f submit -f flow.toml --wait >&2; f logs last
+        f parallel -k echo ::: p q
+        f submit --name slow sleep 600 >&2; f cancel --name slow --yes >&2; f wait last >&2 || echo "cancelled"
+        f retry last >&2; f cancel last >&2
+        f submit --every 1day true >&2; f pause last >&2; f resume last >&2; f cancel last >&2
+        f queue set q --rate 4/1s; f queue pause q; f queue resume q; f run --queue q echo queue; f queue unset q
+        echo secret | f secret set WORD >&2; f run --secret WORD printenv WORD
+        f token create ana >/dev/null
+        for line in ps nodes status version merges autoscale services 'queue ls' 'token ls' 'secret ls' 'job last' \
+            'explain last' 'where last' 'impact node-1' 'drain node-1' 'undrain node-1'; do f $line >&2; done
+        f submit --array 1 --cwd 's{}' true 2>&1 | grep -o 'runs 0.2.0, which does not support'
+    "#;
+    let cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 8").await;
+    let home = TempDir::new().unwrap();
+    let mut shell = program_at("sh".as_ref(), home.path());
+    shell.current_dir(home.path()).env("FLOCKWORK_ADDR", cluster.node(0).http_addr());
+    let arguments = ["-exc", SCRIPT, env!("CARGO_BIN_EXE_flockwork")];
+    let printed = Running::start(shell, arguments).finish().await.success();
+    let expected = "run file 1 2 file flow p q cancelled queue secret runs 0.2.0, which does not support ";
+    assert_eq!(printed.replace('\n', " "), expected);
+}
+
 /// Version 0.1.0 knows no encryption.
 const INSECURE: &str = "--slots 8 --insecure";
 
@@ -238,7 +270,7 @@ const INSECURE: &str = "--slots 8 --insecure";
 async fn key_finds_the_job_that_the_previous_release_created() {
     let cluster = Cluster::of(1).await;
     let old = OldClient::of(&cluster);
-    let prepare = r#"mkdir -p d/empty; echo 1 >d/f; echo 2 >own; chmod 664 d/f; chmod 600 own; ln -s f d/in; ln -s ../own d/out
+    let prepare = r#"mkdir -p d/empty a{}; echo 1 >d/f; echo 2 >own; chmod 664 d/f; chmod 600 own; ln -s f d/in; ln -s ../own d/out
         printf 'd/f\n' >files; printf 'a\n\nb\n' >blank
         echo 'steps.a = { run = "echo {}", array.lines = ["a b"] }' >flow.toml"#;
     assert!(Command::new("sh").args(["-ec", prepare]).current_dir(old.home.path()).status().unwrap().success());
@@ -248,7 +280,11 @@ async fn key_finds_the_job_that_the_previous_release_created() {
         old.run(program, "", &arguments).await
     };
     let new = env!("CARGO_BIN_EXE_flockwork");
-    for options in ["--in d true", "--in own true", "-a files --in {} true", "-a blank true", "-f flow.toml --in d"] {
+    let long = TempDir::new().unwrap();
+    let long = format!("{} --halt now,fail=2 true", crate::options::long_list(long.path()));
+    let with_braces = ["-a files --cwd {} true", "--array 1 --cwd a{} true", "--array 1 --cwd s{} true", &long];
+    let others = ["--in d true", "--in own true", "-a files --in {} true", "-a blank true", "-f flow.toml --in d"];
+    for options in others.into_iter().chain(with_braces) {
         let id = submit("flockwork", options).await.success();
         assert_eq!(submit(new, options).await.success(), id, "{options}");
     }

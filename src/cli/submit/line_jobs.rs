@@ -10,6 +10,7 @@ use flockwork::model::spec::{Spec, Stdin};
 use futures_util::future::join_all;
 use serde_json::Value;
 
+use super::lines::has_line_in_option;
 use crate::cli::answers::Job;
 use crate::cli::client::Client;
 use crate::cli::earlier_specs::job_with_key;
@@ -45,13 +46,13 @@ fn spec_of_line(template: &Spec, lines: &[String], at: usize) -> Spec {
     let fill = |text: &str| fill_text(text, line, &number.to_string());
     let mut spec = task_spec(template, number, line);
     // Only tasks get variables with their line and number.
-    spec.env = template.env.iter().map(|(name, value)| (name.clone(), fill(value))).collect();
+    spec.env = template.env.iter().map(|(name, value)| (fill(name), fill(value))).collect();
     spec.key = template.key.as_ref().map(|key| format!("{key}/{number}"));
     if let Some(text) = input_text(template) {
         spec.stdin = Some(Stdin(fill(text).into_bytes()));
     }
     let texts = template.command.iter().chain(template.env.values()).map(String::as_str);
-    if !texts.chain(input_text(template)).any(|text| text.contains("{}")) {
+    if !texts.chain(input_text(template)).any(|text| text.contains("{}")) && !has_line_in_option(template) {
         spec.command.push(line.clone());
     }
     spec

@@ -1,11 +1,14 @@
-//! Turns the lines of `submit -a` into the tasks of arrays.
+//! Turns the lines of `submit -a` and the numbers of `submit --array` into the tasks of arrays.
 
-use flockwork::model::array::{Array, MAX_TASKS, fill_text, range_text, task_spec};
+use std::path::Path;
+
+use flockwork::model::array::{Array, MAX_TASKS, differs_between_tasks, fill_text, range_text, task_spec};
+use flockwork::model::dependency::Condition;
 use flockwork::model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
-use super::{SubmitArgs, line_jobs, with_limits};
-use crate::cli::earlier_specs::exists_with;
+use super::{SubmitArgs, line_jobs, long_lists, task_dirs, with_limits};
+use crate::cli::earlier_specs::{EarlierField, exists_with};
 use crate::cli::failure::Failure;
 use crate::cli::input_files::Task;
 use crate::cli::job_options::{check, read_stdin};
@@ -14,6 +17,9 @@ use crate::cli::{Session, text, warnings};
 
 /// The space for the names of an array's fields in a spec, in bytes.
 const ARRAY_BYTES: usize = 128;
+
+/// The space for the dependency of an array on the one before it, in bytes.
+const DEPENDENCY_BYTES: usize = 64;
 
 /// The space that a gap in the numbers of lines takes in the range of an array, in bytes.
 const GAP_BYTES: usize = 22;
@@ -35,6 +41,55 @@ fn numbered(lines: Vec<String>) -> impl Iterator<Item = Task> {
     (1..).zip(lines).filter(|(_, line)| !line.trim().is_empty())
 }
 
+/// The specs for a list of lines or numbers.
+#[derive(Debug)]
+pub(super) struct ListSpecs {
+    pub(super) specs: Vec<Value>,
+    /// How each array must end before the next one starts. `None` if all may run at once.
+    pub(super) condition: Option<Condition>,
+}
+
+impl From<Vec<Value>> for ListSpecs {
+    fn from(specs: Vec<Value>) -> Self {
+        Self { specs, condition: None }
+    }
+}
+
+/// Whether `{}` says where, in what or as whom a task runs. The line is then no argument of the command.
+pub(super) fn has_line_in_option(template: &Spec) -> bool {
+    let dir = template.cwd.iter().filter(|_| !template.cwd_optional);
+    dir.chain(&template.image).chain(&template.user).any(|text| text.contains("{}"))
+}
+
+/// Creates an array with a task for each number of `range`, or one spec for each if their standard inputs differ.
+pub(super) async fn specs_of_numbers(session: &Session, args: &SubmitArgs, range: &str) -> Result<Vec<Value>, Failure> {
+    let mut options = args.options.clone();
+    // A file with `{}` in its name is the input of all tasks.
+    let input_of_each = options.stdin.take_if(|file| differs_between_tasks(file) && !Path::new(file).exists());
+    let mut spec = with_limits(args, options.spec(args.command.clone())?);
+    let earlier = spec.clone();
+    task_dirs::settle(&mut spec, options.cwd.as_deref(), &[])?;
+    // `1-100%5` is the notation of Slurm for `--array 1-100 --parallel 5`.
+    let (range, parallel) = range.split_once('%').unwrap_or((range, ""));
+    if !parallel.is_empty() {
+        let number = parallel.parse().map_err(|_| Failure::usage(format!("--array: `{parallel}` is no number")))?;
+        spec.parallel = Some(number);
+    }
+    let mut array = Array { tasks_per_job: args.tasks_per_job, ..Array::of_range(range) };
+    array.choose_tasks_per_job();
+    let whole = Spec { array: Some(Box::new(array)), ..spec.clone() };
+    check(&whole)?;
+    warnings::of_spec(&whole);
+    if let Some(file) = input_of_each {
+        return specs_with_own_inputs(args, &spec, &file, tasks_of(args, &[])?);
+    }
+    let mut specs = vec![serde_json::to_value(&whole)?];
+    if spec.key.is_some() && !args.dry_run {
+        restore_earlier(session, &spec, &earlier, &mut specs).await?;
+    }
+    Ok(specs)
+}
+
 /// Creates an array with a task for each line of a file. If the lines do not fit into one array, creates several.
 ///
 /// Creates one spec for each line instead with `--job-per-line`, if the key already has such jobs, or if the jobs have
@@ -43,10 +98,12 @@ pub(super) async fn specs_of_lines(
     session: &Session,
     args: &SubmitArgs,
     lines: Vec<String>,
-) -> Result<Vec<Value>, Failure> {
+) -> Result<ListSpecs, Failure> {
     let mut options = args.options.clone();
     let input_of_each = options.stdin.take_if(|file| fill_text(file, "", "") != *file);
     let mut template = with_limits(args, options.spec(args.command.clone())?);
+    let mut earlier = template.clone();
+    task_dirs::settle(&mut template, options.cwd.as_deref(), &lines)?;
     warnings::of_spec(&template);
     warnings::of_shell_command(&template.command, &lines);
     if args.job_per_line {
@@ -54,49 +111,97 @@ pub(super) async fn specs_of_lines(
             return Err(Failure::usage("--job-per-line cannot be used with {} in the file name of --stdin")
                 .with_hint("leave out --job-per-line: each line is a job of its own anyway"));
         }
-        return line_jobs::specs(&template, &lines);
+        return Ok(line_jobs::specs(&template, &lines)?.into());
+    }
+    if let Some(file) = input_of_each {
+        return Ok(specs_with_own_inputs(args, &template, &file, numbered(lines))?.into());
     }
     let needs_array = args.parallel.is_some() || args.halt.is_some() || args.tasks_per_job.is_some();
-    let may_exist = template.key.is_some() && !needs_array && input_of_each.is_none() && !lines.is_empty();
-    if may_exist && !args.dry_run && line_jobs::were_submitted(&session.client()?, &template, &lines).await {
+    let may_exist = template.key.is_some() && !args.dry_run;
+    if may_exist && !needs_array && line_jobs::were_submitted(&session.client()?, &template, &lines).await {
         note("this --key already has a job for each line, so the submit continues with --job-per-line");
-        return line_jobs::specs(&template, &lines);
+        return Ok(line_jobs::specs(&template, &lines)?.into());
     }
-    let has_placeholder = |text: &String| text.contains("{}");
-    if !template.command.iter().chain(template.env.values()).any(has_placeholder) && input_of_each.is_none() {
-        template.command.push("{}".to_owned());
-    }
-    let Some(file) = input_of_each else {
-        if template.key.is_some() && !args.dry_run && lines.iter().any(|line| line.trim().is_empty()) {
-            let with_blanks = arrays_of(&template, (1..).zip(lines.clone()), args.tasks_per_job).unwrap_or_default();
-            if let [only] = with_blanks.as_slice()
-                && exists_with(&session.client()?, only, "array", &only["array"]).await
-            {
-                return Ok(with_blanks);
-            }
+    if !template.command.iter().chain(template.env.values()).any(|text| text.contains("{}")) {
+        earlier.command.push("{}".to_owned());
+        if !has_line_in_option(&template) {
+            template.command.push("{}".to_owned());
         }
-        return arrays_of(&template, numbered(lines), args.tasks_per_job);
+    }
+    if may_exist && lines.iter().any(|line| line.trim().is_empty()) {
+        let with_blanks = arrays_of(&earlier, (1..).zip(lines.clone()), args.tasks_per_job, 0).unwrap_or_default();
+        if let [only] = with_blanks.as_slice()
+            && exists_with(&session.client()?, only, "array", &only["array"]).await
+        {
+            return Ok(with_blanks.into());
+        }
+    }
+    let mut specs = arrays_of(&template, numbered(lines.clone()), args.tasks_per_job, 0)?;
+    if may_exist {
+        restore_earlier(session, &template, &earlier, &mut specs).await?;
+    }
+    let Some(second) = specs.get(1).filter(|_| args.parallel.is_some() || args.halt.is_some()) else {
+        return Ok(specs.into());
     };
-    if args.tasks_per_job.is_some() {
-        return Err(Failure::usage("--tasks-per-job cannot be used with {} in --stdin: each line is a job of its own"));
+    // The arrays of version 0.2.0 do not wait for each other.
+    if may_exist && exists_with(&session.client()?, second, "after", &second["after"]).await {
+        return Ok(specs.into());
+    }
+    let specs = arrays_of(&template, numbered(lines), args.tasks_per_job, DEPENDENCY_BYTES)?;
+    Ok(ListSpecs { condition: long_lists::condition(&template, specs.len())?, specs })
+}
+
+/// Gives the arrays the directory and the command of `earlier`, if version 0.2.0 has created them with their keys.
+async fn restore_earlier(
+    session: &Session,
+    current: &Spec,
+    earlier: &Spec,
+    arrays: &mut [Value],
+) -> Result<(), Failure> {
+    let (current, earlier) = (serde_json::to_value(current)?, serde_json::to_value(earlier)?);
+    let client = session.client()?;
+    for name in ["cwd", "command"] {
+        let field = EarlierField { name, current: current[name].clone(), earlier: earlier[name].clone() };
+        field.restore(&client, arrays.iter_mut()).await;
+    }
+    Ok(())
+}
+
+/// Returns a spec for each task, with the content of its own file as standard input.
+fn specs_with_own_inputs(
+    args: &SubmitArgs,
+    template: &Spec,
+    file: &str,
+    tasks: impl IntoIterator<Item = Task>,
+) -> Result<Vec<Value>, Failure> {
+    let of_arrays = [
+        ("--tasks-per-job", args.tasks_per_job.is_some()),
+        ("--parallel", template.parallel.is_some()),
+        ("--halt", template.halt.is_some()),
+        ("--replace", args.replace.is_some()),
+    ];
+    if let Some((option, _)) = of_arrays.iter().find(|(_, is_given)| *is_given) {
+        let message = format!("{option} cannot be used with {{}} in --stdin: each task is a job of its own");
+        return Err(Failure::usage(message));
     }
     let with_input = |(number, line): Task| {
-        let mut spec = task_spec(&template, number, &line);
+        let mut spec = task_spec(template, number, &line);
         spec.key = template.key.as_ref().map(|key| format!("{key}/{number}"));
-        spec.stdin = Some(read_stdin(&fill_text(&file, &line, &number.to_string()))?);
+        spec.stdin = Some(read_stdin(&fill_text(file, &line, &number.to_string()))?);
         check(&spec)?;
         Ok(serde_json::to_value(&spec)?)
     };
-    numbered(lines).map(with_input).collect()
+    tasks.into_iter().map(with_input).collect()
 }
 
-/// Returns the specs of the fewest arrays that hold these lines.
+/// Returns the specs of the fewest arrays that hold these lines. Each spec keeps `spare_bytes` free.
 fn arrays_of(
     template: &Spec,
     lines: impl Iterator<Item = Task>,
     tasks_per_job: Option<u32>,
+    spare_bytes: usize,
 ) -> Result<Vec<Value>, Failure> {
-    let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(template)?.len() + ARRAY_BYTES);
+    let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(template)?.len() + ARRAY_BYTES + spare_bytes);
     let (mut arrays, mut bytes, mut previous): (Vec<Vec<Task>>, usize, u32) = (Vec::new(), 0, 0);
     for (number, line) in lines {
         // A line is written with its quotes and a comma.
@@ -111,12 +216,6 @@ fn arrays_of(
         (bytes, previous) = (bytes + size, number);
     }
     let count = arrays.len();
-    let limit = template.parallel.map(|_| "--parallel").or(template.halt.as_ref().map(|_| "--halt"));
-    if let Some(option) = limit.filter(|_| count > 1) {
-        let message = format!("{option} covers one array, but these lines need {count} arrays");
-        let hint = "split the list, or limit all its tasks with `flockwork queue set NAME --limit N` and --queue NAME";
-        return Err(Failure::usage(message).with_hint(hint));
-    }
     let mut specs = Vec::with_capacity(count);
     for tasks in arrays {
         let (numbers, lines): (Vec<u32>, Vec<String>) = tasks.into_iter().unzip();
@@ -142,12 +241,12 @@ mod tests {
     fn many_lines_become_several_arrays() {
         let spec = Spec { command: vec!["gzip".into(), "{}".into()], key: Some("k".into()), ..Spec::default() };
         let lines = |count: usize| numbered((0..count).map(|at| format!("{at:06}")).collect());
-        let [one] = arrays_of(&spec, lines(3), None).unwrap().try_into().unwrap();
+        let [one] = arrays_of(&spec, lines(3), None, 0).unwrap().try_into().unwrap();
         assert_eq!((&one["array"]["lines"][2], &one["key"]), (&"000002".into(), &"k".into()));
-        let many = arrays_of(&spec, lines(2 * MAX_TASKS + 5), None).unwrap();
+        let many = arrays_of(&spec, lines(2 * MAX_TASKS + 5), None, 0).unwrap();
         let ranges: Vec<&Value> = many.iter().map(|spec| &spec["array"]["range"]).collect();
         assert_eq!(ranges, ["1-65536", "65537-131072", "131073-131077"]);
         let long = vec!["x".repeat(MAX_SPEC_BYTES / 3); 5];
-        assert_eq!(arrays_of(&spec, numbered(long), None).unwrap().len(), 3);
+        assert_eq!(arrays_of(&spec, numbered(long), None, 0).unwrap().len(), 3);
     }
 }

@@ -1,0 +1,64 @@
+//! Submits a list that needs several arrays, so that its limits and the name `last` cover all of them.
+//!
+//! With `--parallel` or `--halt`, each array waits for the one before it. The nodes then keep the limits without the client.
+
+use flockwork::model::array::Halt;
+use flockwork::model::dependency::{Condition, Dependency};
+use flockwork::model::id::ObjectId;
+use flockwork::model::spec::Spec;
+use serde_json::Value;
+
+use super::{SubmittedJob, accepted, print_submitted, submit_all};
+use crate::cli::Session;
+use crate::cli::client::Client;
+use crate::cli::failure::Failure;
+use crate::cli::render::note;
+use crate::cli::state::ListPart;
+
+/// Returns how each array must end before the next one starts. `None` if the arrays may run at once.
+///
+/// # Errors
+/// The rule of `--halt` counts tasks, and no array knows the counts of the others.
+pub(super) fn condition(template: &Spec, arrays: usize) -> Result<Option<Condition>, Failure> {
+    let Some(rule) = &template.halt else { return Ok(template.parallel.map(|_| Condition::Ended)) };
+    if ["now,fail=1", "soon,fail=1"].iter().any(|first_failure| first_failure.parse::<Halt>() == rule.parse()) {
+        return Ok(Some(Condition::Succeeded));
+    }
+    Err(Failure::usage(format!("--halt {rule} counts the tasks of one array, but these lines need {arrays} arrays"))
+        .with_hint("use fail=1, or split the list"))
+}
+
+/// Submits the arrays of one list in their order, and prints their ids. With `condition`, each waits for the one before it.
+pub(super) async fn submit(
+    session: &Session,
+    client: &Client,
+    arrays: Vec<Value>,
+    condition: Option<Condition>,
+) -> Result<Vec<SubmittedJob>, Failure> {
+    let (count, mut outcomes, mut parts) = (arrays.len(), Vec::new(), Vec::<ListPart>::new());
+    for array in arrays {
+        let mut spec: Spec = serde_json::from_value(array)?;
+        spec.after
+            .extend(parts.last().zip(condition).map(|(before, condition)| Dependency { job: before.id, condition }));
+        let numbers = spec.array.as_ref().and_then(|array| array.numbers().ok()).unwrap_or_default();
+        let show = |outcomes: &[SubmittedJob]| print_submitted(session, false, outcomes);
+        let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], show).await;
+        for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count))? {
+            let id = accepted(&outcome.answer)?.parse::<ObjectId>();
+            let id = id.map_err(|error| Failure::internal(error.to_string()))?;
+            parts.push(ListPart { id, first_task: numbers.first().copied().unwrap_or_default() });
+            outcomes.push(outcome);
+        }
+        if let Err(error) = session.state.remember_list(&parts) {
+            note(&format!("cannot save the ids of the arrays for `last`: {error}"));
+        }
+    }
+    Ok(outcomes)
+}
+
+fn with_progress(failure: Failure, submitted: usize, count: usize) -> Failure {
+    if submitted == 0 {
+        return failure;
+    }
+    Failure { message: format!("after {submitted} of {count} arrays were submitted: {}", failure.message), ..failure }
+}
