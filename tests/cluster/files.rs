@@ -164,8 +164,11 @@ async fn job_with_too_many_input_files_fails() {
     let stored = cluster.request(0, Method::POST, "/v1/directories").json(&json!({"files": files}));
     let (status, directory) = send_request(stored).await;
     assert_eq!(status, 201, "{directory}");
-    let id = cluster.submit(0, json!({"command": ["true"], "files_in": {"data/": directory}})).await;
-    let job = cluster.ended(0, &id).await;
+    // Only the node of a task finds out how many files the task selects.
+    let array =
+        cluster.submit(0, json!({"command": ["true"], "files_in": {"{}": directory}, "array": {"lines": ["."]}})).await;
+    cluster.ended(0, &array).await;
+    let job = cluster.job(0, &format!("{array}.1")).await;
     let reason = last_attempt(&job)["reason"].as_str().unwrap();
     assert!(job["state"] == "failed" && reason.contains("more than 100000 files"), "{reason}");
 }
@@ -205,6 +208,14 @@ async fn upload_succeeds_through_a_node_with_a_full_disk() {
     assert_eq!(cluster.output(0, &id).await, "60000000 data\n");
 }
 
+/// Stores a directory without files. A job that wants a file from it is accepted, and cannot start.
+async fn empty_directory(cluster: &Cluster) -> serde_json::Value {
+    let (status, directory) =
+        send_request(cluster.request(0, Method::POST, "/v1/directories").json(&json!({"files": {}}))).await;
+    assert_eq!(status, 201, "{directory}");
+    directory
+}
+
 #[tokio::test]
 async fn invalid_files_are_refused_or_make_the_job_fail() {
     let cluster = Cluster::of(2).await;
@@ -212,6 +223,7 @@ async fn invalid_files_are_refused_or_make_the_job_fail() {
     for (field, value) in [
         ("files_in", json!({"../up": unknown})),
         ("files_in", json!({"/etc/passwd": unknown})),
+        ("files_in", json!({"data": unknown})),
         ("files_out", json!(["/etc/*"])),
         ("files_out", json!(["[a"])),
         ("keep_output", json!("much")),
@@ -219,10 +231,11 @@ async fn invalid_files_are_refused_or_make_the_job_fail() {
         let (status, answer) = cluster.post(0, &json!({"command": ["true"], field: value})).await;
         assert_eq!((status, &answer["error"]["field"]), (422, &json!(field)), "{answer}");
     }
-    let id = cluster.submit(0, json!({"command": ["true"], "files_in": {"data": unknown}})).await;
+    let empty = empty_directory(&cluster).await;
+    let id = cluster.submit(0, json!({"command": ["true"], "files_in": {"data": empty}})).await;
     let job = cluster.ended(1, &id).await;
     let reason = last_attempt(&job)["reason"].as_str().unwrap();
-    assert!(job["state"] == "failed" && reason.contains("`data`") && reason.contains("no stored file"), "{reason}");
+    assert!(job["state"] == "failed" && reason.contains("`data`") && reason.contains("has no file"), "{reason}");
     let (status, _) = cluster.get(0, &format!("/v1/jobs/{id}/files/none")).await;
     assert_eq!(status, 404);
     // A link to a file that only the node may read is not followed.
@@ -258,7 +271,7 @@ async fn inputs_of_a_job_that_did_not_start_never_reach_the_next_job() {
     let mut inputs: serde_json::Map<_, _> =
         (0..7).map(|number| (format!("{number}{}", "/a".repeat(450)), file.clone())).collect();
     inputs.extend((0..6).map(|number| (format!("f{number}"), file.clone())));
-    inputs.insert("z".to_owned(), json!({"id": "1".repeat(32), "size": 1}));
+    inputs.insert("z".to_owned(), empty_directory(&cluster).await);
     let pair = [json!({"command": ["true"], "files_in": inputs}), json!({"command": ["sh", "-c", "[ -z $(ls) ]"]})];
     let specs: Vec<_> = pair.iter().cycle().take(40).cloned().collect();
     let jobs = cluster.all_ended(0, &cluster.submit_all(0, &specs, false).await).await;
