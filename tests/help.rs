@@ -224,6 +224,7 @@ fn every_example_succeeds() {
             // `last` must be a job that has succeeded.
             cluster.succeed(match command.as_str() {
                 "fetch" => "flockwork run --out plots -- sh -c 'mkdir -p plots && echo > plots/a.png'",
+                "import" => "flockwork export jobs.backup",
                 "pause" | "resume" | "trigger" => "flockwork submit --every 1h -- true",
                 _ => "flockwork run -- true",
             });

@@ -133,6 +133,7 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         },
         queue: query.take("queue", |text| Ok(text.to_owned()))?,
         dependent: query.take_flag("dependent")?,
+        unfinished: false,
     };
     // Each name matches itself as a pattern. So the nodes search for the pattern, and this one leaves out other names.
     let exact_name: Option<Arc<str>> = match (query.take_flag("exact")?, &filter.name) {

@@ -21,6 +21,7 @@ mod admission;
 mod attempts;
 mod attention;
 mod autoscale;
+mod backup;
 mod bulk;
 mod compression;
 mod console;
@@ -498,6 +499,8 @@ fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(jobs::wait))
         .routes(routes!(logs::read))
         .routes(routes!(files::store))
+        .routes(routes!(backup::export))
+        .routes(routes!(backup::import))
         .routes(routes!(files::read))
         .routes(routes!(files::result))
         .routes(routes!(services::read))

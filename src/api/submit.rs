@@ -289,6 +289,12 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     // If an administrator retries a job, the new one has the same owner, and no more rights.
     spec.submitted_by = owner.or(spec.submitted_by);
     spec.token_id = spec.token_id.or(token_id);
+    check_secrets(app, &spec)?;
+    Ok(JobDraft { spec, ..draft })
+}
+
+/// Checks that the secrets of a spec exist.
+pub(super) fn check_secrets(app: &App, spec: &Spec) -> Result<(), ApiError> {
     if !spec.secrets.is_empty() {
         let known = secrets::names(app)?;
         if let Some(unknown) = spec.secrets.iter().find(|name| !known.contains(*name)) {
@@ -296,7 +302,7 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
                 .with_hint(format!("an administrator can run `flockwork secret set {unknown}`")));
         }
     }
-    Ok(JobDraft { spec, ..draft })
+    Ok(())
 }
 
 async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
@@ -328,6 +334,23 @@ pub(super) struct JobOutcome {
     /// The new job, unless it was refused.
     pub(super) job: Option<ObjectId>,
     view: OutcomeView,
+}
+
+impl JobOutcome {
+    pub(super) fn new(
+        outcome: Result<Submitted, ApiError>,
+        retry_of: Option<ObjectId>,
+        warning: Option<String>,
+    ) -> Self {
+        match outcome {
+            Ok(submitted) => Self {
+                status: status_of(&submitted),
+                job: Some(submitted.id),
+                view: OutcomeView::Submitted(SubmittedView::new(submitted, retry_of, warning)),
+            },
+            Err(error) => Self { status: error.status, job: None, view: OutcomeView::Refused { error: error.view } },
+        }
+    }
 }
 
 async fn submit_many(app: &App, read: Vec<Result<JobDraft, ApiError>>) -> Result<Response, ApiError> {
@@ -369,16 +392,7 @@ pub(super) async fn submit_drafts(
                 (outcome, warnings.next().flatten())
             }
         };
-        outcomes.push(match outcome {
-            Ok(submitted) => JobOutcome {
-                status: status_of(&submitted),
-                job: Some(submitted.id),
-                view: OutcomeView::Submitted(SubmittedView::new(submitted, retry_of, warning)),
-            },
-            Err(error) => {
-                JobOutcome { status: error.status, job: None, view: OutcomeView::Refused { error: error.view } }
-            }
-        });
+        outcomes.push(JobOutcome::new(outcome, retry_of, warning));
     }
     Ok(outcomes)
 }

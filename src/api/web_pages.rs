@@ -51,7 +51,9 @@ pub(super) fn check(app: &App, caller: &Requester, request: &Request) -> Result<
         check_host(app, &host)?;
     }
     // Web pages of other sites can send only types that are not accepted here.
-    if request.method() == Method::POST && request.uri().path() == files::UPLOAD_PATH {
+    if request.method() == Method::POST
+        && [files::UPLOAD_PATH, super::backup::IMPORT_PATH].contains(&request.uri().path())
+    {
         files::check_type(request.headers())?;
     } else if request.method() == Method::POST {
         input::format_of(request.headers())?;

@@ -78,7 +78,8 @@ pub(crate) struct Request {
     method: Method,
     path: String,
     query: Vec<(&'static str, String)>,
-    body: Option<Vec<u8>>,
+    /// The content type and the bytes of the body.
+    body: Option<(&'static str, bytes::Bytes)>,
     /// The file whose content is the body, and the bar that shows how much was sent.
     file: Option<(PathBuf, ProgressBar)>,
     from_byte: u64,
@@ -125,8 +126,13 @@ impl Request {
 
     #[must_use]
     pub(crate) fn json(mut self, body: &Value) -> Self {
-        self.body = Some(body.to_string().into_bytes());
+        self.body = Some(("application/json", body.to_string().into()));
         self
+    }
+
+    #[must_use]
+    pub(crate) fn bytes(self, body: Vec<u8>) -> Self {
+        Self { body: Some(("application/octet-stream", body.into())), ..self }
     }
 
     /// Sends the content of a file. The answer may take a day.
@@ -442,8 +448,8 @@ impl Client {
         if let Some(key) = &request.idempotency_key {
             builder = builder.header("Idempotency-Key", key);
         }
-        if let Some(body) = &request.body {
-            builder = builder.header(header::CONTENT_TYPE, "application/json").body(body.clone());
+        if let Some((content_type, body)) = &request.body {
+            builder = builder.header(header::CONTENT_TYPE, *content_type).body(body.clone());
         }
         if let Some((path, bar)) = &request.file {
             let opened = tokio::fs::File::open(path).await;

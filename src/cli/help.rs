@@ -273,6 +273,24 @@ Examples:
 
 In a terminal, `set` asks for the value and does not show it. All nodes store the secrets, encrypted. No command prints a value, but everyone who may submit jobs can print it in a job. Running jobs keep the old value.";
 
+pub(crate) const EXPORT: &str = "\
+Examples:
+  flockwork export jobs.backup            # the cluster continues meanwhile
+  flockwork export jobs.backup --partial  # save what the nodes in reach have
+
+The file has the input files and checkpoints of the jobs, and the ended jobs and tasks that they need. It has no values of secrets and no tokens, but it has the values of --env and --stdin. So only you can read it.
+
+If a job or a file cannot be read, the command fails and an earlier file stays. It needs the role admin.";
+
+pub(crate) const IMPORT: &str = "\
+Examples:
+  flockwork import jobs.backup --dry-run  # check the file, and count its jobs
+  flockwork import jobs.backup
+
+Jobs keep their ids, their submitters and their OS users. Jobs that were running start again, from their checkpoints. Work that the old cluster did after the export is done again.
+
+Jobs that the cluster still has stay as they are, so you can repeat an import. Set the secrets of the jobs first. The command needs the role admin.";
+
 pub(crate) const LOGIN: &str = "\
 Examples:
   echo fwt_m2q9...@10.0.0.1:7070 | flockwork login  # as `token create` says

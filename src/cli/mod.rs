@@ -14,6 +14,7 @@
 mod answers;
 mod autoscale;
 mod background_cluster;
+mod backup;
 mod cancel_and_retry;
 mod client;
 mod cluster_dir;
@@ -217,6 +218,12 @@ enum ClusterCommand {
     /// Show how many nodes the jobs need, or let a program start and stop machines
     #[command(after_help = help::AUTOSCALE)]
     Autoscale(autoscale::AutoscaleArgs),
+    /// Save the schedules, queue settings and unfinished jobs in a file
+    #[command(after_help = help::EXPORT)]
+    Export(backup::ExportArgs),
+    /// Bring the jobs of an export into this cluster
+    #[command(after_help = help::IMPORT)]
+    Import(backup::ImportArgs),
     /// Let another machine join the cluster
     #[command(after_help = help::INVITE)]
     Invite(invites::InviteArgs),
@@ -546,6 +553,8 @@ async fn perform(session: &Session, command: ClusterCommand, matches: &ArgMatche
         ClusterCommand::Undrain(args) => nodes::undrain(session, &args).await,
         ClusterCommand::Forget(args) => nodes::forget(session, &args).await,
         ClusterCommand::Autoscale(args) => autoscale::autoscale(session, &args).await,
+        ClusterCommand::Export(args) => backup::export(session, &args).await,
+        ClusterCommand::Import(args) => backup::import(session, &args).await,
         ClusterCommand::Invite(args) => invites::invite(session, &args).await,
         ClusterCommand::Revoke(args) => invites::revoke(session, &args).await,
         ClusterCommand::Token(command) => login::token(session, &command).await,

@@ -401,6 +401,17 @@ impl Credentials {
         self.roster().tokens_ever_made().map(|(_, permission)| permission.clone()).collect()
     }
 
+    /// Returns the token to which an imported job belongs: its `old` one if that is of this cluster, else a token with the
+    /// role `submit` and this name. A revoked one counts only if there is no other. With `os_user`, the token must name it.
+    pub(crate) fn token_in_place_of(&self, old: KeyId, name: &str, os_user: Option<&str>) -> Option<KeyId> {
+        let roster = self.roster();
+        let fitting = roster.tokens_ever_made().filter(|(key, token)| {
+            let has_user = os_user.is_none() || token.os_user.as_deref() == os_user;
+            *key == old || token.name == name && token.role == Role::Submit && has_user
+        });
+        fitting.max_by_key(|(key, token)| (*key == old, !roster.was_revoked(*key), token.ends_at)).map(|(key, _)| key)
+    }
+
     /// See [`Roster::has_had_submitters`].
     pub fn has_had_submitters(&self) -> bool {
         self.roster().has_had_submitters()

@@ -130,6 +130,19 @@ pub fn require_schedule_actions(view: &ClusterView) -> Result<(), RequestError> 
     live.find(|info| info.feature_level < SCHEDULE_ACTIONS_LEVEL).map(refusal).map_or(Ok(()), Err)
 }
 
+/// The lowest feature level of nodes that store an [imported](super::export) job with its state.
+const IMPORTS_LEVEL: u16 = 2;
+
+/// Checks that all live members can store imported jobs. An older node would run the ended ones again.
+///
+/// # Errors
+/// A live member cannot. The message names the member and its version.
+pub fn require_imports(view: &ClusterView) -> Result<(), RequestError> {
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "imports") };
+    live.find(|info| info.feature_level < IMPORTS_LEVEL).map(refusal).map_or(Ok(()), Err)
+}
+
 fn fills_working_directory(spec: &Spec) -> bool {
     spec.files_in.contains_key("./") || spec.files_in.contains_key(".")
 }

@@ -9,6 +9,7 @@ pub mod blob;
 pub mod config;
 pub mod dependency;
 mod deprecated;
+pub mod export;
 pub mod features;
 pub mod file;
 pub mod gpu;

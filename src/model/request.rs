@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::array::TaskOf;
 use super::blob::Blob;
+use super::export::records::ExportedJob;
 use super::id::{JobIdPrefix, NodeId, ObjectId};
 use super::job::{Job, JobState, Submission, Version};
 use super::member::{MemberState, PartitionSet, Status};
@@ -44,6 +45,9 @@ pub struct JobToCreate {
     /// The bytes, if this is the record of a piece of a file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blob: Option<Blob>,
+    /// The whole record, if the job comes from an export.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub imported: Option<Arc<ExportedJob>>,
 }
 
 /// A request to a node that can answer it.
@@ -151,6 +155,9 @@ pub struct JobFilter {
     /// The job starts only after other jobs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dependent: bool,
+    /// The job has not ended. Nodes of version 0.2.0 ignore this condition.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unfinished: bool,
 }
 
 /// The maximum number of queues that one node lists.

@@ -135,7 +135,7 @@ impl ClusterFiles {
         self.store_part(FileContent::Directory(files), None).await
     }
 
-    async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
+    pub(crate) async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
         let stored = content.reference();
         self.handle.store_file(content, blob).await?;
         Ok(stored)

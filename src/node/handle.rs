@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use crate::model::blob::{Blob, BlobRef};
+use crate::model::export::records::ExportedJob;
 use crate::model::file::FileContent;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::invite::{Invite, Token};
@@ -18,8 +19,8 @@ use crate::model::job::Version;
 use crate::model::member::PartitionSet;
 use crate::model::queue::QueueStatus;
 use crate::model::request::{
-    EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, ListCursor, NodeImpact,
-    Request, RequestError, Response, SubmitOutcome, Submitted,
+    EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, JobToCreate, ListCursor,
+    NodeImpact, Request, RequestError, Response, SubmitOutcome, Submitted,
 };
 use crate::model::roster::Permission;
 use crate::model::schedule::ScheduleAction;
@@ -114,6 +115,24 @@ impl Handle {
     /// The node is too busy, not ready, or shutting down.
     pub async fn submit(&self, drafts: Vec<JobDraft>) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
         submitted(self.send(|answer| Command::Submit(drafts, answer)).await?)
+    }
+
+    /// Stores the jobs of an export under their own ids. Jobs that exist stay as they are.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub(crate) async fn import(
+        &self,
+        jobs: Vec<ExportedJob>,
+    ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
+        let to_create = |job: ExportedJob| JobToCreate {
+            id: job.record.id,
+            submission: Arc::clone(&job.record.submission),
+            blob: None,
+            imported: Some(Arc::new(job)),
+        };
+        let jobs = jobs.into_iter().map(to_create).collect();
+        submitted(self.ask(Request::Submit { jobs, accept_without_ownership: false }).await?)
     }
 
     /// Stores a part of a file: a piece with its bytes, or a list of stored parts. [`ClusterFiles`] stores whole files.

@@ -7,6 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a node has a clock and tasks, and passes them to the lower layers")]
 
+pub(crate) mod export;
 pub mod files;
 pub mod handle;
 mod joining;

@@ -474,7 +474,7 @@ impl ClientRequests {
             self.submitted_at.insert(id, submitted_at);
         }
         let submission = Submission { retry_of, ..Submission::new(spec, submitted_at, routing.me, preference_list) };
-        JobToCreate { id, submission: Arc::new(submission), blob: None }
+        JobToCreate { id, submission: Arc::new(submission), blob: None, imported: None }
     }
 
     /// Stores a part of a file. `blob` has the bytes of a piece. The answer is that of a submit with one job.
@@ -494,7 +494,7 @@ impl ClientRequests {
             file: Some(Box::new(content)),
             ..Submission::new(Spec::default(), now.wall, routing.me, preference_list)
         };
-        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob }];
+        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob, imported: None }];
         let request = Request::Submit { jobs, accept_without_ownership: false };
         let (positions, outcome) = match refusal {
             Ok(()) => (vec![0], SubmitOutcome::NotOwner),

@@ -135,6 +135,9 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
         // The job only sets the limit of its queue.
         return OwnerAction::Wait(limits.total);
     }
+    if record.awaits_imported_tasks() {
+        return OwnerAction::Wait(limits.total);
+    }
     if state == JobState::Pending && waits_for_jobs(record) {
         return OwnerAction::AwaitJobs(limits.earliest_with(None));
     }

@@ -147,6 +147,11 @@ pub fn wait_for_nodes(
     down: &BTreeMap<NodeId, Absence>,
     hold_back: Option<&HoldBack>,
 ) -> Option<String> {
+    if record.awaits_imported_tasks() {
+        return Some(
+            "waits for the import of its tasks: if `flockwork import` was interrupted, run it again".to_owned(),
+        );
+    }
     if let Some(hold) = hold_back.filter(|hold| hold.holds(now.moment, record, view)) {
         return Some(format!("held back after a stop of the cluster: {}", hold.describe(view)));
     }

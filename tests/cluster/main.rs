@@ -25,6 +25,7 @@ mod skip;
 
 mod arrays;
 mod autoscaling;
+mod backup;
 mod bad_input;
 mod blocking_jobs;
 mod checkpoints;

@@ -44,6 +44,7 @@ mod early_claims;
 mod events;
 mod files;
 mod full_disk;
+mod imports;
 mod losses;
 mod members;
 mod newer_checkpoints;

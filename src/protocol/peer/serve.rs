@@ -8,6 +8,7 @@
 //!   `NotOwner`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::features::{UNCREATED_TASKS_LEVEL, lowest_level};
@@ -279,7 +280,7 @@ impl Peer {
         job: JobToCreate,
         accept_without_ownership: bool,
     ) -> Result<CreatedJob, SubmitOutcome> {
-        let JobToCreate { id, submission, blob } = job;
+        let JobToCreate { id, submission, blob, imported } = job;
         let partition = self.records.partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
         let takes = match self.status() {
@@ -298,6 +299,17 @@ impl Peer {
         };
         if !takes {
             return Err(SubmitOutcome::NotOwner);
+        }
+        if let Some(imported) = &imported {
+            if let Err(invalid) = imported.validate() {
+                return refused(invalid.into());
+            }
+            if imported.record.id != id || imported.record.submission != submission {
+                return refused(InvalidField::new("imported", "must be the record of the submitted job").into());
+            }
+            if let Some(known) = self.known_import(now, &imported.record) {
+                return Ok(known);
+            }
         }
         // The last free space is for the records of jobs.
         if submission.file.is_some() && self.full_disk.is_nearly_full(now.moment) && self.records.get(id).is_none() {
@@ -349,6 +361,10 @@ impl Peer {
                 };
                 return refused(refusal);
             }
+        }
+        if let Some(imported) = imported {
+            let revision = self.store_import(now, Arc::unwrap_or_clone(imported));
+            return Ok(CreatedJob { id, revision, wanted, existed: false });
         }
         self.counters.submitted += 1;
         let dot = self.next_dot();

@@ -157,6 +157,7 @@ impl Held<'_> {
     /// Whether the filter may accept the record, as far as this is known without unpacking it.
     pub(super) fn may_match(&self, filter: &JobFilter) -> bool {
         filter.state.is_none_or(|state| self.state() == state)
+            && !(filter.unfinished && self.state().is_terminal())
             && (!filter.overlapped || self.summary.has_overlaps())
             && (filter.queue.is_none() || self.summary.is_in_queue())
             && (!filter.dependent || self.summary.is_dependent())

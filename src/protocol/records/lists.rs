@@ -104,6 +104,7 @@ impl Lists {
             _ if filter.overlapped => &self.overlapped,
             Some(JobState::Running) if filter.node.is_some() => &self.running,
             Some(state) if !state.is_terminal() => &self.open,
+            _ if filter.unfinished => &self.open,
             Some(_) | None => &self.all,
         }
     }

@@ -1,0 +1,174 @@
+//! Prepares the record of a job for an export, and for the cluster that imports it.
+//!
+//! - A job keeps its id, its spec and its submit time. So `after`, `files_from` and idempotency keys stay valid.
+//! - An attempt that ran during the export counts as returned: it uses neither a retry nor the limit of losses.
+//! - An unfinished array arrives twice. The first copy is paused, so its owner creates no task while the exported tasks
+//!   arrive. The second copy ends the pause. Tasks that arrive before their array would expire like orphans.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crdts::CmRDT;
+use serde::{Deserialize, Serialize};
+
+use crate::model::attempt::{Attempt, Phase};
+use crate::model::blob::{Blob, BlobRef};
+use crate::model::id::{Dot, KeyId, NodeId};
+use crate::model::job::{Job, Submission};
+use crate::model::kind::Kind;
+use crate::model::report::LogTails;
+use crate::model::spec::InvalidField;
+
+/// The reason of an attempt whose end the export does not know.
+const INTERRUPTED: &str = "the job was imported, and this attempt had not ended at the export";
+
+/// A record with the bytes to which it refers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ExportedJob {
+    /// The record.
+    pub record: Job,
+    /// Its checkpoint, its result and its log tails.
+    pub blobs: Vec<Blob>,
+}
+
+impl ExportedJob {
+    /// Copies a record without the data that no later attempt and no later job needs. The caller adds the blobs.
+    ///
+    /// An unfinished job keeps its checkpoint. An ended job keeps the files and log tails of the attempt that counts.
+    pub fn without_blobs(record: &Job) -> Self {
+        let has_ended = record.state().is_terminal();
+        let shown = record.representative_attempt().filter(|_| has_ended).map(Attempt::fence);
+        let result = record.result().map(|(attempt, _)| attempt.fence());
+        let mut record = record.clone();
+        record.checkpoint.take_if(|_| has_ended);
+        for attempt in record.attempts.values_mut() {
+            let fence = Some(attempt.fence());
+            attempt.result.take_if(|_| fence != result);
+            if fence != shown {
+                (attempt.files, attempt.tails) = (None, LogTails::default());
+            }
+        }
+        Self { record, blobs: Vec::new() }
+    }
+
+    /// Removes all references to a blob that cannot be read.
+    pub fn leave_out(&mut self, blob: BlobRef) {
+        self.record.checkpoint.take_if(|checkpoint| checkpoint.blob == blob);
+        for attempt in self.record.attempts.values_mut() {
+            attempt.result.take_if(|result| result.blob() == blob);
+            attempt.tails.stdout.take_if(|tail| tail.blob == blob);
+            attempt.tails.stderr.take_if(|tail| tail.blob == blob);
+        }
+    }
+
+    /// Checks a job that a file, a client or another node supplied.
+    ///
+    /// # Errors
+    /// The record is invalid or needs a later release, or the blobs are not those of the record.
+    pub fn validate(&self) -> Result<(), InvalidField> {
+        if let Some(field) = self.record.submission.first_unknown() {
+            return Err(InvalidField::new(field, "is unknown to this version: import with a later one"));
+        }
+        if self.record.is_file() {
+            return Err(InvalidField::new("file", "must be absent in a job"));
+        }
+        if self.record.blobs() != self.blobs.iter().map(Blob::reference).collect::<BTreeSet<_>>() {
+            return Err(InvalidField::new("blobs", "must be those to which the record refers"));
+        }
+        self.record.validate()
+    }
+
+    /// Turns this into the first copy of an unfinished array.
+    pub fn await_tasks(&mut self) {
+        self.record.pauses = 1;
+    }
+
+    /// Turns this into the last copy, if it is an array.
+    pub fn release_tasks(&mut self) {
+        if self.record.kind() == Kind::Array {
+            self.record.pauses = 0;
+        }
+    }
+
+    /// Replaces all that ties the record to the nodes and tokens of the old cluster.
+    pub fn move_to(&mut self, coordinator: NodeId, preference_list: Vec<NodeId>, token_id: Option<KeyId>) {
+        let record = &mut self.record;
+        let mut submission = Submission { coordinator, preference_list, ..Submission::clone(&record.submission) };
+        submission.spec.token_id = token_id;
+        record.submission = Arc::new(submission);
+        let has_ended = record.state().is_terminal();
+        // The old seal may have expired. The new owner seals the record again, and keeps it for a whole retention.
+        record.seal = None;
+        let mut writes: Vec<Dot> = record.stop.iter().map(|stop| stop.dot).collect();
+        for (claim, attempt) in &mut record.attempts {
+            writes.extend([*claim, attempt.outcome.dot]);
+            if !has_ended && (attempt.is_live() || !attempt.outcome.reported_by_executor) {
+                let outcome = &mut *attempt.outcome;
+                (outcome.phase, outcome.reported_by_executor) = (Phase::Returned, true);
+                INTERRUPTED.clone_into(&mut outcome.reason);
+            }
+            // No executor can refute a mark any more, and no further attempt may follow the end.
+            attempt.mark = 0;
+            attempt.failed_cut_off &= !has_ended;
+        }
+        writes.into_iter().for_each(|dot| record.clock.apply(dot.into()));
+    }
+}
+
+impl Job {
+    /// Whether this is an array whose exported tasks have not all arrived.
+    pub fn awaits_imported_tasks(&self) -> bool {
+        self.is_paused() && self.kind() == Kind::Array && self.stop.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::attempt::AttemptOutcome;
+    use crate::model::id::{Actor, Generation, ObjectId};
+    use crate::model::job::{JobState, Seal};
+    use crate::model::spec::Spec;
+    use crate::model::time::Timestamp;
+
+    const OLD: Actor = Actor { node: NodeId(1), generation: Generation(1) };
+
+    fn dot(counter: u64) -> Dot {
+        Dot { actor: OLD, counter }
+    }
+
+    fn running() -> Job {
+        let spec = Spec { command: vec!["true".into()], lost_limit: 0, ..Spec::default() };
+        let submission = Submission::new(spec, Timestamp(1), OLD.node, vec![OLD.node]);
+        let mut job = Job::new(ObjectId(1), Arc::new(submission), dot(1));
+        job.claim(dot(2), OLD, Timestamp(2));
+        job.start(dot(3), dot(2), Timestamp(3));
+        job
+    }
+
+    fn moved(job: &Job) -> Job {
+        let mut exported = ExportedJob::without_blobs(job);
+        exported.move_to(NodeId(2), vec![NodeId(2)], None);
+        assert_eq!(exported.validate(), Ok(()));
+        exported.record
+    }
+
+    #[test]
+    fn running_attempt_uses_no_limit_and_overlaps_no_later_one() {
+        let mut job = moved(&running());
+        assert_eq!((job.state(), job.failures(), job.losses()), (JobState::Pending, 0, 0));
+        let new = Actor { node: NodeId(2), ..OLD };
+        job.claim(Dot { actor: new, counter: 1 }, new, Timestamp(9));
+        assert_eq!(job.overlaps(), []);
+    }
+
+    #[test]
+    fn ended_job_keeps_its_outcome_and_loses_its_expiry() {
+        let mut job = running();
+        let (phase, at, reason) = (Phase::Failed, Timestamp(4), String::new());
+        job.advance(dot(2), AttemptOutcome { phase, reported_by_executor: true, dot: dot(4), at, exit: None, reason });
+        job.seal(Seal { expires_hour: 1, dot: dot(5), at });
+        let job = moved(&job);
+        assert_eq!((job.state(), job.expires_hour()), (JobState::Failed, None));
+    }
+}
