@@ -256,6 +256,8 @@ fn without_effect(words: &[String]) -> (Vec<&str>, i32) {
         "invite" if words.contains(&"--new-cluster") => (words, 0),
         // These commands run until they are stopped, or need a job around them.
         "up" | "down" | "demo" | "debug" | "pod" | "slurm" => (with_help(&words), 0),
+        // These commands need a real node or its export. `execution` runs them.
+        "export" | "import" => (with_help(&words), 0),
         "completions" | "config" => (words, 0),
         _ => (words, NOT_FOUND),
     }
