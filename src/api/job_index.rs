@@ -83,6 +83,8 @@ pub(super) struct IndexedJob {
     pub(super) task_of: Option<TaskOf>,
     /// The latest count of the tasks, if the job is an array.
     pub(super) tasks: Option<ArrayProgress>,
+    /// The node of an attempt whose start was not reported. The attempt may run all the same.
+    pub(super) claimed_on: Option<NodeId>,
     /// The latest attempts that ran, in the order of their fences.
     pub(super) attempts: Box<[IndexedAttempt]>,
 }
@@ -125,6 +127,7 @@ impl IndexedJob {
         let tasks = record.tasks.as_ref().map(|progress| ***progress);
         let task_of = record.submission.task_of;
         let pending = pending_reason(record, view, now, None);
+        let claimed = record.current_attempt().filter(|(_, attempt)| attempt.phase() == Phase::Claimed);
         let problem = |kind, text: String| Problem { kind, text: text.chars().take(MAX_PROBLEM).collect() };
         Self {
             id: record.id,
@@ -138,6 +141,7 @@ impl IndexedJob {
             ended_at: record.ended_at(),
             task_of,
             tasks,
+            claimed_on: claimed.map(|(_, attempt)| attempt.claim.executor.node),
             attempts: attempts_of(record),
         }
     }

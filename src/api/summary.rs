@@ -214,6 +214,10 @@ fn moved_jobs(jobs: &Jobs, node: NodeId, down_since: Timestamp) -> MovedJobs {
                 && attempt.ended_at.is_some_and(|ended_at| ended_at.unix_ms() >= earliest_loss);
             attempt.node == node && (is_lost || attempt.phase.is_live())
         });
+        if job.claimed_on == Some(node) {
+            moved.awaited += 1;
+            continue;
+        }
         if !was_there {
             continue;
         }
@@ -226,4 +230,25 @@ fn moved_jobs(jobs: &Jobs, node: NodeId, down_since: Timestamp) -> MovedJobs {
         }
     }
     moved
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::model::id::{Actor, Dot, Generation, ObjectId};
+    use crate::model::job::{Job, Submission};
+    use crate::model::member::ClusterView;
+    use crate::model::spec::Spec;
+
+    #[test]
+    fn job_may_still_run_on_a_node_that_went_down_before_it_reported_the_start() {
+        let actor = Actor { node: NodeId(1), generation: Generation(1) };
+        let submission = Submission::new(Spec::default(), Timestamp(1), actor.node, Vec::new());
+        let mut job = Job::new(ObjectId(1), Arc::new(submission), Dot { actor, counter: 1 });
+        job.claim(Dot { actor, counter: 2 }, actor, Timestamp(2));
+        let jobs = Jobs::of(&[job], &ClusterView::default(), Timestamp(3));
+        assert_eq!(moved_jobs(&jobs, actor.node, Timestamp(3)), MovedJobs { awaited: 1, ..MovedJobs::default() });
+    }
 }
