@@ -32,6 +32,8 @@ mod explore;
 mod files;
 #[path = "../tests/simulation/fleet.rs"]
 mod fleet;
+#[path = "../tests/simulation/flows.rs"]
+mod flows;
 #[path = "../tests/simulation/network.rs"]
 mod network;
 #[path = "../tests/simulation/pods.rs"]

@@ -17,15 +17,17 @@ use serde::{Deserialize, Serialize};
 
 use super::App;
 use super::errors::{ApiError, ErrorBody, ErrorView};
+use super::flows::widen_later_arrays;
 use super::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
 use super::jobs::check_reason;
 use super::requester::checked_for_change;
 use super::spec_limits::SpecBudget;
 use super::submit::{
-    BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_drafts,
-    with_new_dependencies,
+    BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow,
+    submit_drafts, with_new_dependencies,
 };
 use super::turns::Work;
+use crate::model::flow::fits_one_flow;
 use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::job::{Job, JobState};
 use crate::model::request::JobDraft;
@@ -55,6 +57,10 @@ pub(super) struct CancelBody {
 pub(super) struct RetryBody {
     /// IDs of the jobs, or their first digits. At most 10,000, each only once.
     jobs: Vec<String>,
+    /// `true`: the new jobs are the steps of one flow, so all are submitted or none. Jobs that are too large for one flow
+    /// are submitted without one. An array that waits for another of the jobs runs all its tasks again.
+    #[serde(default)]
+    flow: bool,
 }
 
 /// The answer to a request that cancels many jobs.
@@ -175,7 +181,7 @@ pub(super) async fn retry(
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
     let _turn = app.turn(Work::BulkRequest).await;
-    let RetryBody { jobs } = read_json(&body, JOBS_EXAMPLE)?;
+    let RetryBody { jobs, flow } = read_json(&body, JOBS_EXAMPLE)?;
     let mut seen = BTreeSet::new();
     if let Some(at) = jobs.iter().position(|job| !seen.insert(job)) {
         return Err(ApiError::invalid(format!("jobs[{at}]"), "is listed twice"));
@@ -187,7 +193,14 @@ pub(super) async fn retry(
     let mut budget = SpecBudget::new();
     let admit =
         |draft: Result<JobDraft, ApiError>| draft.and_then(|draft| budget.admit_retry(&draft.spec).map(|()| draft));
-    let drafts: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).map(admit).collect().await;
+    let mut drafts: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).map(admit).collect().await;
+    if flow {
+        widen_later_arrays(&app, &mut drafts).await?;
+    }
+    if flow && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec)) && !drafts.is_empty() {
+        let drafts = drafts.into_iter().collect::<Result<_, _>>()?;
+        return Ok(bulk_response(submit_as_flow(&app, drafts, key).await?));
+    }
     Ok(bulk_response(retry_in_order(&app, drafts).await?))
 }
 

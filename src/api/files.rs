@@ -125,7 +125,9 @@ pub(super) async fn list(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<FilesView>, ApiError> {
-    let tree = files_of(&app, &app.job(prefix).await?.record).await?;
+    let record = app.job(prefix).await?.record;
+    super::flows::refuse_flow(&record, "files")?;
+    let tree = files_of(&app, &record).await?;
     let named = tree.files.iter().filter(|(path, _)| !path.starts_with('/'));
     let files = named.map(|(path, file)| FileView { path: path.clone(), file: *file }).collect();
     Ok(Json(FilesView { files, attributes: (!tree.attributes.is_empty()).then(|| tree.attributes.clone()) }))

@@ -338,7 +338,7 @@ pub(super) async fn read_one(app: &App, body: &Bytes) -> Result<Spec, ApiError> 
         read_spec(serde_json::from_slice(&body).map_err(|error| invalid_json(&error, ""))?)
     });
     let spec = spec.await?;
-    let is_slow = spec.array.is_some() || spec.schedule.is_some();
+    let is_slow = spec.array.is_some() || spec.schedule.is_some() || !spec.steps.is_empty();
     parse(app, is_slow, || SpecBudget::new().admit(|| Ok(spec))).await
 }
 
@@ -444,11 +444,15 @@ fn read_spec(document: &RawValue) -> Result<Spec, ApiError> {
         let hint = "GET /openapi.json lists the fields under components.schemas.Spec";
         return Err(ApiError::invalid(field, message).with_hint(hint));
     }
-    if spec.payload.is_some() {
+    if let Some(step) = spec.steps.iter().find(|step| step.retry_of.is_some()) {
+        return Err(ApiError::invalid(step.field("retry_of"), "is set only by the node, for `POST /v1/jobs/retry`"));
+    }
+    if spec.payload.is_some() || spec.steps.iter().any(|step| step.spec.payload.is_some()) {
         // A payload can take 90 times the memory of its text, so it is refused before the request waits for anything.
         Requester::current().check_handler()?;
     }
-    spec.array.iter_mut().for_each(|array| array.choose_tasks_per_job());
+    let of_steps = spec.steps.iter_mut().flat_map(|step| &mut step.spec.array);
+    spec.array.iter_mut().chain(of_steps).for_each(|array| array.choose_tasks_per_job());
     Ok(spec)
 }
 

@@ -124,7 +124,7 @@ pub(super) enum Overlapping {
 
 impl IndexedJob {
     pub(super) fn new(record: &Job, view: &ClusterView, now: Timestamp) -> Self {
-        let tasks = record.tasks.as_ref().map(|progress| ***progress);
+        let tasks = record.tasks.as_ref().filter(|_| record.has_tasks()).map(|progress| ***progress);
         let task_of = record.submission.task_of;
         let pending = pending_reason(record, view, now, None);
         let claimed = record.current_attempt().filter(|(_, attempt)| attempt.phase() == Phase::Claimed);
@@ -177,7 +177,7 @@ fn failure(record: &Job) -> Option<String> {
     if let Some(stop) = record.stop.as_ref().filter(|stop| stop.kind == StopKind::TimedOut) {
         return Some(if stop.reason.is_empty() { "time limit reached".to_owned() } else { stop.reason.clone() });
     }
-    if record.has_tasks() {
+    if record.has_tasks() || record.is_flow() {
         return None;
     }
     let Some(last) = record.representative_attempt() else { return Some("no attempt ran".to_owned()) };
@@ -255,7 +255,7 @@ impl Jobs {
     }
 
     fn insert(&mut self, record: &Job, view: &ClusterView, now: Timestamp) {
-        if !record.kind().is_listed() {
+        if !record.is_listed() {
             return;
         }
         let cursor = ListCursor { submitted_at: record.submission.submitted_at, job: record.id };

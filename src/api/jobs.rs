@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::App;
 use super::errors::ApiError;
+use super::flows;
 use super::input::{JobPath, NoQuery, Query};
 use super::nodes::find_node;
 use super::reason::Names;
@@ -96,9 +97,9 @@ struct WrittenJobs {
         ("node" = Option<String>, Query, description = "Only jobs whose latest attempt is on this node (id or name)"),
         ("overlapped" = Option<bool>, Query, description = "Only jobs with attempts that ran, or may have run, at the same time, also tasks of arrays"),
         ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest"),
-        ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
+        ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first, or the steps of this flow. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
-        ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs"),
+        ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs, and the steps of retried flows"),
         ("limit" = Option<u32>, Query, description = "Number of jobs on a page: 1 to 1000, or to 10000 with `fields=row`. The default is 100. A page can have fewer, or none, if the jobs are large or the search takes long. Only a page without `next_cursor` is the last one"),
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
     ),
@@ -106,6 +107,7 @@ struct WrittenJobs {
 pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Response, ApiError> {
     let snapshot = app.handle().snapshot();
     let array = query.take("array", |text| text.parse::<JobIdPrefix>().map_err(|error| error.to_string()))?;
+    let mut flow = None;
     let filter = JobFilter {
         state: query.take("state", state_of)?,
         name: query.take("name", |text| match text.len() {
@@ -124,7 +126,9 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         array: match array {
             Some(array) => {
                 let record = app.job(array).await?.record;
-                if !record.has_tasks() {
+                if record.is_flow() {
+                    flow = Some(Arc::clone(&record));
+                } else if !record.has_tasks() {
                     return Err(ApiError::invalid("array", format!("job {} has no tasks", record.shown_id())));
                 }
                 Some(record.id)
@@ -158,7 +162,10 @@ pub(super) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let (mut jobs, mut missing) = (WrittenJobs::default(), BTreeSet::new());
     let read = async |after, left: usize| {
         let limit = MAX_LIMIT.min(left as u32);
-        app.in_time(app.handle().list_encoded(filter.clone(), after, limit)).await.map(Arc::new)
+        match &flow {
+            Some(flow) => flows::page_of_steps(&app, flow, &filter, after, limit).await.map(Arc::new),
+            None => app.in_time(app.handle().list_encoded(filter.clone(), after, limit)).await.map(Arc::new),
+        }
     };
     let limit = limit.unwrap_or(DEFAULT_LIMIT) as usize;
     let until = Instant::now() + MAX_PAGE_TIME;
@@ -228,7 +235,7 @@ fn write_jobs(
     while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
         let record = record.decode()?;
         written.count += 1;
-        if !record.kind().is_listed() || exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name)) {
+        if !record.is_listed() || exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name)) {
             continue;
         }
         let view = match fields {

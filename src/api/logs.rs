@@ -231,6 +231,7 @@ pub(super) async fn read(
     query.finish()?;
     let slot = app.long_slot()?;
     let answer = app.job(prefix).await?;
+    super::flows::refuse_flow(&answer.record, "output")?;
     if answer.record.has_tasks() {
         let id = answer.record.id;
         return Err(ApiError::not_found(format!("only the tasks of job {id} have output")).with_hint(format!(

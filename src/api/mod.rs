@@ -32,6 +32,7 @@ mod event_summary;
 mod events;
 mod faults;
 mod files;
+mod flows;
 mod health;
 mod impact;
 mod input;

@@ -29,6 +29,9 @@ pub(super) fn of(record: &Job, pending: Option<&PendingReason>, snapshot: &Snaps
     if let Some(reason) = wait_for_nodes(record, view, snapshot.now, absences, hold_back.as_ref()) {
         return reason;
     }
+    if let Some(text) = record.flow_text() {
+        return text;
+    }
     let (names, representative) = (Names(view), record.representative_attempt());
     if let Some(runs) = record.counts_text().filter(|_| record.spec().schedule.is_some()) {
         let next = record.next_runs(now, 1).first().map(|next| format!("the next run begins at {next}"));

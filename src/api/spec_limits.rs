@@ -6,6 +6,7 @@
 //! Therefore a request has a budget, which counts the memory of its specs and of their tasks.
 
 use super::errors::ApiError;
+use super::flows::of_step;
 use super::requester::Requester;
 use crate::model::array::{TaskMemory, validate_tasks};
 use crate::model::roster::Role;
@@ -68,9 +69,17 @@ impl SpecBudget {
     pub(super) fn admit(&mut self, read: impl FnOnce() -> Result<Spec, ApiError>) -> Result<Spec, ApiError> {
         self.check_left()?;
         let spec = read()?;
+        self.admit_spec(&spec).map(|()| spec)
+    }
+
+    fn admit_spec(&mut self, spec: &Spec) -> Result<(), ApiError> {
+        for step in &spec.steps {
+            self.check_left()?;
+            self.admit_spec(&step.spec).map_err(|error| of_step(step, error))?;
+        }
         let bytes = spec.memory_bytes();
         self.subtract(bytes + if spec.array.is_some() || spec.schedule.is_some() { COST_OF_CHECK } else { 0 });
-        check(&spec, self.is_of_admin)?;
+        check(spec, self.is_of_admin)?;
         if spec.array.as_ref().is_some_and(|array| array.has_many_repeats()) {
             self.subtract(BUDGET_OF_OTHERS / 4);
             return Err(ApiError::invalid("array.range", "repeats most of its numbers: name each number once"));
@@ -78,7 +87,7 @@ impl SpecBudget {
         let TaskMemory { largest, total } = match spec.schedule {
             Some(_) => TaskMemory { largest: bytes, total: 0 },
             // An invalid task may be found only after a second.
-            None => validate_tasks(&spec).inspect_err(|_| self.subtract(BUDGET_OF_OTHERS / 4))?,
+            None => validate_tasks(spec).inspect_err(|_| self.subtract(BUDGET_OF_OTHERS / 4))?,
         };
         self.subtract(largest * FIRST_TASKS + total / LATER_TASKS_DIVISOR);
         if largest > MAX_TASK_BYTES && !self.is_of_admin {
@@ -89,7 +98,7 @@ impl SpecBudget {
             .with_field(if spec.array.is_some() { "array" } else { "schedule" })
             .with_hint("give large input as a file, with `--in FILE`"));
         }
-        Ok(spec)
+        Ok(())
     }
 
     /// Subtracts the cost of a spec that was admitted earlier, and is now retried.

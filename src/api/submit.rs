@@ -13,12 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use super::App;
 use super::errors::{ApiError, ErrorBody, ErrorView};
+use super::flows;
 use super::input::{JobPath, NoQuery, format_of, is_list, read_many, read_one};
 use super::requester::Requester;
 use super::turns::Work;
 use super::views::SubmittedView;
 use super::{named_inputs, secrets};
 use crate::model::dependency::{Condition, Dependency};
+use crate::model::flow::Step;
 use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::job::JobState;
 use crate::model::kind::Kind;
@@ -79,6 +81,8 @@ pub(super) enum OutcomeView {
 ///
 /// The answer to one spec is a `SubmittedView`. The answer to several specs is a `BulkView`, with a job or an error for
 /// each. Its status is 207 if the results differ, else the status that they all have.
+///
+/// The answer to one flow waits up to 15 seconds until its steps are stored. Its state is `pending` until then.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_jobs", security(("token" = ["submit"])),
     params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec")),
     request_body(content = SubmitBody, description = "One spec, or an array of specs"),
@@ -185,6 +189,10 @@ pub(super) async fn retry_draft(
     // The sender of a retry can read the input of the new job.
     Requester::current().check_change(old.shown_id(), old.spec())?;
     prefix.task.map_or(Ok(()), |number| old.check_own_number(number, "retry"))?;
+    if old.is_flow() {
+        return Err(ApiError::conflict(format!("job {} is a flow, so only some of its steps may run again", old.id))
+            .with_hint(format!("`flockwork retry {}` chooses them, and names them in `POST /v1/jobs/retry`", old.id)));
+    }
     let state = old.state();
     if !state.is_terminal() {
         return Err(ApiError::conflict(format!(
@@ -286,6 +294,10 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
             .with_hint("if you trust its command, submit it as a new job"));
     }
     let mut spec = Requester::current().sign(draft.spec)?;
+    for step in &mut spec.steps {
+        let of_step = JobDraft { spec: std::mem::take(&mut step.spec), retry_of: step.retry_of.or(draft.retry_of) };
+        step.spec = signed(app, of_step).map_err(|error| flows::of_step(step, error))?.spec;
+    }
     // If an administrator retries a job, the new one has the same owner, and no more rights.
     spec.submitted_by = owner.or(spec.submitted_by);
     spec.token_id = spec.token_id.or(token_id);
@@ -305,20 +317,67 @@ pub(super) fn check_secrets(app: &App, spec: &Spec) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Checks the jobs and files that the steps of a flow name.
+async fn check_steps(app: &App, spec: &Spec) -> Result<(), ApiError> {
+    let checks = check_references(app, spec.steps.iter().map(spec_of_step)).await;
+    spec.steps.iter().zip(checks).try_for_each(|(step, check)| check.map_err(|error| flows::of_step(step, error)))
+}
+
+fn spec_of_step(step: &Step) -> &Spec {
+    &step.spec
+}
+
+/// Submits a flow of retries, and returns the outcomes for its steps, in the order of `drafts`.
+pub(super) async fn submit_as_flow(
+    app: &App,
+    drafts: Vec<JobDraft>,
+    key: Option<String>,
+) -> Result<Vec<JobOutcome>, ApiError> {
+    let order: Vec<Option<ObjectId>> = drafts.iter().map(|draft| draft.retry_of).collect();
+    let durability = drafts.first().map(|draft| draft.spec.durability).unwrap_or_default();
+    let ttl = drafts.first().and_then(|draft| draft.spec.ttl);
+    let spec = Spec { steps: flows::steps_of_retries(drafts)?, key, durability, ttl, ..Spec::default() };
+    let draft = signed(app, JobDraft { spec, retry_of: None })?;
+    check_steps(app, &draft.spec).await?;
+    let outcome = app.in_time(app.handle().submit(vec![draft])).await?.pop();
+    let submitted = outcome.unwrap_or_else(|| Err(missing_answer()))?;
+    let flow = flows::await_steps(app, submitted.id).await?;
+    if flow.stop.is_some() && !flow.has_stored_steps() {
+        return Err(ApiError::conflict(flow.flow_text().unwrap_or_default()));
+    }
+    let snapshot = app.handle().snapshot();
+    let outcome = |(id, step): (ObjectId, JobDraft)| {
+        let submitted = Submitted { id, state: JobState::Pending, ..submitted.clone() };
+        let (status, warning) = (status_of(&submitted), flows::warning(&step.spec, &snapshot.view));
+        let view = OutcomeView::Submitted(SubmittedView::new(submitted, step.retry_of, warning));
+        (step.retry_of, JobOutcome { status, job: Some(id), view })
+    };
+    let mut outcomes: BTreeMap<Option<ObjectId>, JobOutcome> = flow.steps().into_iter().map(outcome).collect();
+    Ok(order.iter().filter_map(|old| outcomes.remove(old)).collect())
+}
+
 async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     let draft = signed(app, draft)?;
     check_references(app, std::iter::once(&draft.spec)).await.into_iter().collect::<Result<(), ApiError>>()?;
-    let retry_of = draft.retry_of;
-    let warning = Shape::of(&draft.spec).no_fitting_node(&app.handle().snapshot().view);
+    check_steps(app, &draft.spec).await?;
+    let (retry_of, is_flow) = (draft.retry_of, !draft.spec.steps.is_empty() && draft.spec.schedule.is_none());
+    let warning = flows::warning(&draft.spec, &app.handle().snapshot().view);
     // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
-    let _turn = app.turn(Work::Submit).await;
+    let turn = app.turn(Work::Submit).await;
     let admitted = app.submit_slot()?;
     let outcome = app.in_time(app.handle().submit(vec![draft])).await?.pop();
-    let submitted = outcome.unwrap_or_else(|| Err(missing_answer()))?;
+    let mut submitted = outcome.unwrap_or_else(|| Err(missing_answer()))?;
     let (status, location) = (status_of(&submitted), location_of(submitted.id));
     // A submit that waited for unreachable replicas says nothing about the load of this node.
     if status != StatusCode::ACCEPTED {
         admitted.answered(Instant::now());
+    } else {
+        drop(admitted);
+    }
+    drop(turn);
+    // The flow is stored, whether or not this wait succeeds.
+    if is_flow && let Ok(flow) = flows::await_steps(app, submitted.id).await {
+        submitted.state = flow.state();
     }
     let mut response = (status, Json(SubmittedView::new(submitted, retry_of, warning))).into_response();
     if let Ok(location) = HeaderValue::from_str(&location) {
@@ -375,7 +434,10 @@ pub(super) async fn submit_drafts(
     let specs = read.iter().filter_map(|draft| draft.as_ref().ok()).map(|draft| &draft.spec);
     let mut checks = check_references(app, specs).await.into_iter();
     for draft in read {
-        let draft = draft.and_then(|draft| checks.next().unwrap_or(Ok(())).map(|()| draft));
+        let draft = match draft.and_then(|draft| checks.next().unwrap_or(Ok(())).map(|()| draft)) {
+            Ok(draft) if !draft.spec.steps.is_empty() => check_steps(app, &draft.spec).await.map(|()| draft),
+            draft => draft,
+        };
         retried.push(draft.as_ref().ok().and_then(|draft| draft.retry_of));
         refused.push(draft.map(|draft| drafts.push(draft)).err());
     }

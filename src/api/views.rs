@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
 
+use super::flows::StepView;
 use super::reason::{self, Names};
 use super::requester::Requester;
 use crate::model::array::TaskCounts;
@@ -133,6 +134,13 @@ pub(super) struct JobView {
     /// Number of the task in its array. For a run of a schedule, its planned time in seconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) number: Option<u32>,
+    /// ID of the flow, if this job is a step of it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub(super) flow: Option<ObjectId>,
+    /// The steps, if this job is a flow. Lists leave them out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) steps: Vec<StepView>,
     /// The attempts, oldest first.
     pub(super) attempts: Vec<AttemptView>,
     /// Number of older attempts that are left out.
@@ -251,7 +259,7 @@ impl ShortJobView {
             attempts: record.attempts.len(),
             attempt: latest.map(|attempt| attempt.claim.number),
             progress: ProgressView::of(record),
-            tasks: record.tasks.as_ref().map(|progress| progress.tasks),
+            tasks: tasks_of(record),
             tasks_per_job: record.spec().array.as_ref().and_then(|array| array.tasks_per_job),
             array: record.submission.task_of.map(|task| task.array),
             number: record.submission.task_of.map(|task| task.number),
@@ -262,6 +270,11 @@ impl ShortJobView {
             ended_at: record.ended_at(),
         }
     }
+}
+
+/// Returns the tasks of an array, or the runs of a schedule. A flow counts its steps only at its end, for its reason.
+fn tasks_of(record: &Job) -> Option<TaskCounts> {
+    record.tasks.as_ref().filter(|_| record.has_tasks()).map(|progress| progress.tasks)
 }
 
 /// Returns the start of the first attempt, or for an array the time of the first count. A schedule has no start of its
@@ -431,30 +444,42 @@ pub(super) struct SpecView {
     without_lines: bool,
 }
 
+/// Whether the spec has input that the sender of the request must not see.
+fn is_hidden(spec: &Spec) -> bool {
+    let has_input = spec.stdin.is_some()
+        || !spec.env.is_empty()
+        || !spec.submitter_env.is_empty()
+        || !spec.files_in.is_empty()
+        || spec.payload.is_some()
+        || spec.array.as_ref().is_some_and(|array| !array.lines.is_empty());
+    has_input && !Requester::current().sees_input_of(spec)
+}
+
+/// Replaces the input that the sender of the request must not see.
+fn hide_input(spec: &mut Spec) {
+    if !is_hidden(spec) {
+        return;
+    }
+    spec.env.values_mut().chain(spec.submitter_env.values_mut()).for_each(|value| *value = HIDDEN.to_owned());
+    spec.stdin = spec.stdin.take().map(|_| Stdin(HIDDEN.into()));
+    spec.payload = spec.payload.take().map(|_| HIDDEN.into());
+    for line in spec.array.iter_mut().flat_map(|array| &mut array.lines) {
+        *line = HIDDEN.into();
+    }
+    // A client that knows the id of a stored file can use the file in a job.
+    spec.files_in.values_mut().for_each(|file| file.id = ObjectId(0));
+}
+
 impl Serialize for SpecView {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let spec = &self.submission.spec;
-        let has_input = spec.stdin.is_some()
-            || !spec.env.is_empty()
-            || !spec.submitter_env.is_empty()
-            || !spec.files_in.is_empty()
-            || spec.payload.is_some()
-            || spec.array.as_ref().is_some_and(|array| !array.lines.is_empty());
-        let is_hidden = has_input && !Requester::current().sees_input_of(spec);
-        if !self.without_stdin && !self.without_lines && !is_hidden {
+        let has_hidden = is_hidden(spec) || spec.steps.iter().any(|step| is_hidden(&step.spec));
+        if !self.without_stdin && !self.without_lines && !has_hidden {
             return spec.serialize(serializer);
         }
         let mut spec = spec.clone();
-        if is_hidden {
-            spec.env.values_mut().chain(spec.submitter_env.values_mut()).for_each(|value| *value = HIDDEN.to_owned());
-            spec.stdin = spec.stdin.map(|_| Stdin(HIDDEN.into()));
-            spec.payload = spec.payload.map(|_| HIDDEN.into());
-            for line in spec.array.iter_mut().flat_map(|array| &mut array.lines) {
-                *line = HIDDEN.into();
-            }
-            // A client that knows the id of a stored file can use the file in a job.
-            spec.files_in.values_mut().for_each(|file| file.id = ObjectId(0));
-        }
+        hide_input(&mut spec);
+        spec.steps.iter_mut().for_each(|step| hide_input(&mut step.spec));
         if self.without_stdin {
             spec.stdin = None;
         }
@@ -471,6 +496,7 @@ impl JobView {
         let names = Names(&snapshot.view);
         let agree = answer.replicas.iter().filter(|(_, agrees)| *agrees).count();
         Self {
+            steps: StepView::all(&answer.record),
             as_of: Some(answer.as_of),
             answered_by: Some(AnswererView { node: answer.by, name: names.of(answer.by), owner: answer.by_owner }),
             replicas: Some(AgreementView { agree, of: answer.replicas.len() }),
@@ -505,10 +531,11 @@ impl JobView {
         let last_attempt =
             record.representative_attempt().filter(|attempt| ended && attempt.outcome.phase != Phase::Lost);
         let exit = ExitView::new(last_attempt.and_then(|attempt| attempt.outcome.exit));
-        let ended_by_limit =
-            state == JobState::Failed && record.stop.as_ref().is_some_and(|stop| stop.kind == StopKind::TimedOut);
+        let ended_by_limit = state == JobState::Failed
+            && !record.is_flow()
+            && record.stop.as_ref().is_some_and(|stop| stop.kind == StopKind::TimedOut);
         let (attempts, omitted) = attempts_of(record, names, most_attempts);
-        let tasks = record.tasks.as_ref().map(|progress| progress.tasks);
+        let tasks = tasks_of(record);
         let pending = pending_reason(record, names.0, now, None);
         Self {
             id: record.id,
@@ -541,6 +568,8 @@ impl JobView {
             result_attempt: record.result().map(|(attempt, _)| attempt.claim.number),
             next_runs: record.next_runs(now, SHOWN_RUNS),
             tasks,
+            flow: record.submission.flow,
+            steps: Vec::new(),
             array: record.submission.task_of.map(|task| task.array),
             number: record.submission.task_of.map(|task| task.number),
             attempts,

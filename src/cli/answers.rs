@@ -92,10 +92,23 @@ pub(crate) struct Job {
     /// The number of a task.
     #[serde(default)]
     pub(crate) number: Option<u32>,
+    /// The flow of a step.
+    #[serde(default)]
+    pub(crate) flow: Option<String>,
+    /// The steps of a flow.
+    #[serde(default)]
+    pub(crate) steps: Vec<Step>,
     #[serde(default)]
     pub(crate) attempts: Vec<Attempt>,
     #[serde(default)]
     pub(crate) replicas: Option<Replicas>,
+}
+
+/// A step of a flow.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Step {
+    pub(crate) name: String,
+    pub(crate) id: String,
 }
 
 /// The progress that a job reports.

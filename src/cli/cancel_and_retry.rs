@@ -53,6 +53,9 @@ pub(crate) struct CancelArgs {
     /// Take --name as the exact name: * and ? are no wildcards
     #[arg(long, requires = "name", conflicts_with = "jobs")]
     exact: bool,
+    /// Cancel the whole flow of each of these steps
+    #[arg(long, conflicts_with_all = ["state", "name"])]
+    flow: bool,
     /// Do not ask for confirmation with --state or --name
     #[arg(short, long)]
     yes: bool,
@@ -78,7 +81,8 @@ pub(crate) struct RetryArgs {
     /// Take --name as the exact name: * and ? are no wildcards
     #[arg(long, requires = "name", conflicts_with = "jobs")]
     exact: bool,
-    /// Retry the jobs that failed or were cancelled, of all that --after connects with these, and the jobs after them
+    /// Retry the jobs that failed or were cancelled, of all that a flow or --after connects with these, and the jobs
+    /// after them
     #[arg(long, conflicts_with_all = ["state", "name"])]
     flow: bool,
     #[command(flatten)]
@@ -103,7 +107,9 @@ enum EndedState {
 pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     let client = session.client()?;
     let mut ids = named(session, &session.with_whole_list(&args.jobs)?)?;
-    if ids.len() > args.jobs.len() {
+    if args.flow {
+        ids = flow_steps::flows_of(session, &client, &args.jobs).await?;
+    } else if ids.len() > args.jobs.len() {
         // The end of an array can start the next one of its list, so the later ones are cancelled first.
         for array in session.state.last_parts()?.iter().skip(1).rev() {
             match client.ask(&cancel_request(&array.id.to_string(), args.reason.as_deref())).await {
@@ -235,7 +241,12 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let client = session.client()?;
     let mut ids = named(session, &args.jobs)?;
     let is_selection = ids.is_empty();
-    if args.flow {
+    let is_flow = args.flow || matches!(ids.as_slice(), [id] if flow_steps::is_flow(&client, id).await);
+    let mut body = json!({});
+    if is_flow {
+        if flow_steps::knows_flows(&client).await? {
+            body["flow"] = true.into();
+        }
         ids = flow_steps::to_retry(session, &client, &ids).await?;
         if ids.is_empty() {
             note("no job of the flow has failed or was cancelled: nothing was submitted");
@@ -257,15 +268,16 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     }
     let mut code = exit::SUCCESS;
     let (mut newest, mut retried_before) = (None, 0);
-    if let ([id], false, false) = (ids.as_slice(), is_selection, args.flow) {
+    if let ([id], false, false) = (ids.as_slice(), is_selection, is_flow) {
         let request = Request::post(format!("/v1/jobs/{id}/retry"), RetrySafety::OnlyIfUnsent).with_random_key();
         let answer = client.ask(&request).await?;
         newest = print_retried(session, &answer.read()?, &answer.body)?;
     } else {
         // The node connects the new jobs of one request with each other.
-        let chunk = if args.flow { ids.len() } else { MAX_JOBS_PER_REQUEST };
+        let chunk = if is_flow { ids.len() } else { MAX_JOBS_PER_REQUEST };
         for ids in ids.chunks(chunk) {
-            let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&json!({"jobs": ids}));
+            body["jobs"] = ids.into();
+            let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body);
             let request = if is_selection { request.with_key(SELECTION_KEY) } else { request.with_random_key() };
             for raw in ask_for_many(&client, request).await? {
                 let submitted: Submitted = serde_json::from_value(raw.clone())?;
@@ -276,6 +288,11 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
                 }
             }
         }
+    }
+    if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
+        && let Ok(flow) = flow_steps::flow_of(session, &client, step).await
+    {
+        note(&format!("the new flow is {}", super::render::short_id(&flow)));
     }
     if retried_before > 0 {
         note(&format!(

@@ -1,7 +1,7 @@
-//! `flockwork submit -f FLOW.toml` submits a flow: jobs that start after each other.
+//! Reads the file of a flow: jobs that start after each other.
 //!
-//! The nodes know no flows. Each step becomes a job that waits for others, as with `--after`. The command submits the
-//! steps in an order in which each job exists before another one names it.
+//! If the nodes cannot take the flow as one job, this file submits the steps in an order in which each job exists before
+//! another one names it.
 
 mod inputs;
 mod shell_line;
@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use flockwork::model::dependency::Condition;
+use flockwork::model::flow;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -28,6 +29,7 @@ use inputs::{Inputs, Store};
 /// The steps of a flow in the order of their submit. No step depends on a later one.
 #[derive(Debug)]
 pub(super) struct Flow {
+    pub(super) name: Option<String>,
     steps: Vec<Step>,
 }
 
@@ -114,7 +116,7 @@ impl Flow {
             }
             steps.insert(name.clone(), Step { name, spec, inputs, written_command, after, files_from });
         }
-        in_order(steps).map(|steps| Self { steps }).map_err(wrong)
+        in_order(steps).map(|steps| Self { name: flow.name, steps }).map_err(wrong)
     }
 
     /// Stores the local files of all steps, whose paths begin at `directory`. Without a client, only computes their ids.
@@ -147,9 +149,26 @@ impl Flow {
         self.steps.iter().map(|step| step.spec_after(&names)).collect()
     }
 
+    /// Returns the steps for the spec of the flow.
+    pub(super) fn steps(&self) -> Result<Vec<flow::Step>, Failure> {
+        let step = |step: &Step| {
+            Ok(flow::Step {
+                name: step.name.clone(),
+                spec: serde_json::from_value(step.spec.clone())?,
+                after: step.after.iter().map(|after| format!("{}:{}", after.step, after.condition)).collect(),
+                files_from: step.files_from.iter().map(|name| (name.clone(), name.clone())).collect(),
+                retry_of: None,
+            })
+        };
+        self.steps.iter().map(step).collect()
+    }
+
     /// Submits all steps, and returns their ids with their names. If a step is refused, cancels those before it.
-    pub(super) async fn submit(&self, session: &Session, client: &Client) -> Result<Vec<(String, String)>, Failure> {
-        self.check_secrets(client).await?;
+    pub(super) async fn submit_in_layers(
+        &self,
+        session: &Session,
+        client: &Client,
+    ) -> Result<Vec<(String, String)>, Failure> {
         let mut ids: BTreeMap<&str, String> = BTreeMap::new();
         let mut rest = self.steps.as_slice();
         while !rest.is_empty() {
@@ -177,8 +196,8 @@ impl Flow {
         Ok(self.steps.iter().filter_map(|step| Some((step.name.clone(), ids.remove(&*step.name)?))).collect())
     }
 
-    /// Checks that the secrets of all steps exist. A node would refuse such a step only after the earlier ones began.
-    async fn check_secrets(&self, client: &Client) -> Result<(), Failure> {
+    /// Checks that the secrets of all steps exist.
+    pub(super) async fn check_secrets(&self, client: &Client) -> Result<(), Failure> {
         let mut used = self.steps.iter().flat_map(|step| step.secrets().map(move |secret| (step, secret))).peekable();
         if used.peek().is_none() {
             return Ok(());
@@ -228,15 +247,27 @@ fn in_order(mut steps: BTreeMap<String, Step>) -> Result<Vec<Step>, String> {
             ));
         }
     }
-    let (mut sorted, mut done) = (Vec::with_capacity(steps.len()), BTreeSet::new());
-    while !steps.is_empty() {
-        let is_ready = |step: &Step| step.after.iter().all(|after| done.contains(&after.step));
-        let ready: Vec<String> = steps.values().filter(|step| is_ready(step)).map(|step| step.name.clone()).collect();
-        if ready.is_empty() {
-            return Err(format!("the steps wait for each other: {}", cycle_in(&steps).join(" -> ")));
+    let mut unsorted: BTreeMap<String, usize> = BTreeMap::new();
+    let mut later: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for step in steps.values() {
+        unsorted.insert(step.name.clone(), step.after.len());
+        step.after.iter().for_each(|after| later.entry(after.step.clone()).or_default().push(step.name.clone()));
+    }
+    let mut ready: BTreeSet<String> =
+        unsorted.extract_if(.., |_, awaited| *awaited == 0).map(|(name, _)| name).collect();
+    let mut sorted = Vec::with_capacity(steps.len());
+    while !ready.is_empty() {
+        for name in std::mem::take(&mut ready) {
+            sorted.extend(steps.remove(&name));
+            for name in later.remove(&name).unwrap_or_default() {
+                if *unsorted.entry(name.clone()).and_modify(|awaited| *awaited -= 1).or_default() == 0 {
+                    ready.insert(name);
+                }
+            }
         }
-        sorted.extend(ready.iter().filter_map(|name| steps.remove(name)));
-        done.extend(ready);
+    }
+    if !steps.is_empty() {
+        return Err(format!("the steps wait for each other: {}", cycle_in(&steps).join(" -> ")));
     }
     Ok(sorted)
 }

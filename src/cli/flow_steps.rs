@@ -1,4 +1,4 @@
-//! Reads the jobs that `--after` connects, and decides which of them `retry --flow` runs again.
+//! Reads the steps of a flow and the jobs that `--after` connects, and decides which of them `retry --flow` runs again.
 //!
 //! A retried flow ends as a first run with the same outcomes would:
 //!
@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork::model::dependency::Condition;
+use flockwork::model::features::FLOWS_LEVEL;
 use flockwork::model::job::JobState;
 use serde_json::Value;
 
@@ -18,6 +19,7 @@ use super::answers::Job;
 use super::client::{Client, Request};
 use super::failure::{Failure, Kind};
 use super::jobs::for_each_job;
+use super::render::{note, short_id};
 
 /// Returns the jobs for which `job` waits, each with its condition.
 fn dependencies(job: &Job) -> impl Iterator<Item = (&str, Condition)> {
@@ -33,17 +35,61 @@ pub(super) fn is_skipped_within(job: &Job, judged: &BTreeSet<&str>) -> bool {
     job.skipped && dependencies(job).all(|(id, _)| judged.contains(id))
 }
 
+/// Whether all members can run a flow as one job. A member that is down may return with its old version.
+pub(super) async fn knows_flows(client: &Client) -> Result<bool, Failure> {
+    let listed: Value = client.read(&Request::get("/v1/nodes")).await?;
+    let mut members = listed["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] != "left");
+    Ok(members.all(|node| node["feature_level"].as_u64() >= Some(FLOWS_LEVEL.into())))
+}
+
+/// Returns the id of the flow that `text` names, or of which it names a step.
+pub(super) async fn flow_of(session: &Session, client: &Client, text: &str) -> Result<String, Failure> {
+    let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(text)?))).await?;
+    match job.flow {
+        Some(flow) => Ok(flow),
+        None if !job.steps.is_empty() => Ok(job.id),
+        None => Err(Failure::new(Kind::Refused, format!("job {} is no step of a flow", job.short_id()))
+            .with_hint("leave out --flow")),
+    }
+}
+
+/// Returns the flows of these steps, each once.
+pub(super) async fn flows_of(session: &Session, client: &Client, steps: &[String]) -> Result<Vec<String>, Failure> {
+    let mut flows = Vec::new();
+    for step in steps {
+        let flow = flow_of(session, client, step).await?;
+        flows.extend((!flows.contains(&flow)).then_some(flow));
+    }
+    Ok(flows)
+}
+
+/// Whether the job with this id is a flow. If no node can tell, the next request reports that.
+pub(super) async fn is_flow(client: &Client, id: &str) -> bool {
+    client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await.is_ok_and(|job| !job.steps.is_empty())
+}
+
 /// Returns the ids of the steps to run again, of the flows of these jobs.
 pub(super) async fn to_retry(session: &Session, client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
     let flow = read_connected(session, client, jobs).await?;
-    if let Some(job) = flow.values().find(|job| !job.state.is_terminal()) {
+    // The record of a flow ends a moment after its steps.
+    if let Some(job) = flow.values().find(|job| !job.state.is_terminal() && job.steps.is_empty()) {
         let message = format!("job {} of the flow is {}", job.short_id(), job.state.as_str());
         return Err(Failure::new(Kind::Refused, message).with_hint("wait until it ends, or cancel it first"));
+    }
+    for job in flow.values().filter(|job| job.skipped) {
+        if let Some((awaited, _)) =
+            dependencies(job).find(|(id, _)| flow.get(*id).is_some_and(|it| !it.steps.is_empty()))
+        {
+            let (job, awaited) = (job.short_id(), short_id(awaited));
+            note(&format!(
+                "{job} waits for the whole flow {awaited}: after the retry, `flockwork retry {job}` runs it"
+            ));
+        }
     }
     Ok(choose(&flow).into_iter().map(str::to_owned).collect())
 }
 
-/// Returns all jobs that `--after` and retries connect with these. Only the jobs of the same people count: anybody can
+/// Returns all jobs that flows, `--after` and retries connect with these. Only the jobs of the same people count: anybody can
 /// submit a job that connects two unrelated ones.
 async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> Result<BTreeMap<String, Job>, Failure> {
     let (mut next, mut submitters) = (Vec::new(), Vec::new());
@@ -74,7 +120,8 @@ async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> 
             continue;
         }
         next.extend(later.remove(&id).into_iter().flatten());
-        let job = match dependents.remove(&id) {
+        // A list has no ids of steps.
+        let job = match dependents.remove(&id).filter(|job| job.spec["steps"].is_null()) {
             Some(job) => job,
             None => match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
                 Ok(job) if is_of_submitters(&job) => job,
@@ -85,6 +132,7 @@ async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> 
             },
         };
         next.extend(earlier(&job));
+        next.extend(job.flow.iter().chain(job.steps.iter().map(|step| &step.id)).cloned());
         flow.insert(id, job);
     }
     Ok(flow)
@@ -94,7 +142,7 @@ async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> 
 fn choose(flow: &BTreeMap<String, Job>) -> BTreeSet<&str> {
     let replaced: BTreeSet<&str> = flow.values().filter_map(|job| job.retry_of.as_deref()).collect();
     let mut chosen = BTreeSet::new();
-    for job in in_order(flow).into_iter().filter(|job| !replaced.contains(&*job.id)) {
+    for job in in_order(flow).into_iter().filter(|job| !replaced.contains(&*job.id) && job.steps.is_empty()) {
         let can_hold = |(id, condition): (&str, Condition)| match (flow.get(id).map(|earlier| earlier.state), condition)
         {
             _ if chosen.contains(id) => true,

@@ -16,7 +16,7 @@ use super::Session;
 use super::answers::{Attempt, Job, JobsPage, ListedJob};
 use super::client::{Client, Request, RetrySafety, unexpected_answer};
 use super::failure::{Failure, Kind, Outcome, exit};
-use super::flow_steps::is_skipped_within;
+use super::flow_steps::{flow_of, flows_of, is_skipped_within};
 use super::json_array::JsonArrayOption;
 use super::json_tables;
 use super::list::{Entry, List, state_hash, watch};
@@ -43,9 +43,12 @@ const MAX_RESERVED_ENTRIES: usize = 1 << 18;
 /// `flockwork ps`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PsArgs {
-    /// List the tasks of this array: its id, the beginning of it, or `last`
+    /// List the tasks of this array, or the steps of this flow: its id, the beginning of it, or `last`
     #[arg(value_name = "ARRAY")]
     array: Option<String>,
+    /// Take ARRAY as a step, and list all steps of its flow
+    #[arg(long, requires = "array")]
+    flow: bool,
     /// List only jobs in this state
     #[arg(long, value_enum)]
     state: Option<StateName>,
@@ -114,6 +117,9 @@ pub(crate) struct WaitArgs {
     /// IDs of the jobs, their beginnings, or `last`
     #[arg(value_name = "ID", required = true)]
     jobs: Vec<String>,
+    /// Wait for the whole flow of each of these steps
+    #[arg(long)]
+    flow: bool,
     /// Stop waiting after this time, with exit code 124; the jobs continue
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     timeout: Option<Duration>,
@@ -123,7 +129,10 @@ pub(crate) struct WaitArgs {
 
 pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
     let client = session.client()?;
-    let array = args.array.as_ref().map(|array| session.name_in_path(array)).transpose()?;
+    let array = match &args.array {
+        Some(step) if args.flow => Some(flow_of(session, &client, step).await?),
+        array => array.as_ref().map(|array| session.name_in_path(array)).transpose()?,
+    };
     let form = if args.quiet { OutputForm::Id } else { session.printer.form };
     if args.watch {
         let client = client.persistent();
@@ -387,6 +396,7 @@ fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
         ("job", printable(&job.title()).into_owned()),
         ("state", state),
         ("reason", printable(job.reason.as_deref().unwrap_or_default()).into_owned()),
+        ("flow", job.flow.clone().unwrap_or_default()),
         ("retry of", job.retry_of.clone().unwrap_or_default()),
         ("next runs", job.next_runs.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
         ("submitted", time(job.submitted_at)),
@@ -477,6 +487,9 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     let mut ids = Vec::new();
     for text in &session.with_whole_list(&args.jobs)? {
         ids.push(session.resolve(&client, text).await?);
+    }
+    if args.flow {
+        ids = flows_of(session, &client, &ids).await?;
     }
     let jobs = wait_for(&client, &ids, args.timeout).await?;
     let unfinished = jobs.iter().filter(|(job, _)| !job.state.is_terminal()).count();

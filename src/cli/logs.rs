@@ -105,7 +105,8 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
         }
         let shown = match job.tasks {
             _ if job.spec["schedule"].is_object() => logs_of_runs(session, args, &client, &id).await?,
-            Some(_) => logs_of_tasks(session, args, &client, &id).await?,
+            _ if !job.steps.is_empty() => logs_of_steps(session, args, &client, &id, "").await?,
+            Some(_) => logs_of_tasks(session, args, &client, &id, "").await?,
             None => logs_of(session, args, &client, id, None).await?,
         };
         code = match shown {
@@ -121,11 +122,12 @@ pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, ar
     let (jobs, attempt, stream, tail, since) = (Vec::new(), None, None, None, None);
     let (follow, timestamps, tag, partial) = (true, false, true, true);
     let args = LogsArgs { jobs, follow, attempt, stream, tail, since, timestamps, tag, partial };
-    logs_of_tasks(session, &args, client, array).await.map(|_| ())
+    logs_of_tasks(session, &args, client, array, "").await.map(|_| ())
 }
 
-/// Shows the output of all tasks of an array, one after the other in the order of their numbers.
-async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, array: &str) -> Outcome {
+/// Shows the output of all tasks of an array, one after the other in the order of their numbers. Each tag begins with
+/// `outer`.
+async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, array: &str, outer: &str) -> Outcome {
     let mut code = exit::SUCCESS;
     let (mut cursor, mut shown): (Option<String>, _) = (None, BTreeSet::new());
     // The page with the last task that was created in its turn. A cancel creates tasks ahead of their turn.
@@ -147,7 +149,8 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
                 page_of_newest.clone_from(&cursor);
             }
             if shown.insert(task.number) {
-                let tag = args.tag.then(|| input.unwrap_or_else(|| task.number.unwrap_or_default().to_string()) + "\t");
+                let input = input.unwrap_or_else(|| task.number.unwrap_or_default().to_string());
+                let tag = args.tag.then(|| format!("{outer}{input}\t"));
                 code = match logs_of(session, args, client, task.id, tag).await? {
                     exit::SUCCESS => code,
                     incomplete => incomplete,
@@ -165,6 +168,25 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
     }
 }
 
+/// Shows the output of all steps of a flow, in their order. The tag of a step is `outer` and its name.
+async fn logs_of_steps(session: &Session, args: &LogsArgs, client: &Client, flow: &str, outer: &str) -> Outcome {
+    let read = async || client.read::<Job>(&Request::get(format!("/v1/jobs/{flow}"))).await;
+    // The steps of a pending flow do not exist yet.
+    while args.follow && read().await?.state == flockwork::model::job::JobState::Pending {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    let (mut code, mut steps) = (exit::SUCCESS, Vec::new());
+    for_each_job(client, Request::get("/v1/jobs").query("array", flow), |step: Job| steps.push(step)).await?;
+    for step in steps {
+        let tag = format!("{outer}{}\t", printable(&step.title()));
+        code = code.max(match step.spec["array"].is_object() {
+            true => logs_of_tasks(session, args, client, &step.id, &tag).await?,
+            false => logs_of(session, args, client, step.id, args.tag.then_some(tag)).await?,
+        });
+    }
+    Ok(code)
+}
+
 /// Shows the output of all runs of a schedule, the oldest first. The tag of a run is its planned time.
 async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, schedule: &str) -> Outcome {
     let (mut code, mut shown) = (exit::SUCCESS, BTreeSet::new());
@@ -176,7 +198,10 @@ async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, sched
         runs.sort();
         for (number, id) in runs.into_iter().filter(|(number, _)| shown.insert(*number)) {
             let tag = args.tag.then(|| format!("{}\t", Timestamp::from_secs(number.unwrap_or_default().into())));
-            code = code.max(logs_of(session, args, client, id, tag).await?);
+            code = code.max(match before.spec["steps"].is_array() {
+                true => logs_of_steps(session, args, client, &id, &tag.unwrap_or_default()).await?,
+                false => logs_of(session, args, client, id, tag).await?,
+            });
         }
         if before.state.is_terminal() || !args.follow {
             return Ok(code);

@@ -4,6 +4,7 @@
 //! before the first request. A submit whose answer was lost can therefore be sent again, even to another node, and
 //! creates one job. The key is part of the job's spec, so users see it there.
 
+mod flows;
 mod line_jobs;
 mod lines;
 mod long_lists;
@@ -12,7 +13,6 @@ mod task_dirs;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -33,7 +33,6 @@ use super::client::{Client, Request, RetrySafety, random_key};
 use super::failure::{Failure, Kind, Outcome, exit};
 use super::failures::Failures;
 use super::file_defaults::FileDefaults;
-use super::flow::Flow;
 use super::flow_steps::is_skipped_within;
 use super::job_options::{JobOptions, check};
 use super::jobs::{cancel_request, wait_once};
@@ -487,7 +486,8 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let args = &args;
     let ListSpecs { mut specs, condition } = match (&args.file, &args.arg_file, &args.array) {
         (Some(file), ..) => match spec_file::read(file)? {
-            SpecFile::Flow(flow) => return submit_flow(session, args, file, &flow).await,
+            SpecFile::Flow(flow) if schedule(args).is_none() => return flows::submit(session, args, file, &flow).await,
+            SpecFile::Flow(flow) => vec![flows::schedule_of(session, args, (file, &flow), replaced.as_mut()).await?].into(),
             SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs, replaced.as_mut())?.into(),
         },
         (None, Some(_), _) => specs_of_lines(session, args, lines).await?,
@@ -637,43 +637,6 @@ async fn report_many(
     };
     failures.explain(client, &selection).await;
     Ok(if succeeded + skipped < ids.len() { exit::FAILED } else { code })
-}
-
-/// Submits the steps of a flow, and prints the id and the name of each.
-async fn submit_flow(session: &Session, args: &SubmitArgs, file: &str, text: &str) -> Outcome {
-    let whole =
-        [("--cron", args.cron.is_some()), ("--every", args.every.is_some()), ("--replace", args.replace.is_some())];
-    if let Some((option, _)) = whole.iter().find(|(_, is_given)| *is_given) {
-        return Err(Failure::usage(format!(
-            "{option} cannot be used with a flow, because each step is a job of its own"
-        )));
-    }
-    let (name, defaults) = (text::name_of(file), file_defaults(args)?);
-    let mut flow = Flow::read(name, text, &defaults)?;
-    defaults.check_effect(name, &flow.specs())?;
-    // A pipe, such as that of `<(...)`, has no directory of its own.
-    let directory = Path::new(file).parent().filter(|_| Path::new(file).is_file()).unwrap_or(Path::new(""));
-    if args.dry_run {
-        flow.store_inputs(None, directory).await?;
-        return dry_run(session, &flow.specs());
-    }
-    let client = session.client()?.persistent();
-    flow.store_inputs(Some(&client), directory).await?;
-    flow.restore_earlier_specs(&client, &args.options).await?;
-    let steps = flow.submit(session, &client).await?;
-    let is_for_people = session.printer.is_for_people() && std::io::stdout().is_terminal();
-    for (name, id) in &steps {
-        if session.json_array.is_some() {
-            session.print_result(&serde_json::json!({"id": id, "step": name}))?;
-            continue;
-        }
-        session.printer.line(&if is_for_people { format!("{id}  {}", printable(name)) } else { id.clone() })?;
-    }
-    if !args.wait {
-        return Ok(exit::SUCCESS);
-    }
-    let ids: Vec<String> = steps.into_iter().map(|(_, id)| id).collect();
-    report_many(&client, args, &ids, ids.len(), None, exit::SUCCESS).await
 }
 
 /// Prints the specs that would be sent. Several specs are printed one per line.

@@ -20,6 +20,9 @@ pub const PROTECTED_ATTEMPTS_LEVEL: u16 = 2;
 /// The lowest feature level of nodes that answer requests about tasks which their array has not created.
 pub const UNCREATED_TASKS_LEVEL: u16 = 2;
 
+/// The lowest feature level of nodes that run [flows](super::flow), and keep the jobs that others need.
+pub const FLOWS_LEVEL: u16 = 2;
+
 /// A field of a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
 struct Feature {
@@ -47,6 +50,7 @@ const FEATURES: &[Feature] = &[
     Feature { level: 1, name: "schedule", is_used: |spec| spec.schedule.is_some(), leave_out: None },
     Feature { level: 1, name: "secrets", is_used: |spec| !spec.secrets.is_empty(), leave_out: None },
     Feature { level: 1, name: "serve", is_used: |spec| !spec.serve.is_empty(), leave_out: None },
+    Feature { level: FLOWS_LEVEL, name: "steps", is_used: |spec| !spec.steps.is_empty(), leave_out: None },
     Feature {
         level: 1,
         name: "user isolated",

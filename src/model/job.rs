@@ -6,7 +6,7 @@
 //! - Merging is commutative, associative and idempotent: every field merges by a maximum, a union or a vector clock. So
 //!   equal sets of writes give equal records (Shapiro et al., "A comprehensive study of Convergent and Commutative
 //!   Replicated Data Types", 2011).
-//! - The owner **seals** an ended record when no node can add anything. A sealed record never changes. In a merge it
+//! - The owner **seals** an ended record when no node can add anything. Only its expiry can change then. In a merge it
 //!   replaces an unsealed one, and of two sealed ones the higher seal counts.
 //! - The state of the job ([`Job::state`]) depends only on the merged record and on no clock. So equal records give
 //!   equal states on machines whose clocks differ.
@@ -51,6 +51,9 @@ pub struct Submission {
     /// The content, if this is the record of a stored file. Then there is no job, and nothing runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<Box<FileContent>>,
+    /// The flow that has submitted this job as one of its steps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow: Option<ObjectId>,
     /// The array to which this job belongs. Absent if it is no task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task_of: Option<TaskOf>,
@@ -73,13 +76,14 @@ impl Submission {
     /// Creates the submission of a job that retries no other job.
     pub fn new(spec: Spec, submitted_at: Timestamp, coordinator: NodeId, preference_list: Vec<NodeId>) -> Self {
         let (retry_of, file, task_of, unknown) = (None, None, None, UnknownFields::default());
-        Self { spec, submitted_at, coordinator, preference_list, retry_of, file, task_of, unknown }
+        Self { spec, submitted_at, coordinator, preference_list, retry_of, file, flow: None, task_of, unknown }
     }
 
     /// The name of a field that this version does not know, or whose value it does not know. If there is one, this node
     /// must not act on the job, because it cannot know what the user asked for.
     pub fn first_unknown(&self) -> Option<&str> {
-        self.unknown.names().chain(self.spec.unknown.names()).next()
+        let of_steps = self.spec.steps.iter().flat_map(|step| step.spec.unknown.names());
+        self.unknown.names().chain(self.spec.unknown.names()).chain(of_steps).next()
     }
 }
 
@@ -223,7 +227,7 @@ pub struct Job {
     /// The latest planned time of a schedule for which the owner has begun or skipped a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handled_until: Option<Timestamp>,
-    /// When a stored file expires. The owners of the jobs that need it postpone this time.
+    /// When a stored file expires, or a job at the earliest. The owners of the jobs that need it postpone this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<Timestamp>,
     /// How often a schedule was paused or resumed. It is paused if the number is odd.
@@ -232,7 +236,7 @@ pub struct Job {
     /// When all dependencies of the job were known to hold. Absent if the job has none, or still waits for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub released_at: Option<Timestamp>,
-    /// The latest count of an array's tasks.
+    /// The latest count of an array's tasks, or of a flow's steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tasks: Option<Box<Extended<ArrayProgress>>>,
     /// Fields that a newer version added.
@@ -374,6 +378,9 @@ impl Job {
         if self.has_tasks() {
             return self.state_of_array();
         }
+        if self.is_flow() {
+            return self.state_before_steps().unwrap_or_else(|| self.state_of_array());
+        }
         if self.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Succeeded) {
             return JobState::Succeeded;
         }
@@ -399,7 +406,8 @@ impl Job {
     /// The stored files to which the record refers.
     pub fn files(&self) -> impl Iterator<Item = FileRef> + '_ {
         let parts = self.submission.file.iter().flat_map(|content| content.parts());
-        let inputs = self.spec().files_in.values().copied();
+        let specs = std::iter::once(self.spec()).chain(self.spec().steps.iter().map(|step| &step.spec));
+        let inputs = specs.flat_map(|spec| spec.files_in.values().copied());
         parts.chain(inputs).chain(self.attempts.values().filter_map(|attempt| attempt.files))
     }
 
@@ -411,9 +419,9 @@ impl Job {
         }
     }
 
-    /// Keeps a stored file until this time. Has no effect if the file is already kept for longer.
+    /// Keeps a stored file, or a job that is not sealed, until this time. Has no effect if it is already kept for longer.
     pub fn keep_until(&mut self, dot: Dot, until: Timestamp) {
-        if self.is_file() && Some(until) > self.kept_until {
+        if !self.is_final() && Some(until) > self.kept_until {
             self.kept_until = Some(until);
             self.clock.apply(dot.into());
         }
@@ -427,7 +435,7 @@ impl Job {
 
     /// The tasks of an array or the runs of a schedule, as its owner last counted them. `None` before the first count.
     pub fn counts_text(&self) -> Option<String> {
-        let tasks = &self.tasks.as_ref()?.tasks;
+        let tasks = &self.tasks.as_ref().filter(|_| !self.is_flow())?.tasks;
         let spec = self.spec();
         Some(match spec.array.as_ref().map(|array| array.tasks_per_job()) {
             _ if spec.schedule.is_some() => tasks.text("runs"),
@@ -567,6 +575,13 @@ impl Job {
         if self.seal.is_none() && self.state().is_terminal() {
             self.seal = Some(Box::new(seal.into()));
             self.clock = Clock::new();
+        }
+    }
+
+    /// Replaces the seal by one that expires in a later hour. This is the only change of a sealed record.
+    pub fn postpone_expiry(&mut self, dot: Dot, expires_hour: u32) {
+        if let Some(seal) = self.seal.as_deref_mut().filter(|seal| seal.expires_hour < expires_hour) {
+            (seal.expires_hour, seal.dot) = (expires_hour, dot);
         }
     }
 
@@ -880,7 +895,8 @@ impl Job {
             return Err(InvalidField::new("seal", "must be absent unless the job has ended and the clock is empty"));
         }
         if let Some(progress) = &self.tasks
-            && (!self.has_tasks() || self.spec().array.is_some() && progress.tasks.total() as usize > MAX_TASKS)
+            && (!self.has_tasks() && !self.is_flow()
+                || self.spec().array.is_some() && progress.tasks.total() as usize > MAX_TASKS)
         {
             return Err(InvalidField::new(
                 "tasks",

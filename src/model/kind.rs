@@ -14,6 +14,8 @@ pub enum Kind {
     Job,
     /// A job whose owner creates a job for each task.
     Array,
+    /// A job whose owner submits a job for each step. The runs of a schedule with steps have this kind too.
+    Flow,
     /// Planned times at which the owner creates runs.
     Schedule,
     /// The limit and rate of a queue, or its pause.
@@ -26,18 +28,24 @@ impl Kind {
     /// Whether the record is work that ends by itself.
     pub fn is_work(self) -> bool {
         match self {
-            Self::Job | Self::Array => true,
+            Self::Job | Self::Array | Self::Flow => true,
             Self::Schedule | Self::QueueSetting | Self::File => false,
         }
     }
 
-    /// Whether lists and counts of jobs have the record. Queues and files have routes of their own.
+    /// Whether lists and counts of jobs have the record. Queues and files have routes of their own, and the steps of a flow
+    /// stand for it.
     pub fn is_listed(self) -> bool {
-        self.is_work() || self == Self::Schedule
+        matches!(self, Self::Job | Self::Array | Self::Schedule)
     }
 }
 
 impl Job {
+    /// Whether lists of jobs have the record. The runs of a schedule are listed whatever their kind.
+    pub fn is_listed(&self) -> bool {
+        self.kind().is_listed() || self.submission.task_of.is_some()
+    }
+
     /// The purpose of this record.
     pub fn kind(&self) -> Kind {
         let spec = self.spec();
@@ -45,6 +53,8 @@ impl Job {
             Kind::File
         } else if spec.schedule.is_some() {
             Kind::Schedule
+        } else if self.is_flow() {
+            Kind::Flow
         } else if self.has_tasks() {
             Kind::Array
         } else if spec.queue.as_ref().is_some_and(|queue| queue.for_all) {
@@ -76,6 +86,7 @@ mod tests {
         for (submission, kind) in [
             (of(json!({"queue": {"name": "db"}})), Kind::Job),
             (array(), Kind::Array),
+            (of(json!({"steps": [{"name": "a"}]})), Kind::Flow),
             (Submission { task_of: Some(TaskOf { array: ObjectId(2), number: 1 }), ..array() }, Kind::Job),
             (of(json!({"schedule": {"every": "1h"}})), Kind::Schedule),
             (of(json!({"queue": {"name": "db", "for_all": true}})), Kind::QueueSetting),

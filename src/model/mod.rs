@@ -12,6 +12,7 @@ mod deprecated;
 pub mod export;
 pub mod features;
 pub mod file;
+pub mod flow;
 pub mod gpu;
 pub mod id;
 pub mod invite;

@@ -68,12 +68,13 @@ impl Summary {
     pub fn of(record: &Job) -> Self {
         let flag_if = |holds: bool, bit: u8| if holds { bit } else { 0 };
         let has_overlaps = record.attempts.len() > 1 && !record.overlaps().is_empty();
+        let is_retried_step = record.submission.flow.is_some() && record.submission.retry_of.is_some();
         let flags = flag_if(record.names_blobs(), SummaryFlags::NAMES_BLOBS)
             | flag_if(record.unreported_attempts().next().is_some(), SummaryFlags::HAS_UNREPORTED_ATTEMPTS)
             | flag_if(has_overlaps, SummaryFlags::HAS_OVERLAPS)
             | flag_if(record.submission.task_of.is_some(), SummaryFlags::IS_TASK)
             | flag_if(record.spec().queue.is_some(), SummaryFlags::IS_IN_QUEUE)
-            | flag_if(!record.spec().after.is_empty(), SummaryFlags::IS_DEPENDENT)
+            | flag_if(!record.spec().after.is_empty() || is_retried_step, SummaryFlags::IS_DEPENDENT)
             | flag_if(record.is_file(), SummaryFlags::IS_FILE)
             | flag_if(record.files().next().is_some(), SummaryFlags::NAMES_FILES);
         let hour = record.expires_hour().map_or(NEVER, |hour| hour.min(NEVER - 1)).to_le_bytes();
@@ -135,7 +136,7 @@ impl Summary {
         self.has(SummaryFlags::IS_IN_QUEUE)
     }
 
-    /// Whether the job starts only after other jobs.
+    /// Whether the job starts only after other jobs, or retries a job as a step of a flow.
     pub fn is_dependent(&self) -> bool {
         self.has(SummaryFlags::IS_DEPENDENT)
     }

@@ -12,6 +12,7 @@ use super::array::{self, Array};
 use super::config::MIN_RETENTION;
 use super::dependency::{Dependency, MAX_DEPENDENCIES};
 use super::file::{FileRef, TOP, check_path};
+use super::flow::{self, Step};
 use super::gpu::{GpuShares, MAX_GPUS};
 use super::id::{KeyId, ObjectId};
 use super::ports::Ports;
@@ -426,6 +427,10 @@ pub struct Spec {
     /// The network services that the job offers while it runs. `GET /v1/services` lists them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub serve: Vec<Service>,
+    /// The steps of a flow, each after those for which it waits. The job then runs no command itself: each step becomes
+    /// a job of its own, and gets the variables in `env` too.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "flow::read_steps")]
+    pub steps: Vec<Step>,
     /// The name of the token with which the job was submitted. The node sets it. Absent if no token was needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub submitted_by: Option<String>,
@@ -502,6 +507,7 @@ impl Default for Spec {
             schedule: None,
             secrets: BTreeSet::new(),
             serve: Vec::new(),
+            steps: Vec::new(),
             submitted_by: None,
             submitter_env: BTreeMap::new(),
             token_id: None,
@@ -534,7 +540,22 @@ impl Spec {
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
         let cwd = self.cwd.clone().filter(|_| !self.cwd_optional);
-        Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() }
+        let mut spec =
+            Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() };
+        spec.steps.iter_mut().for_each(|step| step.spec = step.spec.without_submitter_context());
+        spec
+    }
+
+    /// Derives the id of the job from an idempotency key and this spec.
+    pub(crate) fn id_with_key(&self, key: &str) -> ObjectId {
+        let compared = self.without_submitter_context();
+        let canonical = rmp_serde::to_vec_named(&compared).expect("MessagePack can write every spec");
+        ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), blake3::hash(&canonical).as_bytes())
+    }
+
+    /// Moves an id to the partition of the job's queue, if it has one.
+    pub(crate) fn in_its_queue(&self, id: ObjectId) -> ObjectId {
+        self.queue.as_ref().map_or(id, |queue| id.in_queue(&queue.name))
     }
 
     /// The umask as a number. `None` if there is none, or if it is invalid.
@@ -548,6 +569,7 @@ impl Spec {
         let title = match (&self.name, &self.handler, &self.image) {
             (Some(name), _, _) => name.clone(),
             (None, Some(handler), _) => handler.clone(),
+            (None, None, None) if !self.steps.is_empty() => format!("flow of {} steps", self.steps.len()),
             (None, None, Some(image)) if self.command.is_empty() => image.clone(),
             (None, None, _) => self.command.join(" "),
         };
@@ -636,6 +658,9 @@ impl Spec {
             // A newer node has checked this spec, by rules that this version does not know. This node only stores the
             // job.
             return Ok(());
+        }
+        if !self.steps.is_empty() {
+            return flow::validate(self);
         }
         let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
         match self.driver {

@@ -5,7 +5,7 @@
 //!
 //! 1. **A struct is [`Extensible`], or closed for ever.** Later versions extend the struct around a closed one. Closed
 //!    are `Backoff`, `Progress`, `ResultRef`, `LogTail`, `LogTails`, `Usage`, `BlobRef`, `Dot`, `Actor`, `Array`,
-//!    `Queue`, `Schedule`, `Service`, `TaskOf` and `TaskCounts`.
+//!    `Queue`, `Schedule`, `Service`, `Step`, `TaskOf` and `TaskCounts`.
 //! 2. **Order.** The fields of version 0.1.0 come first, in the order of their declaration. All later fields follow in
 //!    the order of their names. So equal records have equal bytes, and equal versions, on all nodes. A test in this
 //!    file checks the order.
@@ -620,6 +620,7 @@ mod tests {
         check::<Actor>("n g");
         check::<Array>("range lines tasks_per_job");
         check::<Service>("name port check");
+        check::<crate::model::flow::Step>("name spec after files_from retry_of");
         check::<TaskOf>("array number");
         check::<TaskCounts>("pending running succeeded failed cancelled");
         check::<Phase>("claimed running lost returned failed stopped succeeded");

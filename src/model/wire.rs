@@ -34,7 +34,7 @@ pub const MAX_FETCH_JOBS: usize = 4_096;
 pub const MAX_FETCHED_RECORDS: usize = 256;
 /// Records in one [`Message::Check`] and its answer.
 pub const MAX_CHECK_RECORDS: usize = 2_048;
-/// Files in one [`Message::KeepFiles`].
+/// Files in one [`Message::KeepFiles`], and jobs in one [`Message::KeepJobs`].
 pub const MAX_KEPT_FILES: usize = 4_096;
 /// Jobs in one [`Request::Submit`] and its answer.
 pub const MAX_SUBMIT_JOBS: usize = 2_000;
@@ -466,6 +466,14 @@ pub enum Message {
         /// Whether the files are parts of other files. Otherwise jobs refer to them.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         are_parts: bool,
+    },
+    /// Asks the owner of these jobs to keep them, because a job that has not ended needs them.
+    KeepJobs {
+        /// The ids of the jobs.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        jobs: Vec<ObjectId>,
+        /// Whether their files are needed, or only their outcomes.
+        with_files: bool,
     },
     /// Asks whether the receiver can run a job. If so, the receiver reserves capacity for a short time.
     Offer {

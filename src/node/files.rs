@@ -292,6 +292,10 @@ impl ClusterFiles {
             // The owner has seen the end of the job, but this replica has not.
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
         }
+        if found.record.is_flow() {
+            let message = format!("job {job} is a flow, and only its steps have files");
+            return Err(RequestError::new(ErrorCode::Conflict, message));
+        }
         let (_turn, left) = if found.record.has_tasks() {
             (Some(inputs.uncounted_list.lock().await), self.left_by_array(&found.record).await?)
         } else {

@@ -38,6 +38,7 @@ use crate::model::spec::Spec;
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::MAX_SUBMIT_JOBS;
 
+use super::flows::FlowQuestion;
 use super::sabotage::{Bug, Sabotage};
 use super::sequence_numbers::SequenceNumbers;
 
@@ -54,6 +55,8 @@ pub enum Requester {
     EventFollower(NodeId),
     /// The owner of jobs that wait for this job. See [`Dependencies`](super::dependencies::Dependencies).
     Dependency(ObjectId),
+    /// The owner of this flow.
+    Flow(ObjectId, FlowQuestion),
 }
 
 /// How long a submit may take, including the time until enough copies exist.
@@ -193,6 +196,8 @@ impl ClientRequests {
         self.submitted_at.retain(|_, at| (now.wall..now.wall + SUBMIT_TIMEOUT).contains(at));
         let (mut jobs, mut outcomes) = (Vec::with_capacity(drafts.len()), Vec::with_capacity(drafts.len()));
         let mut accepted = Vec::with_capacity(drafts.len());
+        let flow = if let Requester::Flow(flow, _) = requester { Some(flow) } else { None };
+        let count = drafts.len();
         for (at, mut draft) in drafts.into_iter().enumerate() {
             let valid = draft.spec.validate().map_err(RequestError::from);
             match valid.and_then(|()| fit_to_members(&mut draft.spec, routing.view)) {
@@ -202,7 +207,9 @@ impl ClientRequests {
                 }
                 Err(error) => outcomes.push(SubmitOutcome::Refused(error)),
             }
-            jobs.push(self.new_job(now, draft, routing, rng));
+            // Lists are sorted by the time of the submit, and show the steps of a flow in their order.
+            let earlier = Duration::from_millis(flow.map_or(0, |_| (count - 1 - at) as u64));
+            jobs.push(self.new_job(now.wall - earlier, draft, flow, routing, rng));
         }
         let request = Request::Submit { jobs, accept_without_ownership: false };
         self.open(requester, now.moment + SUBMIT_TIMEOUT, request, Some(Response::Submitted(outcomes)));
@@ -453,19 +460,20 @@ impl ClientRequests {
     }
 
     /// Gives a job its ID and all other fields that never change.
-    fn new_job(&mut self, now: Now, draft: JobDraft, routing: Routing<'_>, rng: &mut impl Rng) -> JobToCreate {
+    fn new_job(
+        &mut self,
+        mut submitted_at: Timestamp,
+        draft: JobDraft,
+        flow: Option<ObjectId>,
+        routing: Routing<'_>,
+        rng: &mut impl Rng,
+    ) -> JobToCreate {
         let JobDraft { spec, retry_of } = draft;
-        let id = match &spec.key {
-            Some(key) if !self.sabotage.has(Bug::ForgetKeys) => {
-                let compared = spec.without_submitter_context();
-                let canonical = rmp_serde::to_vec_named(&compared).expect("MessagePack can write every spec");
-                ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), blake3::hash(&canonical).as_bytes())
-            }
+        let id = spec.in_its_queue(match &spec.key {
+            Some(key) if !self.sabotage.has(Bug::ForgetKeys) => spec.id_with_key(key),
             Some(_) | None => ObjectId(u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())),
-        };
-        let id = spec.queue.as_ref().map_or(id, |queue| id.in_queue(&queue.name));
+        });
         let preference_list = routing.placement.preference_list(routing.placement.partition_of(id)).to_vec();
-        let mut submitted_at = now.wall;
         if spec.key.is_some() {
             // The owner compares submit times to distinguish a repeated call from another submit of the same job.
             if let Some(latest) = self.submitted_at.get(&id) {
@@ -473,7 +481,8 @@ impl ClientRequests {
             }
             self.submitted_at.insert(id, submitted_at);
         }
-        let submission = Submission { retry_of, ..Submission::new(spec, submitted_at, routing.me, preference_list) };
+        let submission =
+            Submission { retry_of, flow, ..Submission::new(spec, submitted_at, routing.me, preference_list) };
         JobToCreate { id, submission: Arc::new(submission), blob: None, imported: None }
     }
 

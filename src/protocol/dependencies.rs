@@ -3,6 +3,8 @@
 //! The owner of the waiting job asks the owners of the other jobs, one job after the other. The answers are only in
 //! memory. If the owner fails, the next owner reads the dependencies in the record and asks again.
 //!
+//! A step first waits until its flow has stored all steps.
+//!
 //! All jobs that wait for the same job share one question. Its answer is a whole record, which can have a megabyte.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +33,9 @@ pub struct Dependencies {
 struct Question {
     /// The version of the job that its owner sent last.
     known: Option<Version>,
-    /// The jobs that wait for the answer, each with the position and the condition of its dependency.
-    waiting: BTreeMap<ObjectId, (usize, Condition)>,
+    /// The jobs that wait for the answer, each with the position and the condition of its dependency. A step has no
+    /// condition for its flow.
+    waiting: BTreeMap<ObjectId, (usize, Option<Condition>)>,
 }
 
 /// The next step for a job that waits.
@@ -42,6 +45,8 @@ pub enum DependencyStep {
     Start,
     /// The job can never start, for this reason.
     Skip(String),
+    /// The job must not start, because its flow was stopped.
+    CancelWithFlow(ObjectId),
     /// Send this request about this job.
     Ask(ObjectId, Request),
     /// The question about the next dependency is open already.
@@ -53,7 +58,7 @@ pub enum DependencyStep {
 pub enum QuestionOutcome {
     /// The job has changed, but has not ended. Send this request.
     AskAgain(Request),
-    /// The job has ended. These jobs waited, and have a next step now.
+    /// The job has ended, or has stored its steps. These jobs waited, and have a next step now.
     Ended(Vec<ObjectId>),
     /// The job could not be read. These jobs waited, and must ask again later.
     Unknown(Vec<ObjectId>),
@@ -63,13 +68,16 @@ impl Dependencies {
     /// Returns the next step for a job that waits.
     pub fn next_step(&mut self, record: &Job) -> DependencyStep {
         let position = *self.holding.entry(record.id).or_default();
-        let Some(next) = record.spec().after.get(position) else { return DependencyStep::Start };
+        let flow = record.submission.flow.map(|flow| (flow, None));
+        let mut awaited = flow.into_iter().chain(record.spec().after.iter().map(|it| (it.job, Some(it.condition))));
+        let Some((job, condition)) = awaited.nth(position) else { return DependencyStep::Start };
         if self.impossible.contains(&record.id) {
-            return DependencyStep::Skip(format!("it starts only if {} {}", next.job, next.verb()));
+            let Some(condition) = condition else { return DependencyStep::CancelWithFlow(job) };
+            return DependencyStep::Skip(format!("it starts only if {job} {}", Dependency { job, condition }.verb()));
         }
-        let is_open = self.questions.contains_key(&next.job);
-        self.questions.entry(next.job).or_default().waiting.insert(record.id, (position, next.condition));
-        if is_open { DependencyStep::Wait } else { DependencyStep::Ask(next.job, watch(next.job, None)) }
+        let is_open = self.questions.contains_key(&job);
+        self.questions.entry(job).or_default().waiting.insert(record.id, (position, condition));
+        if is_open { DependencyStep::Wait } else { DependencyStep::Ask(job, watch(job, None)) }
     }
 
     /// Handles the answer to the question about the job `awaited`.
@@ -77,28 +85,32 @@ impl Dependencies {
         let Question { known, mut waiting } = self.questions.remove(&awaited).unwrap_or_default();
         waiting.retain(|job, (position, _)| self.holding.get(job) == Some(position));
         let answer = if let Response::Job(answer) = response { answer.by_owner.then_some(answer) } else { None };
-        // An owner with too many open requests answers at once, with the known version.
-        if let Some(answer) = answer.filter(|answer| known != Some(answer.version) && !waiting.is_empty())
-            && !answer.record.state().is_terminal()
-        {
-            self.questions.insert(awaited, Question { known: Some(answer.version), waiting });
-            return QuestionOutcome::AskAgain(watch(awaited, Some(answer.version)));
-        }
         let is_deleted = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
-        let jobs = waiting.keys().copied().collect();
-        for (job, (position, condition)) in waiting {
+        let holds = |condition: Option<Condition>| match (answer.map(|answer| &answer.record), condition) {
+            (Some(record), Some(condition)) => Dependency { job: awaited, condition }.holds(record),
+            (Some(flow), None) if flow.stop.is_some() => Some(false),
+            (Some(flow), None) => flow.has_stored_steps().then_some(true),
             // Only jobs that have ended are deleted. How such a job ended is not known any more.
-            let if_deleted = is_deleted.then_some(condition == Condition::Ended);
-            let holds =
-                answer.map_or(if_deleted, |answer| Dependency { job: awaited, condition }.holds(&answer.record));
-            let Some(holds) = holds else { return QuestionOutcome::Unknown(jobs) };
-            if holds {
-                self.holding.insert(job, position + 1);
-            } else {
-                self.impossible.insert(job);
+            (None, condition) => is_deleted.then_some(condition == Some(Condition::Ended)),
+        };
+        let mut is_decided = false;
+        for (job, (position, condition)) in &waiting {
+            match holds(*condition) {
+                Some(true) => drop(self.holding.insert(*job, position + 1)),
+                Some(false) => drop(self.impossible.insert(*job)),
+                None => continue,
             }
+            is_decided = true;
         }
-        QuestionOutcome::Ended(jobs)
+        if is_decided || waiting.is_empty() {
+            return QuestionOutcome::Ended(waiting.into_keys().collect());
+        }
+        // An owner with too many open requests answers at once, with the known version.
+        let Some(answer) = answer.filter(|answer| known != Some(answer.version)) else {
+            return QuestionOutcome::Unknown(waiting.into_keys().collect());
+        };
+        self.questions.insert(awaited, Question { known: Some(answer.version), waiting });
+        QuestionOutcome::AskAgain(watch(awaited, Some(answer.version)))
     }
 
     /// Forgets a job that does not wait any more, or that another node owns now.

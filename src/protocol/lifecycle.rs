@@ -79,7 +79,7 @@ pub enum OwnerAction {
     AwaitJobs(Option<Moment>),
     /// Find an executor for the next attempt, which is due.
     Place,
-    /// Create, stop and count the tasks of this array or schedule. Decide again at this moment.
+    /// Create, stop and count the tasks of this array or schedule, or the steps of this flow. Decide again at this moment.
     RunTasks(Option<Moment>),
 }
 
@@ -140,6 +140,9 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
     }
     if state == JobState::Pending && waits_for_jobs(record) {
         return OwnerAction::AwaitJobs(limits.earliest_with(None));
+    }
+    if record.is_flow() {
+        return OwnerAction::RunTasks(None);
     }
     if record.has_tasks() {
         let due = due_at(record, context);
@@ -221,9 +224,11 @@ pub fn exclusive_start_allowed_at(record: &Job, context: &OwnerContext<'_>) -> O
     (record.spec().on_partition == OnPartition::Pause).then(|| context.undisputed_since + context.exclusive_start_delay)
 }
 
-/// Whether the job may not start yet, because it waits for other jobs to end.
+/// Whether the job may not start yet, because it waits for other jobs to end, or for its flow to store all steps.
 pub fn waits_for_jobs(record: &Job) -> bool {
-    !record.spec().after.is_empty() && record.released_at.is_none() && record.stop.is_none()
+    (!record.spec().after.is_empty() || record.submission.flow.is_some())
+        && record.released_at.is_none()
+        && record.stop.is_none()
 }
 
 /// Whether the job is exclusive and no majority of the members is in reach.

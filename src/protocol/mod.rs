@@ -20,6 +20,7 @@ pub mod effect;
 pub mod event_follower;
 pub mod event_log;
 pub mod failure_detector;
+pub mod flows;
 pub mod handoff;
 pub mod heavy_records;
 pub mod heavy_requests;

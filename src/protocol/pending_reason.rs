@@ -81,6 +81,10 @@ pub fn pending_reason(
             None => because(WaitingFor::Resources, format!("waits for its turn in array {}", task.array)),
         };
     }
+    let waits_for_steps = if waits_for_jobs(record) { record.spec().after.is_empty() } else { record.is_flow() };
+    if waits_for_steps {
+        return because(WaitingFor::Jobs, "waits until all steps of the flow are stored".to_owned());
+    }
     if waits_for_jobs(record) {
         let jobs: Vec<String> =
             record.spec().after.iter().map(|after| format!("{} {}", after.job, after.verb())).collect();

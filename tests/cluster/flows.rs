@@ -1,8 +1,10 @@
-//! Tests that a flow is checked before a step runs, and that its retry means the same as its first run.
+//! Tests that a flow is accepted whole, that commands and schedules treat it as one job, and that its retry
+//! means the same as its first run.
 
+use serde_json::json;
 use tempfile::TempDir;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, text};
 
 /// A flow in a directory of its own. In the text of its steps, `DIR` stands for that directory.
 struct Flow {
@@ -78,4 +80,104 @@ async fn flow_with_a_wrong_later_step_submits_nothing() {
         );
     }
     assert!(cluster.list(0, 10, "").await.is_empty());
+}
+
+/// Submits a flow, and returns its id and those of its steps.
+async fn submit(cluster: &Cluster, flow: &Flow, options: &[&str]) -> (String, Vec<String>) {
+    let printed = cluster.flockwork(&[0], &[&["submit", "-f", &flow.file], options].concat()).await.success();
+    let steps: Vec<String> = printed.lines().map(str::to_owned).collect();
+    (text(&cluster.job(0, &steps[0]).await["flow"]), steps)
+}
+
+#[tokio::test]
+async fn id_of_a_flow_lists_awaits_and_retries_all_its_steps() {
+    let cluster = Cluster::of(2).await;
+    let flow = Flow::new(
+        r#"
+        steps.a = { run = "echo a" }
+        steps.alone = { run = "echo alone; test -e DIR/fixed" }
+        steps.b = { run = "echo b{}", array = { range = "1-2" }, after = ["a"] }
+        "#,
+    );
+    let (id, steps) = submit(&cluster, &flow, &[]).await;
+    let run = async |arguments: &[&str]| cluster.flockwork(&[1], arguments).await;
+    let waited = run(&["wait", &id]).await;
+    assert!(waited.code == Some(1) && waited.out.contains("2 of 3 steps succeeded, 1 failed"), "{waited:?}");
+    assert_eq!(run(&["ps", "-q", &id]).await.success().lines().collect::<Vec<_>>(), steps);
+    assert_eq!(run(&["ps", "-q", "--flow", &steps[0], "--state", "failed"]).await.success().trim(), steps[1]);
+    assert_eq!(run(&["logs", "--tag", &id]).await.success(), "a\ta\nalone\talone\nb\t1\tb1\nb\t2\tb2\n");
+    assert_eq!(cluster.list(0, 10, "").await.len(), 3, "lists have only the steps");
+    assert!(run(&["fetch", &id]).await.err.contains("only its steps have files"));
+
+    std::fs::write(flow.dir.path().join("fixed"), "").unwrap();
+    let retried = run(&["retry", &id]).await.success();
+    assert_eq!(cluster.job(0, retried.trim()).await["retry_of"], steps[1]);
+    run(&["wait", "--flow", retried.trim()]).await.success();
+    assert_eq!(run(&["retry", &id]).await.success(), "", "no step is left to retry");
+}
+
+#[tokio::test]
+async fn cancel_of_a_flow_starts_no_later_step() {
+    let cluster = Cluster::of(1).await;
+    let flow = Flow::new(
+        r#"
+        steps.a = { run = "sleep 1000" }
+        steps.b = { run = "echo b >>DIR/trace", after = ["a:any"] }
+        steps.c = { run = "echo c >>DIR/trace", after = ["b:any"] }
+        "#,
+    );
+    let (id, steps) = submit(&cluster, &flow, &[]).await;
+    cluster.runs_on(0, &steps[0]).await;
+    cluster.flockwork(&[0], &["cancel", "--flow", &steps[2]]).await.success();
+    assert_eq!(cluster.ended(0, &id).await["state"], "cancelled");
+    assert_eq!(flow.read("trace"), "");
+}
+
+#[tokio::test]
+async fn step_that_a_node_refuses_lets_no_step_run() {
+    let cluster = Cluster::of(1).await;
+    cluster.submit(0, json!({"command": ["true"], "key": "taken"})).await;
+    let flow = Flow::new(
+        r#"
+        steps.a = { run = "echo a >>DIR/trace" }
+        steps.b = { run = "false", after = ["a"], key = "taken" }
+        "#,
+    );
+    let refused = cluster.flockwork(&[0], &["submit", "-f", &flow.file]).await;
+    assert!(refused.code != Some(0) && refused.err.contains("step b was refused"), "{refused:?}");
+    cluster.all_ended(0, &cluster.list(0, 10, "").await.into_keys().collect::<Vec<_>>()).await;
+    assert_eq!(flow.read("trace"), "");
+}
+
+#[tokio::test]
+async fn repeated_submit_with_a_key_runs_only_new_steps() {
+    let cluster = Cluster::of(1).await;
+    let flow = Flow::new("steps.a = { run = 'echo a >>DIR/trace' }\n");
+    let (_, first) = submit(&cluster, &flow, &["--key", "once", "--wait"]).await;
+    let longer =
+        flow.read("flow.toml") + &format!("steps.b = {{ run = 'echo b >>{}/trace' }}", flow.dir.path().display());
+    std::fs::write(&flow.file, longer).unwrap();
+    let (_, second) = submit(&cluster, &flow, &["--key", "once", "--wait"]).await;
+    assert_eq!((&first[0], flow.read("trace").as_str()), (&second[0], "a\nb\n"));
+}
+
+#[tokio::test]
+async fn scheduled_flow_runs_all_steps_with_their_files_each_time() {
+    let cluster = Cluster::of(1).await;
+    let flow = Flow::new(
+        r#"
+        steps.copy = { run = "cp input output", files_in = ["input"], files_out = ["output"] }
+        steps.show = { run = "cat copy/output; test -n \"$FLOCKWORK_PLANNED_AT\"", files_from = ["copy"] }
+        "#,
+    );
+    std::fs::write(flow.dir.path().join("input"), "data\n").unwrap();
+    let run = async |arguments: &[&str]| cluster.flockwork(&[0], arguments).await.success();
+    let schedule = run(&["submit", "-f", &flow.file, "--every", "2s", "--key", "nightly"]).await;
+    let schedule = schedule.trim();
+    cluster.job_where(0, schedule, |job| job["tasks"]["succeeded"].as_u64() >= Some(2)).await;
+    run(&["pause", schedule]).await;
+    assert!(run(&["logs", schedule]).await.starts_with("data\ndata\n"));
+    let replaced = run(&["submit", "-f", &flow.file, "--cron", "0 3 * * *", "--replace", schedule]).await;
+    assert_eq!(cluster.ended(0, schedule).await["state"], "cancelled");
+    assert_eq!(cluster.job(0, replaced.trim()).await["paused"], true);
 }

@@ -52,6 +52,7 @@ mod parallel;
 mod partitions;
 mod peer_input;
 mod queues;
+mod random_flows;
 mod recipes;
 mod reports;
 mod scheduling;

@@ -208,6 +208,24 @@ async fn people_can_change_only_their_own_jobs() {
 }
 
 #[tokio::test]
+async fn steps_of_a_flow_have_the_rights_of_its_submitter() {
+    let cluster = Cluster::of(1).await;
+    let (alice, bob) = (create_token(&cluster, "alice", "submit").await, create_token(&cluster, "bob", "submit").await);
+    let flow = |spec: Value| json!({"steps": [{"name": "a", "spec": spec}]});
+    let (status, refused) = submit_with(&cluster, &bob, flow(json!({"command": ["true"], "user": "root"}))).await;
+    assert_eq!((status, &refused["error"]["field"]), (403, &json!("steps.a.user")));
+    let spec = json!({"command": ["true"], "env": {"KEY": "geheim"}, "submitted_by": "bob", "delay": "1h"});
+    let id = text(&submit_with(&cluster, &alice, flow(spec)).await.1["id"]);
+    let of_bob = cluster.request(0, Method::GET, &format!("/v1/jobs/{id}")).bearer_auth(bob.to_header());
+    let (_, seen) = send_request(of_bob).await;
+    assert_eq!(seen["spec"]["steps"][0]["spec"]["env"]["KEY"], "(hidden)");
+    let step = cluster.job(0, &text(&seen["steps"][0]["id"])).await;
+    assert_eq!((&step["spec"]["submitted_by"], &step["spec"]["user"]), (&json!("alice"), &json!("isolated")));
+    cluster.flockwork(&[0], &["token", "revoke", "alice"]).await.success();
+    assert_eq!(cluster.ended(0, &id).await["state"], "cancelled");
+}
+
+#[tokio::test]
 async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
     if !rustix::process::geteuid().is_root() {
         skip("only root can run jobs as other OS users");

@@ -241,6 +241,7 @@ impl World {
             self.judge_results(&record);
             self.judge_reports(&record);
             self.judge_array(&record);
+            self.judge_flow(&record);
         }
         for (job, tracked) in self.clients.jobs.clone() {
             if !jobs.contains(&job) && self.may_have_expired(job) {
@@ -660,6 +661,12 @@ impl World {
             } else {
                 self.check("a final state never changes", is_same, text);
             }
+        }
+        let first = &self.seals[&record.id];
+        let unsealed = |record: &Job| Job { seal: None, ..record.clone() };
+        if record.expires_hour() > first.expires_hour() && unsealed(record) == unsealed(first) {
+            // Another job needs this one, so its expiry was postponed.
+            self.seals.insert(record.id, Arc::clone(record));
         }
     }
 

@@ -185,6 +185,9 @@ impl World {
     }
 
     fn random_draft(&mut self) -> JobDraft {
+        if self.rng.chance(2.0) {
+            return JobDraft { spec: self.random_flow(), retry_of: None };
+        }
         let ms = if self.rng.chance(10.0) { self.rng.number(2_000..15_000) } else { self.rng.number(10..1_500) };
         let failures = if self.rng.chance(25.0) { self.rng.number(1..4) as u32 } else { 0 };
         let mut spec = Spec { retries: self.rng.number(0..4) as u32, ..work(ms, failures) };

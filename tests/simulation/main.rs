@@ -11,6 +11,7 @@ mod disk;
 mod explore;
 mod files;
 mod fleet;
+mod flows;
 mod network;
 mod pods;
 mod queues;

@@ -468,6 +468,7 @@ pub fn describe(packet: &Packet) -> String {
         Message::Check { round, versions } => format!("check {}: {} records", numbered(*round), versions.len()),
         Message::Checked { round, same } => format!("checked {}: {} records", numbered(*round), same.len()),
         Message::KeepFiles { files, .. } => format!("keep {} files", files.len()),
+        Message::KeepJobs { jobs, .. } => format!("keep {} jobs", jobs.len()),
         Message::Offer { job, .. } => format!("offer of {}", short(job.0)),
         Message::OfferAnswer { job, accepted, .. } => format!("offer of {}: {accepted}", short(job.0)),
         Message::CancelOffer { job } => format!("cancel offer of {}", short(job.0)),

@@ -174,6 +174,7 @@ impl World {
         self.check_claim_is_safe(node, job, claim);
         self.check_not_sealed(node, job, claim, &submission);
         self.check_array_has_not_ended(node, &submission);
+        self.check_steps_are_stored(node, &submission);
         let first = self.ledger.submissions.entry(job).or_insert_with(|| Arc::clone(&submission));
         if *first != submission {
             self.ledger.submitted_twice.insert(job);

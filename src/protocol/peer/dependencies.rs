@@ -17,22 +17,31 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Peer {
     /// Asks whether the next dependency of the job has ended. Starts or skips the job when its dependencies are decided.
     pub(super) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
+        self.needed_jobs.handle_waiting(record.id);
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
                 self.write(now, record.id, |record, dot| record.release(dot, now.wall));
             }
             DependencyStep::Ask(job, request) => self.request(now.moment, Requester::Dependency(job), request, None),
             DependencyStep::Skip(reason) => self.stop_job(now, record.id, StopKind::Cancelled, reason, true),
+            DependencyStep::CancelWithFlow(flow) => {
+                self.stop_job(now, record.id, StopKind::Cancelled, format!("its flow {flow} was stopped"), false);
+            }
             DependencyStep::Wait => {}
         }
     }
 
-    /// Handles the answer about a job for which others wait.
-    pub(super) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
-        // A side without a majority may have no copy of a job that exists.
+    /// Returns the answer, unless it says that a job does not exist and this node's side of a network partition may only
+    /// lack a copy.
+    pub(super) fn doubting_absence<'a>(&self, response: &'a Response) -> &'a Response {
         let is_unknown = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
         let may_exist = self.absences.may_have_other_side() || self.hold_back.is_some();
-        let response = if is_unknown && may_exist { &Response::NotOwner } else { response };
+        if is_unknown && may_exist { &Response::NotOwner } else { response }
+    }
+
+    /// Handles the answer about a job for which others wait.
+    pub(super) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
+        let response = self.doubting_absence(response);
         let (jobs, review_at) = match self.dependencies.handle_response(awaited, response) {
             QuestionOutcome::AskAgain(request) => {
                 return self.request(now.moment, Requester::Dependency(awaited), request, None);

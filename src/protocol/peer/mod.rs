@@ -43,10 +43,12 @@ mod drain;
 mod early_claims;
 mod events;
 mod files;
+mod flows;
 mod full_disk;
 mod imports;
 mod losses;
 mod members;
+mod needed_jobs;
 mod newer_checkpoints;
 mod node_impact;
 mod placing;
@@ -81,6 +83,7 @@ use crate::model::wire::Message;
 
 use self::files::KeptFiles;
 use self::full_disk::{FullDisk, FullDiskStep};
+use self::needed_jobs::NeededJobs;
 use self::newer_checkpoints::NewerCheckpoint;
 use super::absences::Absences;
 use super::agreement::Agreement;
@@ -94,6 +97,7 @@ use super::early_claims::{EarlyClaims, TaskRates};
 use super::effect::Effect;
 use super::event_follower::EventFollower;
 use super::event_log::EventLog;
+use super::flows::Flows;
 use super::handoff::Handoff;
 use super::heavy_requests::HeavyRequests;
 use super::job_statistics::JobStatistics;
@@ -171,6 +175,7 @@ pub struct Peer {
     task_rates: TaskRates,
     early_claims: EarlyClaims,
     arrays: Arrays,
+    flows: Flows,
     /// By how many milliseconds the clock of this node is ahead of the median clock of the members.
     clock_lead_ms: i64,
     /// The revoked tokens whose jobs are cancelled.
@@ -190,6 +195,7 @@ pub struct Peer {
     previous_run: PreviousRunOutcomes,
     reported_outcomes: ReportedOutcomes,
     kept_files: KeptFiles,
+    needed_jobs: NeededJobs,
     /// Newer checkpoints of jobs, whose contents are being fetched.
     newer_checkpoints: BTreeMap<ObjectId, NewerCheckpoint>,
     /// The nodes whose push of a record was not acknowledged yet, because blobs are missing or this node would not keep
@@ -333,6 +339,8 @@ impl Peer {
             task_rates: TaskRates::default(),
             early_claims: EarlyClaims::default(),
             arrays: Arrays::default(),
+            flows: Flows::default(),
+            needed_jobs: NeededJobs::default(),
             clock_lead_ms: 0,
             revoked_tokens: BTreeSet::new(),
             client_requests: ClientRequests::new(me.generation, timing.resend_after, timing.acknowledge_within),
@@ -474,6 +482,7 @@ impl Peer {
             Message::Check { round, versions } => self.handle_check(from, round, &versions),
             Message::Checked { round, same } => self.handle_checked(now, from, round, &same),
             Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
+            Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
             Message::Offer { job, need, grow } => {
                 let has_capacity =
                     self.reservations.reserve(now.moment, job, &need) || self.sabotage.has(Bug::ExceedCapacity);
@@ -557,7 +566,8 @@ impl Peer {
                 let has_work = self.heavy_requests.end_step() | self.scheduler.end_step()
                     || !self.jobs_to_reconcile.is_empty()
                     || !self.fetches.is_empty()
-                    || self.kept_files.has_work();
+                    || self.kept_files.has_work()
+                    || self.needed_jobs.has_work();
                 self.continue_at = has_work.then_some(now.moment);
                 if self.leaving.is_some() {
                     self.storage_queue.end_delay();
@@ -638,6 +648,7 @@ impl Peer {
             self.ask_for_agreement(now);
             self.expire_objects(now);
             self.keep_needed_files(now);
+            self.name_needed_jobs(now);
             self.records.evict_idle();
         }
     }
@@ -683,7 +694,9 @@ impl Peer {
             progress = true;
             self.serve_now(now, caller, request);
         }
-        while self.work < MAX_WORK_PER_STEP / 2 && (self.continue_fetch(now.moment) || self.keep_next_file(now)) {
+        while self.work < MAX_WORK_PER_STEP / 2
+            && (self.continue_fetch(now.moment) || self.keep_next_file(now) || self.keep_next_job(now))
+        {
             progress = true;
         }
         while self.work < MAX_WORK_PER_STEP
@@ -714,6 +727,7 @@ impl Peer {
                 Requester::Client(request) => self.storage_queue.send(Effect::Reply { request, response }),
                 Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
                 Requester::Dependency(job) => self.handle_dependency(now, job, &response),
+                Requester::Flow(flow, question) => self.handle_flow_answer(now, flow, question, &response),
             }
         }
         progress | self.gossip(now)

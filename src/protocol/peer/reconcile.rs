@@ -160,8 +160,9 @@ impl Peer {
             && (!record.is_file() || self.may_drop_files(now.moment))
         {
             // The record has expired by this node's clock. The returned version lets the sender count this node as a
-            // replica that stored it.
-            if self.records.get(job).is_some() {
+            // replica that stored it. A copy whose expiry was postponed stays.
+            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(now.wall.hour());
+            if self.records.get(job).is_some_and(|held| !is_postponed(&held)) {
                 self.counters.expired += 1;
                 self.drop_record(job);
             }
@@ -277,6 +278,7 @@ impl Peer {
             OwnerAction::Nothing => {
                 self.pending_claims.remove(&job);
                 self.arrays.remove(job);
+                self.flows.remove(job);
                 self.task_rates.remove_array(job);
             }
             OwnerAction::Wait(at) => {
@@ -296,6 +298,9 @@ impl Peer {
             OwnerAction::RunTasks(review_at) => {
                 if record.spec().schedule.is_some() {
                     return self.run_schedule(now, &record);
+                }
+                if record.is_flow() {
+                    return self.run_flow(now, &record);
                 }
                 self.records.schedule_review(job, review_at);
                 self.arrays.update(now.moment, &record);
@@ -395,6 +400,7 @@ impl Peer {
     fn stop_deciding(&mut self, job: ObjectId) {
         self.unqueue(job);
         self.arrays.remove(job);
+        self.flows.remove(job);
         self.task_rates.remove_array(job);
         self.dependencies.remove(job);
         self.records.schedule_review(job, None);

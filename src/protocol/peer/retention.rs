@@ -18,7 +18,7 @@
 //!
 //! **Expiry.** A seal names the hour after which the record expires. Each node deletes the record by its own clock. A
 //! comparison ignores records that have expired by the clock of either node, so a clock difference does not bring them
-//! back.
+//! back. The expiry is postponed while other jobs need the record: see `needed_jobs`.
 //!
 //! **Absent nodes.** A node that was not asked, because it had left or was forgotten, may return with an older copy in
 //! which the job has yet to run. This node cannot tell such a copy from a job that the absent node acknowledged alone
@@ -190,13 +190,15 @@ impl Peer {
 
     fn seal(&mut self, now: Now, job: ObjectId) {
         self.agreement.forget(job);
-        let keep = self.records.get(job).and_then(|held| held.record().spec().ttl).unwrap_or(self.config.retention);
+        let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+        let keep = record.spec().ttl.unwrap_or(self.config.retention);
         let keep_also = if self.absent_node_may_hold(now, job) {
             self.config.cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
         } else {
             Duration::ZERO
         };
-        let expires_hour = (now.wall + keep.saturating_add(keep_also)).hour();
+        let expires_hour =
+            (now.wall + keep.saturating_add(keep_also)).max(record.kept_until.unwrap_or(now.wall)).hour();
         self.counters.sealed += 1;
         self.write(now, job, |record, dot| record.seal(Seal { expires_hour, dot, at: now.wall }));
     }

@@ -564,6 +564,9 @@ impl Peer {
         if let Some(reason) = wait_for_nodes(record, view, now, self.absences.down(), self.hold_back.as_ref()) {
             return reason;
         }
+        if let Some(reason) = record.flow_text() {
+            return reason;
+        }
         if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
             return reason.sentence;
         }

@@ -72,7 +72,7 @@ fn released_job_starts_although_the_other_one_has_expired() {
     let first = world.submit(0, Spec { ttl: Some(SECOND * 3_600), ..work(100, 0) });
     let nowhere = [("gpu".to_owned(), "yes".to_owned())].into();
     let second = world.submit(1, after(&[(first, Condition::Succeeded)], Spec { require: nowhere, ..work(100, 0) }));
-    world.run_for(SECOND * 3 * 3_600);
+    world.run_for(SECOND * 8 * 3_600);
     assert!(world.merged(first).is_none(), "it has expired");
     let owner = world.owner(second);
     world.kill(owner);
@@ -108,5 +108,19 @@ fn late_success_of_a_failed_job_starts_nothing() {
     world.wait_for(first, JobState::Succeeded);
     world.run_for(SECOND * 30);
     assert_eq!((world.state(second), world.pods(second)), (Some(JobState::Cancelled), 0));
+    world.assert_recovers();
+}
+
+#[test]
+fn job_that_succeeded_is_kept_as_long_as_another_one_waits() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let mut world = cluster(3);
+    let early = world.submit(0, Spec { ttl: Some(SECOND * 600), ..work(100, 0) });
+    let late = world.submit(0, Spec { delay: Some(HOUR * 8), ..work(100, 0) });
+    let both = world.submit(1, after(&[(late, Condition::Succeeded), (early, Condition::Succeeded)], work(100, 0)));
+    world.run_for(HOUR * 8);
+    world.wait_for(both, JobState::Succeeded);
+    let expires_hour = world.merged(early).unwrap().expires_hour().unwrap();
+    assert!(expires_hour <= (world.local_now(0).wall + HOUR * 6).hour(), "it expires soon after the wait");
     world.assert_recovers();
 }

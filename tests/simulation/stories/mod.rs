@@ -8,6 +8,7 @@ mod copies;
 mod deaths;
 mod dependencies;
 mod files;
+mod flows;
 mod jobs;
 mod members;
 mod on_partition;

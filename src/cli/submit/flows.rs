@@ -1,0 +1,161 @@
+//! `flockwork submit -f FLOW.toml` sends a flow as one job, or as a schedule whose runs are flows.
+//!
+//! Nodes of version 0.2.0 know no flows, and a spec has at most 1 MiB. In these cases the command submits the steps itself.
+
+use std::io::IsTerminal;
+use std::path::Path;
+
+use flockwork::model::flow::fits_one_flow;
+use flockwork::model::job::JobState;
+use flockwork::model::spec::Spec;
+use serde_json::Value;
+
+use super::{SubmitArgs, accepted, dry_run, file_defaults, report_many, schedule, submit_all, with_limits};
+use crate::cli::answers::Job;
+use crate::cli::client::{Client, Request, random_key};
+use crate::cli::failure::{Failure, Kind, Outcome, exit};
+use crate::cli::file_defaults::FileDefaults;
+use crate::cli::flow::Flow;
+use crate::cli::flow_steps::knows_flows;
+use crate::cli::job_options::check;
+use crate::cli::jobs::wait_once;
+use crate::cli::render::{note, printable, short_id};
+use crate::cli::replace::Replaced;
+use crate::cli::{Session, text};
+
+/// How often the command submits a flow whose steps are not stored yet. Each answer waits for them for a while.
+const MAX_SUBMITS: usize = 4;
+
+/// Reads a flow, and stores its local files. Without a client, only computes their ids.
+async fn read(client: Option<&Client>, file: &str, text: &str, defaults: &FileDefaults) -> Result<Flow, Failure> {
+    let name = text::name_of(file);
+    let mut flow = Flow::read(name, text, defaults)?;
+    defaults.check_effect(name, &flow.specs())?;
+    // A pipe, such as that of `<(...)`, has no directory of its own.
+    let directory = Path::new(file).parent().filter(|_| Path::new(file).is_file()).unwrap_or(Path::new(""));
+    flow.store_inputs(client, directory).await?;
+    Ok(flow)
+}
+
+/// Returns the spec of the flow as a whole. `options` is the spec that the options describe.
+fn whole(flow: &Flow, options: &Spec) -> Result<Spec, Failure> {
+    let name = options.name.clone().or_else(|| flow.name.clone());
+    Ok(Spec { name, ttl: options.ttl, durability: options.durability, steps: flow.steps()?, ..Spec::default() })
+}
+
+fn fits(spec: &Spec) -> bool {
+    // The names of the steps count too, in `after` and `files_from`.
+    fits_one_flow(spec.steps.iter().map(|step| &step.spec))
+        && serde_json::to_vec(spec).is_ok_and(|text| text.len() < flockwork::model::spec::MAX_SPEC_BYTES - (1 << 10))
+}
+
+/// Returns the spec of a schedule that runs the flow. `--key` and `--after` apply to the schedule, and not to its steps.
+pub(super) async fn schedule_of(
+    session: &Session,
+    args: &SubmitArgs,
+    (file, text): (&str, &str),
+    replaced: Option<&mut Replaced>,
+) -> Result<Value, Failure> {
+    let mut options = with_limits(args, args.options.spec(Vec::new())?);
+    if !options.files_from.is_empty() {
+        return Err(Failure::usage("--files-from is not allowed with a schedule, because the other job expires"));
+    }
+    let (key, after) = (options.key.take(), std::mem::take(&mut options.after));
+    let client = (!args.dry_run).then(|| session.client()).transpose()?;
+    let flow = read(client.as_ref(), file, text, &FileDefaults::new(&options, args.tasks_per_job)?).await?;
+    let mut spec = Spec { key, after, schedule: schedule(args).map(Box::new), ..whole(&flow, &options)? };
+    if spec.steps.is_empty() || !fits(&spec) {
+        let message = format!("{}: a scheduled flow has 1 to 2,000 steps, and at most 1 MiB", text::name_of(file));
+        return Err(Failure::usage(message).with_hint("give long lists to a step as a file, with files_in"));
+    }
+    if let Some(old) = replaced {
+        old.prepare(&mut spec);
+    }
+    check(&spec)?;
+    Ok(serde_json::to_value(&spec)?)
+}
+
+/// Submits a flow, and prints the id and the name of each step.
+pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, text: &str) -> Outcome {
+    if args.replace.is_some() {
+        return Err(Failure::usage("--replace can be used with a flow only together with --cron or --every"));
+    }
+    let defaults = file_defaults(args)?;
+    if args.dry_run {
+        return dry_run(session, &read(None, file, text, &defaults).await?.specs());
+    }
+    let client = session.client()?.persistent();
+    let mut flow = read(Some(&client), file, text, &defaults).await?;
+    flow.restore_earlier_specs(&client, &args.options).await?;
+    flow.check_secrets(&client).await?;
+    // `--key` applies to each step. So a repeated submit is a new flow, which finds the steps of the first one.
+    let spec = Spec { key: Some(random_key()), ..whole(&flow, &args.options.spec(Vec::new())?)? };
+    let obstacle = match knows_flows(&client).await? {
+        _ if spec.steps.is_empty() => Some("it has no steps"),
+        true => (!fits(&spec)).then_some("it has more than 2,000 steps or 1 MiB"),
+        false => Some("a node is too old"),
+    };
+    let (id, steps, code) = match obstacle {
+        None => submit_whole(session, &client, &spec).await?,
+        Some(obstacle) => {
+            note(&format!("the flow gets no id, and its steps are submitted one by one, because {obstacle}"));
+            (None, flow.submit_in_layers(session, &client).await?, exit::SUCCESS)
+        }
+    };
+    let is_for_people = session.printer.is_for_people() && std::io::stdout().is_terminal();
+    for (name, step) in &steps {
+        if session.json_array.is_some() {
+            session.print_result(&serde_json::json!({"id": step, "step": name, "flow": id}))?;
+            continue;
+        }
+        session.printer.line(&if is_for_people { format!("{step}  {}", printable(name)) } else { step.clone() })?;
+    }
+    if let Some(id) = id.as_deref().filter(|_| session.printer.is_for_people()) {
+        note(&format!("the flow is {}", short_id(id)));
+    }
+    if !args.wait {
+        return Ok(code);
+    }
+    let ids: Vec<String> = steps.into_iter().map(|(_, id)| id).collect();
+    let of_steps = report_many(&client, args, &ids, ids.len(), None, code).await?;
+    let Some(id) = id else { return Ok(of_steps) };
+    // Only the flow knows why a step was skipped that also waits for a job outside of it.
+    let (flow, _) = wait_once(&client, &id, None).await?;
+    Ok(if flow.state == JobState::Succeeded { code } else { exit::FAILED })
+}
+
+/// Submits the flow as one job. Returns its id, the name and the id of each step, and the exit code.
+async fn submit_whole(
+    session: &Session,
+    client: &Client,
+    spec: &Spec,
+) -> Result<(Option<String>, Vec<(String, String)>, u8), Failure> {
+    check(spec)?;
+    let mut submits = 0;
+    let (flow, code) = loop {
+        let outcomes = submit_all(session, client, vec![serde_json::to_value(spec)?], |_| Ok(())).await?;
+        let [outcome] = outcomes.as_slice() else {
+            return Err(Failure::internal("the node did not answer with exactly one job"));
+        };
+        let flow: Job = client.read(&Request::get(format!("/v1/jobs/{}", accepted(&outcome.answer)?))).await?;
+        submits += 1;
+        if flow.state != JobState::Pending || submits == MAX_SUBMITS {
+            if outcome.is_below_durability {
+                note(&outcome.durability());
+            }
+            break (flow, if outcome.is_below_durability { exit::LESS_DURABLE } else { exit::SUCCESS });
+        }
+    };
+    if flow.state == JobState::Pending {
+        let message = format!("flow {} is stored, but no node has answered for some of its steps", flow.short_id());
+        let hint = format!("it starts when they answer: `flockwork wait {}` waits for its end", flow.short_id());
+        return Err(Failure::new(Kind::Unreachable, message).with_hint(hint));
+    }
+    if flow.started_at.is_none() {
+        return Err(Failure::new(Kind::Refused, flow.reason.unwrap_or_default()));
+    }
+    if let Some(Err(error)) = flow.steps.last().map(|step| session.state.remember_last(&step.id)) {
+        note(&format!("cannot save the job's id for `last`: {error}"));
+    }
+    Ok((Some(flow.id), flow.steps.into_iter().map(|step| (step.name, step.id)).collect(), code))
+}
