@@ -15,13 +15,14 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 56] = [
+const CHECKERS: [(&str, f64); 58] = [
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
     ("a checkpoint is on disk before its attempt starts", 0.0),
     ("a copy is dropped only if enough others exist", 0.0),
     ("a fault of one machine costs no work on the others", 0.5),
     ("a final state never changes", 2.0),
+    ("a flow ends as its steps do", 5.0),
     ("a key conflicts only with another spec", 0.0),
     ("a node has exactly the blobs of its records", 0.0),
     ("a pod report is answered once", 0.0),
@@ -32,6 +33,7 @@ const CHECKERS: [(&str, f64); 56] = [
     ("a request is answered once", 0.0),
     ("a resumed node compares before it decides", 0.0),
     ("a seal loses nothing that a node knows", 2.0),
+    ("a step starts only when all steps are stored", 0.0),
     ("a stopped attempt does not start", 0.0),
     ("a submit is answered for every job in it", 0.0),
     ("a submit is stored or refused", 0.0),
