@@ -1,5 +1,6 @@
 //! Handles requests that export the unfinished work of the cluster, and import it.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use axum::body::{Body, Bytes};
@@ -118,7 +119,7 @@ pub(super) async fn import(State(app): State<App>, _: NoQuery, body: Body) -> Re
     Ok(bulk_response(outcomes.collect()))
 }
 
-/// Returns the answer about a job that the cluster has already. An array counts only with all its imported tasks.
+/// Returns the answer about a job that the cluster has already. An array or a flow counts only after its import.
 ///
 /// Only the owner can tell whether a task is stored: it also answers for tasks that their array has not created yet.
 async fn existing(app: App, id: ObjectId, is_task: bool) -> Result<Option<Submitted>, ApiError> {
@@ -174,14 +175,19 @@ impl Part {
 /// Checks that this cluster can run the job, and ties the job to its nodes and tokens.
 async fn adopt(app: &App, mut job: ExportedJob) -> Result<ExportedJob, ApiError> {
     job.validate()?;
-    let (spec, snapshot) = (job.record.spec(), app.handle().snapshot());
-    fit_to_members(&mut spec.clone(), &snapshot.view)?;
+    let (snapshot, mut tokens) = (app.handle().snapshot(), BTreeMap::new());
+    fit_to_members(&mut job.record.spec().clone(), &snapshot.view)?;
+    let specs: Vec<&Spec> = job.specs().collect();
     if !job.record.state().is_terminal() {
-        check_secrets(app, spec)?;
+        specs.iter().try_for_each(|spec| check_secrets(app, spec))?;
     }
-    let token_id = token_of(app, spec).await?;
+    for spec in specs {
+        if let Some(old) = spec.token_id.filter(|old| !tokens.contains_key(old)) {
+            tokens.insert(old, token_of(app, spec, old).await?);
+        }
+    }
     let replicas = snapshot.placement.preference_list(snapshot.placement.partition_of(job.record.id));
-    job.move_to(snapshot.node, replicas.to_vec(), token_id);
+    job.move_to(snapshot.node, replicas.to_vec(), &tokens);
     Ok(job)
 }
 
@@ -189,16 +195,13 @@ async fn adopt(app: &App, mut job: ExportedJob) -> Result<ExportedJob, ApiError>
 ///
 /// Nodes learn from the tokens which OS users run the jobs of others, and protect against these users. And `token revoke`
 /// finds the jobs of a person by their tokens.
-async fn token_of(app: &App, spec: &Spec) -> Result<Option<KeyId>, ApiError> {
-    let (Some(old), Some(name), Some(credentials)) = (spec.token_id, &spec.submitted_by, &app.config().credentials)
-    else {
-        return Ok(spec.token_id);
-    };
+async fn token_of(app: &App, spec: &Spec, old: KeyId) -> Result<KeyId, ApiError> {
+    let (Some(name), Some(credentials)) = (&spec.submitted_by, &app.config().credentials) else { return Ok(old) };
     let os_user = spec.user.clone().filter(|user| user != ISOLATED_USER);
     if let Some(known) = credentials.token_in_place_of(old, name, os_user.as_deref()) {
-        return Ok(Some(known));
+        return Ok(known);
     }
     let ends_at = time_of_cluster(clock::wall(), &app.handle().snapshot());
     let permission = Permission { name: name.clone(), role: Role::Submit, ends_at, os_user, token_id: None };
-    Ok(Some(app.in_time(app.handle().create_token(permission, Vec::new())).await?.id()))
+    Ok(app.in_time(app.handle().create_token(permission, Vec::new())).await?.id())
 }

@@ -43,7 +43,7 @@ enum Heading {
     QueueSetting,
     /// A job or task that has ended, and that unfinished work needs.
     Ended,
-    /// An unfinished task or run. It is a part of its array or schedule.
+    /// An unfinished task or run, which is a part of its array or schedule. Also a flow, for which its steps stand.
     Uncounted,
 }
 
@@ -52,6 +52,7 @@ impl Heading {
         match record.kind() {
             _ if record.state().is_terminal() => Self::Ended,
             _ if record.submission.task_of.is_some() => Self::Uncounted,
+            Kind::Flow => Self::Uncounted,
             Kind::Schedule => Self::Schedule,
             Kind::QueueSetting => Self::QueueSetting,
             Kind::Job | Kind::Array | Kind::File => Self::Job,

@@ -1,6 +1,6 @@
 //! Reads the unfinished work of a cluster for an export, with all that it needs to continue elsewhere.
 //!
-//! - The export has all unfinished records, the ended jobs for which they wait, and the tasks of these arrays.
+//! - The export has all unfinished records, the ended jobs and steps that they need, and the tasks of these arrays.
 //! - Each record comes with its blobs and its stored files. Only ids and a few pieces are in memory.
 //! - Data that cannot be read becomes an [`Entry::Gap`]. The client decides whether it keeps such an export.
 //! - The cluster continues meanwhile, so each record has the state of its own moment.
@@ -189,7 +189,9 @@ impl Export {
         while let Some((job, gap)) = read.next().await {
             let record = &job.record;
             if !record.state().is_terminal() {
-                self.needed.extend(record.spec().after.iter().map(|after| after.job));
+                let awaited = job.specs().flat_map(|spec| &spec.after).map(|after| after.job);
+                self.needed.extend(awaited.chain(record.submission.flow));
+                self.needed.extend(record.steps().into_iter().map(|(step, _)| step));
             }
             // The retry of an array has only some tasks. Later jobs get the files of the others from the array before it.
             self.needed.extend(record.submission.retry_of.filter(|_| record.kind() == Kind::Array));

@@ -153,7 +153,7 @@ pub fn wait_for_nodes(
 ) -> Option<String> {
     if record.awaits_imported_tasks() {
         return Some(
-            "waits for the import of its tasks: if `flockwork import` was interrupted, run it again".to_owned(),
+            "waits for the rest of its import: if `flockwork import` was interrupted, run it again".to_owned(),
         );
     }
     if let Some(hold) = hold_back.filter(|hold| hold.holds(now.moment, record, view)) {

@@ -270,3 +270,37 @@ async fn array_of_an_interrupted_import_waits_for_the_next_import() {
     assert_eq!(new.ended(0, &array).await["state"], "succeeded");
     assert_eq!(place.ledger(), ["1", "2"]);
 }
+
+#[tokio::test]
+async fn flows_continue_with_the_steps_that_had_not_ended() {
+    let (place, mut old) = (Place::new(), Cluster::of(1).await);
+    let (gate, ledger) = (place.path("gate"), place.path("ledger"));
+    let step = |script: &str| json!({"command": ["sh", "-c", script], "files_out": ["out"]});
+    let steps = json!([
+        {"name": "a", "spec": step(&format!("echo a >>{ledger}; echo data >out"))},
+        {"name": "b", "spec": step(&format!("until [ -e {gate} ]; do sleep 0.1; done; echo b >>{ledger}")), "after": ["a"]},
+        {"name": "c", "spec": step(&format!("cat a/out >>{ledger}")), "after": ["a", "b"], "files_from": {"a": "a"}},
+        {"name": "undo", "spec": step(&format!("echo undo >>{ledger}")), "after": ["b:failed"]},
+    ]);
+    let flow = old.submit(0, json!({"steps": steps})).await;
+    let schedule = old.submit(0, json!({"steps": steps, "schedule": {"every": "24h"}})).await;
+    let run = old.flockwork(&[0], &["trigger", &schedule]).await.success().trim().to_owned();
+    let last = place.submit(&old, &format!("--after {flow}"), "log last").await;
+    eventually("both flows run their second step", seconds(90), async || {
+        let ended = old.get(0, "/v1/jobs?state=succeeded").await.1;
+        if ended["jobs"].as_array().unwrap().len() == 2 { Ok(()) } else { Err(ended.to_string()) }
+    })
+    .await;
+    assert_eq!(place.summary(&old, "export").await["exported"], counts(7, 1, 0, 2));
+    old.kill(0).await;
+    drop(old);
+
+    let new = Cluster::of(2).await;
+    assert_eq!(place.summary(&new, "import").await["imported"], counts(7, 1, 0, 2));
+    assert_eq!(place.summary(&new, "import").await["imported"], counts(0, 0, 0, 0));
+    place.open_gate();
+    for job in new.all_ended(0, &[flow, run, last]).await {
+        assert_eq!(job["state"], "succeeded", "{job}");
+    }
+    assert_eq!(place.ledger(), ["a", "a", "b", "b", "data", "data", "last"]);
+}

@@ -159,7 +159,7 @@ impl Export {
                         job.validate()
                             .map_err(|invalid| Failure::usage(format!("{path}: job {}: {invalid}", record.id)))?;
                         if Heading::of(record) != Heading::Ended {
-                            self.secrets.extend(record.spec().secrets.iter().cloned());
+                            self.secrets.extend(job.specs().flat_map(|spec| spec.secrets.iter().cloned()));
                         }
                         self.jobs.push(Item::new(record, at));
                     }
@@ -255,16 +255,18 @@ async fn send_all(client: &Client, export: &Export, bar: &ProgressBar) -> Result
     }
     let (order, mut report) = (Order::of(&export.jobs), Report::default());
     for (stage, items) in &order.rounds {
-        let items: Vec<&Item> = items.iter().copied().filter(|item| report.admits(&order, item.id)).collect();
+        let items: Vec<&Item> = items.iter().copied().filter(|item| report.admits(&order, item)).collect();
         for items in requests(&items, |item| &item.at) {
-            let entries = items.iter().map(|item| export.entry(&item.at).map(|entry| at_stage(entry, *stage)));
+            let entries = items
+                .iter()
+                .map(|item| export.entry(&item.at).map(|entry| with_pause(entry, item.is_paused_in(*stage))));
             let answers = send(client, entries.collect::<Result<_, _>>()?).await.map_err(interrupted)?;
             if answers.len() != items.len() {
                 return Err(interrupted(Failure::internal("the node did not answer for each job")));
             }
             items.iter().zip(answers).for_each(|(item, answer)| report.add(&order, item, *stage, answer));
             bar.inc(
-                items.iter().filter(|_| *stage != Stage::PausedArray).map(|item| item.at.end - item.at.start).sum(),
+                items.iter().filter(|item| !item.is_paused_in(*stage)).map(|item| item.at.end - item.at.start).sum(),
             );
         }
     }
@@ -273,18 +275,27 @@ async fn send_all(client: &Client, export: &Export, bar: &ProgressBar) -> Result
 
 impl Report {
     /// Whether all that the job needs was imported. If not, its group counts as refused.
-    fn admits(&mut self, order: &Order<'_>, job: ObjectId) -> bool {
-        let group = order.group_of(job);
+    fn admits(&mut self, order: &Order<'_>, item: &Item) -> bool {
+        let group = order.group_of(item.id);
         if let Some(needed) = order.needs_of(group).find(|needed| self.refused.contains_key(needed)) {
-            self.refused.entry(group).or_insert_with(|| format!("it waits for {}", short_id(&needed.to_string())));
+            self.refuse(order, item, format!("it waits for {}", short_id(&needed.to_string())));
         }
-        !self.refused.contains_key(&group)
+        !self.refused.contains_key(&group) && !self.refused.contains_key(&item.id)
+    }
+
+    fn refuse(&mut self, order: &Order<'_>, item: &Item, why: String) {
+        self.refused.entry(order.group_of(item.id)).or_insert(why);
+        if let Some(flow) = item.flow {
+            self.refused
+                .entry(flow)
+                .or_insert_with(|| format!("its step {} is missing", short_id(&item.id.to_string())));
+        }
     }
 
     fn add(&mut self, order: &Order<'_>, item: &Item, stage: Stage, answer: JobAnswer) {
         match answer {
-            JobAnswer::Refused { error } => drop(self.refused.insert(order.group_of(item.id), error.message)),
-            JobAnswer::Stored { .. } if stage == Stage::PausedArray => {}
+            JobAnswer::Refused { error } => self.refuse(order, item, error.message),
+            JobAnswer::Stored { .. } if item.is_paused_in(stage) => {}
             JobAnswer::Stored { existed, receipt } => {
                 self.lacks_copies |= receipt.stored < receipt.wanted;
                 if existed { &mut self.existed } else { &mut self.created }.add(item.heading);
@@ -294,12 +305,9 @@ impl Report {
     }
 }
 
-fn at_stage(mut entry: Entry, stage: Stage) -> Entry {
+fn with_pause(mut entry: Entry, is_paused: bool) -> Entry {
     if let Entry::Job(job) = &mut entry {
-        match stage {
-            Stage::PausedArray => job.await_tasks(),
-            Stage::Task | Stage::Whole => job.release_tasks(),
-        }
+        if is_paused { job.await_tasks() } else { job.release_tasks() }
     }
     entry
 }

@@ -4,6 +4,7 @@
 //! - A job follows the jobs for which it waits. Its owner would take a missing job for an expired one.
 //! - An array or a schedule follows its tasks, so that its owner creates none of them again. An unfinished array also
 //!   precedes them, with a pause.
+//! - An unfinished flow precedes its steps with a pause, which ends in the last round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -22,15 +23,28 @@ pub(super) struct Item {
     pub(super) at: Range<u64>,
     pub(super) heading: Heading,
     kind: Kind,
-    /// The jobs for which it waits.
+    /// The flow of which it is a step.
+    pub(super) flow: Option<ObjectId>,
+    /// The jobs for which it waits, its flow included.
     after: Vec<ObjectId>,
 }
 
 impl Item {
     pub(super) fn new(record: &Job, at: Range<u64>) -> Self {
         let heading = Heading::of(record);
-        let after = record.spec().after.iter().filter(|_| heading != Heading::Ended).map(|after| after.job).collect();
-        Self { id: record.id, at, heading, kind: record.kind(), after }
+        let flow = record.submission.flow;
+        let after = record.spec().after.iter().map(|after| after.job).chain(flow);
+        let after = after.filter(|_| heading != Heading::Ended).collect();
+        Self { id: record.id, at, heading, kind: record.kind(), flow, after }
+    }
+
+    /// Whether the record arrives with a pause in this stage.
+    pub(super) fn is_paused_in(&self, stage: Stage) -> bool {
+        stage == Stage::PausedArray || self.is_unfinished(Kind::Flow) && stage != Stage::FlowResumed
+    }
+
+    fn is_unfinished(&self, kind: Kind) -> bool {
+        self.kind == kind && self.heading != Heading::Ended
     }
 }
 
@@ -40,6 +54,7 @@ pub(super) enum Stage {
     PausedArray,
     Task,
     Whole,
+    FlowResumed,
 }
 
 /// The order of an import. A *group* is a job with its tasks or runs, and has the id of that job.
@@ -70,7 +85,10 @@ impl<'a> Order<'a> {
             let group = order.group_of(item.id);
             let depth =
                 if item.kind == Kind::QueueSetting { 0 } else { depths.get(&group).copied().unwrap_or(usize::MAX) };
-            if item.kind == Kind::Array && item.heading != Heading::Ended {
+            if item.is_unfinished(Kind::Flow) {
+                rounds.entry((usize::MAX, Stage::FlowResumed)).or_default().push(item);
+            }
+            if item.is_unfinished(Kind::Array) {
                 rounds.entry((depth, Stage::PausedArray)).or_default().push(item);
             }
             rounds.entry((depth, if group == item.id { Stage::Whole } else { Stage::Task })).or_default().push(item);
@@ -120,8 +138,14 @@ mod tests {
     #[test]
     fn each_job_follows_all_that_it_needs() {
         let [last, array, first, setting, expired] = [1, 2, 3, 4, 5].map(|number| ObjectId(number << 120));
-        let item =
-            |id, kind, after: &[ObjectId]| Item { id, at: 0..0, heading: Heading::Job, kind, after: after.into() };
+        let item = |id, kind, after: &[ObjectId]| Item {
+            id,
+            at: 0..0,
+            heading: Heading::Job,
+            kind,
+            flow: None,
+            after: after.into(),
+        };
         let items = [
             // The task for which it waits does not exist yet.
             item(last, Kind::Job, &[first, array.of_task(9)]),

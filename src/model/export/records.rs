@@ -4,8 +4,9 @@
 //! - An attempt that ran during the export counts as returned: it uses neither a retry nor the limit of losses.
 //! - An unfinished array arrives twice. The first copy is paused, so its owner creates no task while the exported tasks
 //!   arrive. The second copy ends the pause. Tasks that arrive before their array would expire like orphans.
+//! - An unfinished flow arrives twice, too: its steps need its record, and it would take a missing step for an expired one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crdts::CmRDT;
@@ -17,7 +18,7 @@ use crate::model::id::{Dot, KeyId, NodeId};
 use crate::model::job::{Job, Submission};
 use crate::model::kind::Kind;
 use crate::model::report::LogTails;
-use crate::model::spec::InvalidField;
+use crate::model::spec::{InvalidField, Spec};
 
 /// The reason of an attempt whose end the export does not know.
 const INTERRUPTED: &str = "the job was imported, and this attempt had not ended at the export";
@@ -78,23 +79,32 @@ impl ExportedJob {
         self.record.validate()
     }
 
-    /// Turns this into the first copy of an unfinished array.
+    /// Turns this into the first copy of an unfinished array or flow.
     pub fn await_tasks(&mut self) {
         self.record.pauses = 1;
     }
 
-    /// Turns this into the last copy, if it is an array.
+    /// Turns this into the last copy, if it is an array or a flow.
     pub fn release_tasks(&mut self) {
-        if self.record.kind() == Kind::Array {
+        if matches!(self.record.kind(), Kind::Array | Kind::Flow) {
             self.record.pauses = 0;
         }
     }
 
-    /// Replaces all that ties the record to the nodes and tokens of the old cluster.
-    pub fn move_to(&mut self, coordinator: NodeId, preference_list: Vec<NodeId>, token_id: Option<KeyId>) {
+    /// The spec of the job, and those of its steps.
+    pub fn specs(&self) -> impl Iterator<Item = &Spec> {
+        let spec = self.record.spec();
+        std::iter::once(spec).chain(spec.steps.iter().map(|step| &step.spec))
+    }
+
+    /// Replaces all that ties the record to the old cluster. `tokens` has the new token for each old one.
+    pub fn move_to(&mut self, coordinator: NodeId, preference_list: Vec<NodeId>, tokens: &BTreeMap<KeyId, KeyId>) {
         let record = &mut self.record;
         let mut submission = Submission { coordinator, preference_list, ..Submission::clone(&record.submission) };
-        submission.spec.token_id = token_id;
+        let Spec { token_id, steps, .. } = &mut submission.spec;
+        for token in token_id.iter_mut().chain(steps.iter_mut().filter_map(|step| step.spec.token_id.as_mut())) {
+            *token = tokens.get(token).copied().unwrap_or(*token);
+        }
         record.submission = Arc::new(submission);
         let has_ended = record.state().is_terminal();
         // The old seal may have expired. The new owner seals the record again, and keeps it for a whole retention.
@@ -116,9 +126,9 @@ impl ExportedJob {
 }
 
 impl Job {
-    /// Whether this is an array whose exported tasks have not all arrived.
+    /// Whether this is an array or a flow whose exported tasks or steps have not all arrived.
     pub fn awaits_imported_tasks(&self) -> bool {
-        self.is_paused() && self.kind() == Kind::Array && self.stop.is_none()
+        self.is_paused() && matches!(self.kind(), Kind::Array | Kind::Flow) && self.stop.is_none()
     }
 }
 
@@ -128,7 +138,6 @@ mod tests {
     use crate::model::attempt::AttemptOutcome;
     use crate::model::id::{Actor, Generation, ObjectId};
     use crate::model::job::{JobState, Seal};
-    use crate::model::spec::Spec;
     use crate::model::time::Timestamp;
 
     const OLD: Actor = Actor { node: NodeId(1), generation: Generation(1) };
@@ -148,7 +157,7 @@ mod tests {
 
     fn moved(job: &Job) -> Job {
         let mut exported = ExportedJob::without_blobs(job);
-        exported.move_to(NodeId(2), vec![NodeId(2)], None);
+        exported.move_to(NodeId(2), vec![NodeId(2)], &BTreeMap::new());
         assert_eq!(exported.validate(), Ok(()));
         exported.record
     }
