@@ -487,7 +487,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let ListSpecs { mut specs, condition } = match (&args.file, &args.arg_file, &args.array) {
         (Some(file), ..) => match spec_file::read(file)? {
             SpecFile::Flow(flow) if schedule(args).is_none() => return flows::submit(session, args, file, &flow).await,
-            SpecFile::Flow(flow) => vec![flows::schedule_of(session, args, (file, &flow), replaced.as_mut()).await?].into(),
+            SpecFile::Flow(flow) => {
+                vec![flows::schedule_of(session, args, (file, &flow), replaced.as_mut()).await?].into()
+            }
             SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs, replaced.as_mut())?.into(),
         },
         (None, Some(_), _) => specs_of_lines(session, args, lines).await?,
