@@ -38,7 +38,7 @@ fn option_has_its_effect_or_is_refused_with_each_source() {
         ("--parallel=3", "/parallel", json!(3), "nyynnyny"),
         ("--halt=now,fail=2", "/halt", json!("now,fail=2"), "nyynnyny"),
         ("--tasks-per-job=2", "/array/tasks_per_job", json!(2), "nyynnyny"),
-        ("--cron=@daily", "/schedule/cron", json!("@daily"), "ynnnynnn"),
+        ("--cron=@daily", "/schedule/cron", json!("@daily"), "ynnnynyy"),
         ("--array=4-5", "/array/range", json!("4-5"), "ynnnnnnn"),
         ("--retries=4", "/retries", json!(4), "yyyyyyyy"),
         ("--queue=q", "/queue/name", json!("q"), "yyyyyyyy"),
