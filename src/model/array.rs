@@ -463,6 +463,14 @@ pub struct ArrayProgress {
     pub tasks: TaskCounts,
 }
 
+impl ArrayProgress {
+    /// Returns the count that follows `stored`, for a schedule or a flow.
+    pub(crate) fn following(stored: Option<Self>, at: Timestamp, tasks: TaskCounts) -> Self {
+        let revision = stored.map_or(1, |stored| stored.revision.saturating_add(1));
+        Self { revision, at, started_at: stored.map_or(at, |stored| stored.started_at), is_halted: false, tasks }
+    }
+}
+
 impl Extensible for ArrayProgress {
     const LAST_FIELD_OF_0_1: &'static str = "tasks";
 }

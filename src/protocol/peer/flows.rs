@@ -30,13 +30,7 @@ impl Peer {
             }
             FlowAction::Count(tasks) => {
                 let stored = record.tasks.as_ref().map(|stored| ***stored);
-                let progress = ArrayProgress {
-                    revision: stored.map_or(1, |stored| stored.revision.saturating_add(1)),
-                    at: now.wall,
-                    started_at: stored.map_or(now.wall, |stored| stored.started_at),
-                    is_halted: false,
-                    tasks,
-                };
+                let progress = ArrayProgress::following(stored, now.wall, tasks);
                 self.write(now, flow, |record, dot| record.count_tasks(dot, progress));
             }
             // This kind of request makes the flow fail. The steps that were stored see the request, and end.

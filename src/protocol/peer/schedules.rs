@@ -84,7 +84,7 @@ impl Peer {
             return refuse("is paused: resume it first");
         }
         if waits_for_jobs(record) {
-            return refuse("waits for the jobs in its field `after`");
+            return refuse("waits for other jobs, or for the runs of the schedule that it replaces");
         }
         // A run in the future would mark the planned times before it as handled.
         let time = Timestamp::from_secs(at.min(wall).to_secs().into());
@@ -208,13 +208,7 @@ impl Peer {
         if stored.is_some_and(|stored| stored.tasks == tasks) && handled_until <= record.handled_until {
             return;
         }
-        let progress = ArrayProgress {
-            revision: stored.map_or(1, |stored| stored.revision.saturating_add(1)),
-            at: now.wall,
-            started_at: stored.map_or(now.wall, |stored| stored.started_at),
-            is_halted: false,
-            tasks,
-        };
+        let progress = ArrayProgress::following(stored, now.wall, tasks);
         self.write(now, record.id, |record, dot| {
             record.count_tasks(dot, progress);
             record.handle_until(dot, handled_until);
