@@ -147,11 +147,20 @@ pub(super) async fn retry(
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
     let draft = with_new_dependencies(retry_draft(&app, prefix, |_| key).await?, &BTreeMap::new())?;
+    for source in &draft.spec.after {
+        if app.job(source.job.into()).await.is_ok_and(|found| source.holds(&found.record) == Some(false)) {
+            let (id, verb) = (source.job, source.verb());
+            return Err(ApiError::conflict(format!(
+                "the job needs the files of {id}, and starts only if that job {verb}"
+            ))
+            .with_hint(format!("`flockwork retry --flow {id}` runs both again")));
+        }
+    }
     submit_one(&app, draft).await
 }
 
 /// Replaces the jobs for which a repeated job waits by their own repetitions, if there are any. The others have ended, so
-/// only those whose files the job uses stay.
+/// only those whose files the job uses stay, with their conditions: the files of a failed job may be incomplete.
 ///
 /// # Errors
 /// The repetition of such a job was refused: its value in `new_ids` is `None`.
@@ -168,9 +177,7 @@ pub(super) fn with_new_dependencies(
                 sources.for_each(|source| *source = *job);
             }
             Some(None) => return Err(ApiError::conflict(format!("job {}, for which it waits, was refused", old.job))),
-            None if draft.spec.files_from.values().any(|source| *source == old.job) => {
-                after.push(Dependency { condition: Condition::Ended, ..old });
-            }
+            None if draft.spec.files_from.values().any(|source| *source == old.job) => after.push(old),
             None => {}
         }
     }
@@ -279,7 +286,14 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
             Ok(_) => Ok(()),
         }
     };
-    specs.map(|spec| spec.after.iter().enumerate().try_for_each(check)).collect()
+    let check_sources =
+        |spec: &Spec| match spec.files_from.values().find(|job| matches!(kinds.get(job), Some(Ok(Kind::Flow)))) {
+            Some(flow) => {
+                Err(ApiError::invalid("files_from", format!("{flow} is a flow, and only its steps have files")))
+            }
+            None => Ok(()),
+        };
+    specs.map(|spec| spec.after.iter().enumerate().try_for_each(check).and_then(|()| check_sources(spec))).collect()
 }
 
 /// Adds to a draft who submits it, and checks that its secrets exist.

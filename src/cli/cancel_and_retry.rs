@@ -249,7 +249,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         }
         ids = flow_steps::to_retry(session, &client, &ids).await?;
         if ids.is_empty() {
-            note("no job of the flow has failed or was cancelled: nothing was submitted");
+            note("no job of the flow or of its retries can run again now: nothing was submitted");
             return Ok(exit::SUCCESS);
         }
     }
@@ -292,7 +292,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
         && let Ok(flow) = flow_steps::flow_of(session, &client, step).await
     {
-        note(&format!("the new flow is {}", super::render::short_id(&flow)));
+        note(&format!("the new flow is {0}: `flockwork wait {0}` waits for it", super::render::short_id(&flow)));
     }
     if retried_before > 0 {
         note(&format!(

@@ -5,7 +5,9 @@
 //! - A step that failed or was cancelled runs again, and so does each step after it.
 //! - A step stays as it is if it waits for an outcome that no longer can come, such as the failure of a step that has
 //!   succeeded.
-//! - A step that was retried before is represented by its newest retry.
+//! - A step that was retried before is represented by its newest retry. The retry of a single step does not count, because
+//!   the later steps do not get its files.
+//! - A job that waits for a whole flow runs again only when that flow has succeeded, with its retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +70,7 @@ pub(super) async fn is_flow(client: &Client, id: &str) -> bool {
     client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await.is_ok_and(|job| !job.steps.is_empty())
 }
 
-/// Returns the ids of the steps to run again, of the flows of these jobs.
+/// Returns the ids of the steps to run again, of the flows of these jobs. Each follows those for which it waits.
 pub(super) async fn to_retry(session: &Session, client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
     let flow = read_connected(session, client, jobs).await?;
     // The record of a flow ends a moment after its steps.
@@ -76,15 +78,15 @@ pub(super) async fn to_retry(session: &Session, client: &Client, jobs: &[String]
         let message = format!("job {} of the flow is {}", job.short_id(), job.state.as_str());
         return Err(Failure::new(Kind::Refused, message).with_hint("wait until it ends, or cancel it first"));
     }
-    for job in flow.values().filter(|job| job.skipped) {
-        if let Some((awaited, _)) =
-            dependencies(job).find(|(id, _)| flow.get(*id).is_some_and(|it| !it.steps.is_empty()))
-        {
-            let (job, awaited) = (job.short_id(), short_id(awaited));
-            note(&format!(
-                "{job} waits for the whole flow {awaited}: after the retry, `flockwork retry {job}` runs it"
-            ));
-        }
+    let newest = newest_runs(&flow);
+    let mut left_out = BTreeMap::new();
+    for job in newest.values().filter(|job| job.state != JobState::Succeeded) {
+        let awaited = dependencies(job).filter(|(id, _)| has_flow_succeeded(&flow, &newest, id) == Some(false));
+        left_out.extend(awaited.filter(|(_, condition)| *condition == Condition::Succeeded).map(|(id, _)| (id, job)));
+    }
+    for (awaited, job) in left_out {
+        let (awaited, job) = (short_id(awaited), job.short_id());
+        note(&format!("jobs wait for the whole flow {awaited}: after its success, run `flockwork retry --flow {job}`"));
     }
     Ok(choose(&flow).into_iter().map(str::to_owned).collect())
 }
@@ -138,14 +140,41 @@ async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> 
     Ok(flow)
 }
 
-/// Returns the steps to run again, of a flow whose steps have all ended.
-fn choose(flow: &BTreeMap<String, Job>) -> BTreeSet<&str> {
-    let replaced: BTreeSet<&str> = flow.values().filter_map(|job| job.retry_of.as_deref()).collect();
-    let mut chosen = BTreeSet::new();
-    for job in in_order(flow).into_iter().filter(|job| !replaced.contains(&*job.id) && job.steps.is_empty()) {
+/// Returns the newest run of each job, by the ids of all its runs. Flows and retries of single steps are left out.
+fn newest_runs(flow: &BTreeMap<String, Job>) -> BTreeMap<&str, &Job> {
+    let retried = |job: &Job| flow.get(job.retry_of.as_deref()?);
+    let is_alone = |job: &Job| job.flow.is_none() && retried(job).is_some_and(|step| step.flow.is_some());
+    let jobs = || flow.values().filter(|job| job.steps.is_empty() && !is_alone(job));
+    let replaced: BTreeSet<&str> = jobs().filter_map(|job| job.retry_of.as_deref()).collect();
+    let mut newest = BTreeMap::new();
+    for job in jobs().filter(|job| !replaced.contains(&*job.id)) {
+        newest.extend(std::iter::successors(Some(job), |run| retried(run)).take(flow.len()).map(|run| (&*run.id, job)));
+    }
+    newest
+}
+
+/// Whether the flow `id` has succeeded, or the retries of its steps have. Returns `None` if `id` is no flow.
+fn has_flow_succeeded(flow: &BTreeMap<String, Job>, newest: &BTreeMap<&str, &Job>, id: &str) -> Option<bool> {
+    let whole = flow.get(id).filter(|job| !job.steps.is_empty())?;
+    let steps = || whole.steps.iter().filter_map(|step| Some((&step.id, newest.get(&*step.id)?)));
+    let is_repaired = || {
+        steps().any(|(first, run)| *first != run.id)
+            && steps().all(|(_, run)| run.state == JobState::Succeeded || run.skipped)
+    };
+    Some(whole.state == JobState::Succeeded || is_repaired())
+}
+
+/// Returns the steps to run again, of a flow whose steps have all ended. Each follows those for which it waits.
+fn choose(flow: &BTreeMap<String, Job>) -> Vec<&str> {
+    let newest = newest_runs(flow);
+    let has_succeeded: BTreeMap<&str, bool> =
+        flow.keys().filter_map(|id| Some((&**id, has_flow_succeeded(flow, &newest, id)?))).collect();
+    let (mut chosen, mut ordered) = (BTreeSet::new(), Vec::new());
+    for job in in_order(flow).into_iter().filter(|job| newest.get(&*job.id).is_some_and(|run| run.id == job.id)) {
         let can_hold = |(id, condition): (&str, Condition)| match (flow.get(id).map(|earlier| earlier.state), condition)
         {
             _ if chosen.contains(id) => true,
+            _ if has_succeeded.contains_key(id) => has_succeeded[id] && condition != Condition::Failed,
             (_, Condition::Ended) => true,
             (Some(state), Condition::Succeeded) => state == JobState::Succeeded,
             (Some(state), Condition::Failed) => state == JobState::Failed,
@@ -156,9 +185,10 @@ fn choose(flow: &BTreeMap<String, Job>) -> BTreeSet<&str> {
         let is_due = job.state != JobState::Succeeded || dependencies(job).any(|(id, _)| chosen.contains(id));
         if is_due && dependencies(job).all(can_hold) {
             chosen.insert(&*job.id);
+            ordered.push(&*job.id);
         }
     }
-    chosen
+    ordered
 }
 
 /// Returns the steps, each after those for which it waits.
@@ -214,7 +244,7 @@ mod tests {
             ("report", "succeeded", &["train:any"]),
             ("publish", "skipped", &["train", "report"]),
         ];
-        assert_eq!(retried(steps), ["alarm", "publish", "report", "train"]);
+        assert_eq!(retried(steps), ["train", "report", "publish", "alarm"]);
     }
 
     #[test]

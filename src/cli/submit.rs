@@ -584,7 +584,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         [] => Ok(code),
         arrays if is_array => report_arrays(&client, arrays, code).await,
         [id] if is_single => Ok(report_end(&wait_once(&client, id, None).await?.0)),
-        _ => report_many(&client, args, &ids, outcomes.len(), events.as_mut(), code).await,
+        _ => report_many(&client, selection_by_name(args), &ids, outcomes.len(), events.as_mut(), code).await,
     }
 }
 
@@ -606,11 +606,16 @@ async fn report_arrays(client: &Client, arrays: &[String], code: u8) -> Outcome 
     Ok(first_failure.unwrap_or(code))
 }
 
-/// Waits until many jobs have ended, and reports how. `submitted` is their number, with those that were refused, and
-/// `code` the exit code if all of them succeed.
+/// Returns the option of `ps` that selects the submitted jobs, if they have a name.
+fn selection_by_name(args: &SubmitArgs) -> Option<String> {
+    args.options.name.as_ref().map(|name| format!("--name {}", quoted(&fill_text(name, "*", "*"))))
+}
+
+/// Waits until many jobs have ended, and reports how. `selection` selects them in `ps`. `submitted` is their number, with
+/// those that were refused, and `code` the exit code if all of them succeed.
 async fn report_many(
     client: &Client,
-    args: &SubmitArgs,
+    selection: Option<String>,
     ids: &[String],
     submitted: usize,
     events: Option<&mut EndedJobs<'_>>,
@@ -633,10 +638,7 @@ async fn report_many(
         }
     }
     note(&counted);
-    let selection = match &args.options.name {
-        Some(name) => format!("--name {}", quoted(&fill_text(name, "*", "*"))),
-        None => format!("-n {}", failures.count),
-    };
+    let selection = selection.unwrap_or_else(|| format!("-n {}", failures.count));
     failures.explain(client, &selection).await;
     Ok(if succeeded + skipped < ids.len() { exit::FAILED } else { code })
 }

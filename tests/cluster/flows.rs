@@ -181,3 +181,48 @@ async fn scheduled_flow_runs_all_steps_with_their_files_each_time() {
     assert_eq!(cluster.ended(0, schedule).await["state"], "cancelled");
     assert_eq!(cluster.job(0, replaced.trim()).await["paused"], true);
 }
+
+#[tokio::test]
+async fn flow_after_another_flow_runs_in_order_when_both_are_retried() {
+    let cluster = Cluster::of(1).await;
+    let first = Flow::new("steps.a = { run = 'test -e DIR/fixed' }");
+    let second = Flow::new(
+        r#"
+        steps.make = { run = "echo data >out", files_out = ["out"] }
+        steps.use = { run = "cat make/out >DIR/seen", files_from = ["make"] }
+        "#,
+    );
+    let run = async |arguments: &[&str]| cluster.flockwork(&[0], arguments).await;
+    let (earlier, _) = submit(&cluster, &first, &[]).await;
+    let (later, _) = submit(&cluster, &second, &["--after", &earlier]).await;
+    assert_eq!(run(&["wait", &later]).await.code, Some(1));
+    let refused = run(&["submit", "--files-from", &format!("all={earlier}"), "--", "true"]).await;
+    assert!(refused.err.contains("only its steps have files"), "{refused:?}");
+
+    std::fs::write(first.dir.path().join("fixed"), "").unwrap();
+    let retried = run(&["retry", &earlier]).await;
+    assert!(retried.out.lines().count() == 1 && retried.err.contains("retry --flow"), "{retried:?}");
+    run(&["wait", "--flow", retried.out.trim()]).await.success();
+    let retried = run(&["retry", &later]).await.success();
+    run(&["wait", retried.lines().last().unwrap()]).await.success();
+    assert_eq!(second.read("seen"), "data\n");
+}
+
+#[tokio::test]
+async fn skipped_step_never_gets_the_files_of_the_step_that_failed() {
+    let cluster = Cluster::of(1).await;
+    let flow = Flow::new(
+        r#"
+        steps.a = { run = "echo bad >out; test -e DIR/fixed && echo good >out", files_out = ["out"] }
+        steps.b = { run = "cat a/out >>DIR/seen", files_from = ["a"] }
+        "#,
+    );
+    let run = async |arguments: &[&str]| cluster.flockwork(&[0], arguments).await;
+    let (id, steps) = submit(&cluster, &flow, &[]).await;
+    cluster.ended(0, &id).await;
+    let refused = run(&["retry", &steps[1]]).await;
+    assert!(refused.code == Some(4) && refused.err.contains("retry --flow"), "{refused:?}");
+    let selected = run(&["retry", "--state", "cancelled"]).await.success();
+    assert_eq!(cluster.ended(0, selected.trim()).await["skipped"], true);
+    assert_eq!((flow.retry_with(&cluster, &id, "fixed").await, flow.read("seen").as_str()), (Some(0), "good\n"));
+}

@@ -111,13 +111,15 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         session.printer.line(&if is_for_people { format!("{step}  {}", printable(name)) } else { step.clone() })?;
     }
     if let Some(id) = id.as_deref().filter(|_| session.printer.is_for_people()) {
-        note(&format!("the flow is {}", short_id(id)));
+        let id = short_id(id);
+        let hint = if args.wait { String::new() } else { format!(": `flockwork wait {id}` waits for it") };
+        note(&format!("the flow is {id}{hint}"));
     }
     if !args.wait {
         return Ok(code);
     }
     let ids: Vec<String> = steps.into_iter().map(|(_, id)| id).collect();
-    let of_steps = report_many(&client, args, &ids, ids.len(), None, code).await?;
+    let of_steps = report_many(&client, id.as_deref().map(short_id), &ids, ids.len(), None, code).await?;
     let Some(id) = id else { return Ok(of_steps) };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.
     let (flow, _) = wait_once(&client, &id, None).await?;
