@@ -792,7 +792,9 @@ async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
     let roster = cluster.node(0).data_dir().join("roster");
     let (before, obstacle) =
         (std::fs::read(&roster).unwrap(), roster.with_extension(format!("{}.new", cluster.pid(0))));
-    std::fs::create_dir(&obstacle).unwrap();
+    // The node may write the roster once more at this moment, under the name of the obstacle.
+    let block = async || std::fs::create_dir(&obstacle).map_err(|error| error.to_string());
+    eventually("the name is free", seconds(20), block).await;
     assert_eq!(send_request(cluster.request(0, Method::DELETE, "/v1/tokens/eve")).await.0, 507);
     std::fs::remove_dir(&obstacle).unwrap();
     eventually("the roster is written", seconds(20), async || {
