@@ -22,7 +22,7 @@ use flockwork::model::spec::OnPartition;
 use flockwork::protocol::effect::Commit;
 use flockwork::protocol::lifecycle::must_wait_for_majority;
 use flockwork::protocol::peer::Peer;
-use flockwork::protocol::pending_reason::{WaitingFor, pending_reason};
+use flockwork::protocol::pending_reason::{WaitingFor, pending_reason, wait_for_nodes};
 
 use crate::case_counts::CaseCounts;
 use crate::network::short;
@@ -115,11 +115,29 @@ impl World {
             // Nodes do not learn at once that a fault has ended.
             self.run_for(Duration::from_secs(1));
             self.check_free_capacity_is_used(&mut waited_seconds);
+            if self.now + RECOVERY_TIMEOUT / 2 >= until {
+                self.start_awaited_nodes();
+            }
             if self.now >= until || self.is_at_rest() {
                 break;
             }
         }
         self.judge();
+    }
+
+    /// Starts the stopped nodes for which exclusive jobs wait after a stop of the cluster. That wait has no time limit, and
+    /// `flockwork status` names these nodes to the operator.
+    fn start_awaited_nodes(&mut self) {
+        let awaited_by = |node: usize| {
+            let (peer, now) = (self.peer(node)?, self.local_now(node));
+            let hold = peer.snapshot(now).hold_back.filter(|hold| hold.deadline <= now.moment)?;
+            let mut open = peer.records().open().iter().filter_map(|job| peer.records().get(*job));
+            open.any(|held| hold.holds(now.moment, &held.record(), peer.membership().view())).then_some(hold.awaited)
+        };
+        let awaited = self.up().into_iter().filter_map(awaited_by).flatten();
+        for node in awaited.filter_map(|id| self.place_of(id)).collect::<BTreeSet<usize>>() {
+            self.start(node);
+        }
     }
 
     /// Checks that a due job starts soon if a node has free capacity for it, even if other jobs wait. `waited_seconds`
@@ -433,7 +451,13 @@ impl World {
             self.count_judged("every job ends", 1);
         } else {
             let attempts: Vec<_> = record.attempts.values().map(|a| (a.claim.executor, a.outcome.phase)).collect();
-            let text = format!("{name} is {}: {attempts:?}", record.state().as_str());
+            let reason_on = |node: usize| {
+                let seen = self.peer(node)?.snapshot(self.local_now(node));
+                wait_for_nodes(record, &seen.view, seen.now, &seen.absences, seen.hold_back.as_ref())
+                    .or_else(|| Some(pending_reason(record, &seen.view, seen.now.wall, None)?.sentence))
+            };
+            let reasons: BTreeSet<String> = self.up().into_iter().filter_map(reason_on).collect();
+            let text = format!("{name} is {}: {attempts:?}, {reasons:?}", record.state().as_str());
             // More than half of the known members are down for good, and no operator has forgotten them.
             let must_wait = |node: &usize| {
                 self.peer(*node).is_some_and(|peer| must_wait_for_majority(record, peer.membership().view()))
