@@ -221,6 +221,10 @@ fn every_example_succeeds() {
             cluster.await_success("flockwork nodes -o jsonl | grep node-2 | grep -q '\"state\":\"down\"'");
         }
         for example in examples(command) {
+            // Earlier examples have moved copies, and these commands need nodes that agree.
+            if ["export", "import"].contains(&command.as_str()) {
+                cluster.await_success("flockwork debug");
+            }
             // `last` must be a job that has succeeded.
             cluster.succeed(match command.as_str() {
                 "fetch" => "flockwork run --out plots -- sh -c 'mkdir -p plots && echo > plots/a.png'",

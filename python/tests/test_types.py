@@ -18,8 +18,8 @@ def schemas(client: Client) -> Any:
 
 
 def test_spec_has_the_fields_of_the_interface(schemas: Any) -> None:
-    # The node sets `submitted_by` and `token_id`.
-    fields = SpecArgs.__annotations__.keys() | {"command", "submitted_by", "token_id"}
+    # The node sets `submitted_by` and `token_id`. `steps` is no option of a job: it takes the place of the command.
+    fields = SpecArgs.__annotations__.keys() | {"command", "steps", "submitted_by", "token_id"}
     assert fields == schemas["Spec"]["properties"].keys()
 
 
