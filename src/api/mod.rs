@@ -16,54 +16,14 @@
 //! streams, followed logs and waits: they keep their connection, and end when the node stops.
 #![allow(clippy::disallowed_methods, reason = "the HTTP server sets the deadlines of its sockets and requests")]
 
-mod access;
-mod admission;
-mod attempts;
-mod attention;
-mod autoscale;
-mod backup;
-mod bulk;
-mod compression;
+mod auth;
+mod cluster;
 mod console;
-mod counter_help;
-mod debug;
-mod errors;
-mod event_summary;
-mod events;
-mod faults;
-mod files;
-mod flows;
-mod health;
-mod impact;
-mod input;
-mod invites;
-mod job_index;
+mod diagnostics;
+mod http;
 mod jobs;
-mod logs;
-mod merges;
-mod named_inputs;
-mod nodes;
-mod open_connections;
-mod openapi;
-mod processor_turns;
-mod queues;
-mod reason;
-mod remotes;
-mod requester;
-mod schedules;
-mod secrets;
-mod sentence;
-mod server;
-mod services;
-mod spec_limits;
-mod stream;
-mod submit;
-mod summary;
-mod tokens;
-mod turns;
-mod views;
-mod watches;
-mod web_pages;
+mod limits;
+mod status;
 
 use std::io;
 use std::sync::Arc;
@@ -85,15 +45,42 @@ use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use self::admission::{Admission, Admitted};
-use self::errors::ApiError;
-use self::health::Counts;
-use self::job_index::JobIndex;
-use self::remotes::{Remotes, Share};
-use self::requester::Requester;
-use self::turns::{Turn, Work};
-use self::watches::Watches;
-use self::web_pages::ConsoleName;
+use self::auth::access;
+use self::auth::browser_checks::ConsoleName;
+use self::auth::requester::Requester;
+use self::cluster::autoscale;
+use self::cluster::impact;
+use self::cluster::invites;
+use self::cluster::nodes;
+use self::cluster::secrets;
+use self::cluster::tokens;
+use self::diagnostics::debug;
+use self::diagnostics::faults;
+use self::diagnostics::health;
+use self::diagnostics::health::Counts;
+use self::http::compression;
+use self::http::errors::ApiError;
+use self::http::input;
+use self::http::openapi;
+use self::http::server;
+use self::jobs::backup;
+use self::jobs::bulk;
+use self::jobs::events;
+use self::jobs::files;
+use self::jobs::logs;
+use self::jobs::queues;
+use self::jobs::read;
+use self::jobs::schedules;
+use self::jobs::services;
+use self::jobs::submit;
+use self::jobs::watches::Watches;
+use self::limits::adaptive_submits::{Admission, Admitted};
+use self::limits::client_shares::{Remotes, Share};
+use self::limits::turns::{Turn, Work};
+use self::status::job_index::JobIndex;
+use self::status::merges;
+use self::status::summary;
+use self::status::timeline;
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
 use crate::model::id::{JobIdPrefix, ObjectId};
@@ -461,22 +448,22 @@ struct Document;
 /// Returns the routes with their documentation: first those that count towards `max_requests`, then the others.
 fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
     let short = OpenApiRouter::new()
-        .routes(routes!(jobs::list))
-        .routes(routes!(attempts::list))
+        .routes(routes!(read::list))
+        .routes(routes!(timeline::list))
         .routes(routes!(files::store_directory))
         .routes(routes!(files::list))
         .routes(routes!(summary::summary))
         .routes(routes!(submit::submit))
-        .routes(routes!(jobs::read, jobs::cancel))
+        .routes(routes!(read::read, read::cancel))
         .routes(routes!(submit::retry))
         .routes(routes!(bulk::cancel))
         .routes(routes!(bulk::retry))
-        .routes(routes!(jobs::pause))
+        .routes(routes!(read::pause))
         .routes(routes!(schedules::trigger))
         .routes(routes!(schedules::retire))
-        .routes(routes!(jobs::resume))
-        .routes(routes!(jobs::locate))
-        .routes(routes!(jobs::explain))
+        .routes(routes!(read::resume))
+        .routes(routes!(read::locate))
+        .routes(routes!(read::explain))
         .routes(routes!(queues::list))
         .routes(routes!(services::list))
         .routes(routes!(nodes::list))
@@ -497,7 +484,7 @@ fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(merges::report))
         .routes(routes!(faults::show, faults::set));
     let unbounded = OpenApiRouter::with_openapi(Document::openapi())
-        .routes(routes!(jobs::wait))
+        .routes(routes!(read::wait))
         .routes(routes!(logs::read))
         .routes(routes!(files::store))
         .routes(routes!(backup::export))

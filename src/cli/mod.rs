@@ -11,68 +11,19 @@
 //! - Output to a pipe has neither colours nor progress bars.
 #![allow(clippy::disallowed_methods, reason = "the command line owns its clock, its tasks and its random numbers")]
 
-mod answers;
-mod autoscale;
-mod background_cluster;
-mod backup;
-mod cancel_and_retry;
+mod access;
 mod client;
-mod cluster_dir;
-mod config;
-mod cut;
-mod demo;
-mod earlier_specs;
-mod elastic_cluster;
-mod events;
-mod failure;
-mod failures;
-mod familiar;
-mod fetch;
-mod file_defaults;
-mod flow;
-mod flow_steps;
+mod cluster;
+mod compat;
 mod help;
-mod input_files;
-mod invites;
-mod job_options;
-mod job_tasks;
 mod jobs;
-mod json_array;
-mod json_tables;
-mod list;
-mod local_cluster;
-mod login;
-mod logs;
+mod local;
 mod manual;
-mod merges;
 mod node;
-mod nodes;
-mod own_input;
-mod parallel;
+mod output;
 mod pod;
-mod process;
-mod queue;
-mod render;
-mod replace;
-mod reserved_port;
-mod secrets;
-mod serve;
-mod service_manager;
-mod services;
-mod show_config;
-mod signals;
-mod slurm;
-mod spec_file;
-mod state;
-mod status;
+mod settings;
 mod submit;
-mod submit_context;
-mod task_names;
-mod text;
-mod traces;
-mod trigger;
-mod waiting;
-mod warnings;
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -82,12 +33,42 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use flockwork::model::id::{JobIdPrefix, ObjectId};
 
+use self::access::invites;
+use self::access::login;
+use self::access::login::Login;
+use self::access::secrets;
+use self::client::answers;
 use self::client::{Client, Request};
-use self::config::{Setting, Source, Sources};
-use self::failure::{Failure, Kind, Outcome, exit};
-use self::login::Login;
-use self::render::{OutputForm, Printer, printable};
-use self::state::StateFolder;
+use self::cluster::autoscale;
+use self::cluster::cut;
+use self::cluster::merges;
+use self::cluster::nodes;
+use self::cluster::status;
+use self::compat::hints;
+use self::compat::parallel;
+use self::compat::slurm;
+use self::jobs::backup;
+use self::jobs::cancel_and_retry;
+use self::jobs::events;
+use self::jobs::fetch;
+use self::jobs::logs;
+use self::jobs::queue;
+use self::jobs::services;
+use self::jobs::traces;
+use self::jobs::trigger;
+use self::local::background_cluster;
+use self::local::demo;
+use self::local::up;
+use self::node::options;
+use self::node::serve;
+use self::node::show_config;
+use self::output::error::{Failure, Kind, Outcome, exit};
+use self::output::json_array;
+use self::output::render;
+use self::output::render::{OutputForm, Printer, printable};
+use self::settings::config::{Setting, Source, Sources};
+use self::settings::state::StateFolder;
+use self::submit::warnings;
 
 /// A leaderless job cluster: submit a command to any node, and it finishes even if machines fail.
 #[derive(Debug, Parser)]
@@ -136,7 +117,7 @@ enum Command {
 enum ClusterCommand {
     /// Start a local cluster of node processes; Ctrl-C stops it
     #[command(after_help = help::UP)]
-    Up(local_cluster::UpArgs),
+    Up(up::UpArgs),
     /// Stop the local cluster that `up` has started
     #[command(after_help = help::DOWN)]
     Down,
@@ -145,7 +126,7 @@ enum ClusterCommand {
     Demo(demo::DemoArgs),
     /// Run a node
     #[command(after_help = help::NODE)]
-    Node(Box<node::NodeArgs>),
+    Node(Box<options::NodeArgs>),
     /// Run a command as a job, show its output, exit with its exit code
     #[command(after_help = help::RUN)]
     Run(Box<submit::RunArgs>),
@@ -308,7 +289,7 @@ enum LocalCommand {
 enum ConfigCommand {
     /// Print every setting and its source: flag, environment, file or default
     #[command(after_help = help::CONFIG)]
-    Show(Box<node::NodeFlags>),
+    Show(Box<options::NodeFlags>),
 }
 
 /// The settings that all commands share.
@@ -414,7 +395,7 @@ fn start() -> Outcome {
         Err(error) => {
             let commands = Cli::command();
             let command = arguments.iter().skip(1).find_map(|word| commands.find_subcommand(word));
-            if let Some(hint) = familiar::hint(command.map(clap::Command::get_name), &error) {
+            if let Some(hint) = hints::hint(command.map(clap::Command::get_name), &error) {
                 return Err(Failure::usage(hint));
             }
             if error.kind() == ErrorKind::ValueValidation {
@@ -496,7 +477,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> Outcome {
         Command::Local(LocalCommand::Config(ConfigCommand::Show(flags))) => {
             let sources = sources()?;
             let (session, form) = session(&sources)?;
-            let plan = node::NodePlan::settle(&flags, matches, &sources)?;
+            let plan = options::NodePlan::settle(&flags, matches, &sources)?;
             show_config::show(&session, &form, &plan, &sources)
         }
         // These commands read no settings, so they work even if the settings file is invalid.
@@ -522,11 +503,11 @@ fn block_on(mut runtime: tokio::runtime::Builder, command: impl Future<Output = 
 
 async fn perform(session: &Session, command: ClusterCommand, matches: &ArgMatches, sources: &Sources<'_>) -> Outcome {
     match command {
-        ClusterCommand::Up(args) => local_cluster::up(session, &args).await,
+        ClusterCommand::Up(args) => up::up(session, &args).await,
         ClusterCommand::Down => background_cluster::down(session).await,
         ClusterCommand::Demo(args) => demo::demo(session, &args).await,
         ClusterCommand::Node(args) => {
-            let plan = node::NodePlan::settle(&args.settings, matches, sources)?;
+            let plan = options::NodePlan::settle(&args.settings, matches, sources)?;
             serve::serve(session, &plan, &args).await
         }
         ClusterCommand::Run(args) => submit::run(session, &args).await,

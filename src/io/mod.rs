@@ -1,31 +1,18 @@
 //! Moves bytes and reads clocks for the protocol. The decisions are made in `protocol`.
 #![allow(clippy::disallowed_methods, reason = "io owns the clock, the sockets and the tasks")]
 
-pub mod blob_exchange;
-pub mod clock;
-pub mod crash_points;
-pub mod credentials;
-pub mod datagram;
-mod datagram_keys;
 pub mod executor;
-pub mod faults;
-pub mod gossip;
-pub mod gpus;
-pub mod https;
-pub mod inherited;
-pub(crate) mod isolated_users;
-pub mod keys;
-pub mod machine;
+mod fault_injection;
+mod limits;
+mod net;
+mod os;
 pub mod pod_api;
-mod pod_token;
-pub(crate) mod polling;
-pub mod private;
-pub mod reserved_ports;
-pub(crate) mod semaphores;
-mod skew;
-pub mod socket_user;
+mod security;
 pub mod store;
 pub mod telemetry;
-mod throttle;
-mod tls;
-pub mod transport;
+
+pub use self::fault_injection::{crash_points, faults};
+pub(crate) use self::limits::{isolated_users, polling, semaphores};
+pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport};
+pub use self::os::{clock, gpus, inherited, machine, private, socket_user};
+pub use self::security::{credentials, https, keys};

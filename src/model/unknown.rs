@@ -288,7 +288,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 }
 
 /// Reads a struct of type `T`, and keeps the fields that its derived code does not know. Only MessagePack may have
-/// unknown fields: `api/input.rs` refuses them in the JSON of clients.
+/// unknown fields: `api/http/input.rs` refuses them in the JSON of clients.
 pub(crate) struct Reader<'a, D, T> {
     inner: D,
     unknown: &'a mut UnknownFields,

@@ -4,51 +4,27 @@
 //! - `handle_*` takes an event, `poll_*` returns work to do, and functions named by a noun only read.
 //! - [`peer::Peer`] connects the state machines of one node. Its output is a queue of [`effect::Effect`]s.
 
-pub mod absences;
-pub mod agreement;
-pub mod arrays;
-pub mod autoscale;
-pub mod blobs;
-pub mod cancel_order;
-pub mod chunked_sorted_set;
-pub mod client_requests;
-pub mod comparison;
-pub mod convergence;
-pub mod dependencies;
-pub mod early_claims;
+mod attempts;
+mod clients;
+mod cluster;
+mod copies;
 pub mod effect;
-pub mod event_follower;
-pub mod event_log;
-pub mod failure_detector;
-pub mod flows;
-pub mod handoff;
-pub mod heavy_records;
-pub mod heavy_requests;
-pub mod histogram;
-pub mod job_statistics;
-pub mod lifecycle;
-pub mod long_polls;
-pub mod membership;
-pub mod old_copies;
-pub mod ownership;
+mod jobs;
+mod metrics;
 pub mod peer;
-pub mod pending_reason;
-pub mod pending_submits;
-pub mod pods;
-pub mod previous_run;
-pub mod queues;
-pub mod quotas;
-pub mod records;
-pub mod replication;
-pub mod reported_outcomes;
-pub mod reservations;
-pub mod review_batch;
-pub mod ring;
 pub mod sabotage;
-pub mod scheduler;
-pub mod schedules;
 pub mod sequence_numbers;
 pub mod snapshot;
+mod storage;
 pub mod storage_queue;
-pub mod task_plan;
-pub mod unlisted_holders;
+
+pub use self::attempts::{pods, previous_run, reported_outcomes, reservations};
+pub use self::clients::{client_requests, event_follower, event_log, heavy_requests, long_polls, pending_submits};
+pub use self::cluster::{absences, failure_detector, membership, ownership, ring};
+pub use self::copies::{agreement, blobs, comparison, convergence, handoff, old_copies, replication, unlisted_holders};
+pub use self::jobs::{
+    arrays, autoscale, cancel_order, dependencies, early_claims, flows, lifecycle, pending_reason, review_batch,
+    scheduler, schedules, task_plan,
+};
+pub use self::metrics::{histogram, job_statistics};
+pub use self::storage::{chunked_sorted_set, heavy_records, queues, quotas, records};

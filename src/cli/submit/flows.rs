@@ -11,17 +11,18 @@ use flockwork::model::spec::Spec;
 use serde_json::Value;
 
 use super::{SubmitArgs, accepted, dry_run, file_defaults, report_many, schedule, submit_all, with_limits};
-use crate::cli::answers::Job;
+use crate::cli::Session;
+use crate::cli::client::answers::Job;
 use crate::cli::client::{Client, Request, random_key};
-use crate::cli::failure::{Failure, Kind, Outcome, exit};
-use crate::cli::file_defaults::FileDefaults;
-use crate::cli::flow::Flow;
-use crate::cli::flow_steps::knows_flows;
-use crate::cli::job_options::check;
+use crate::cli::jobs::flow_steps::knows_flows;
 use crate::cli::jobs::wait_once;
-use crate::cli::render::{note, printable, short_id};
-use crate::cli::replace::Replaced;
-use crate::cli::{Session, text};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{note, printable, short_id};
+use crate::cli::settings::text;
+use crate::cli::submit::file_defaults::FileDefaults;
+use crate::cli::submit::flow_file::Flow;
+use crate::cli::submit::job_options::check;
+use crate::cli::submit::replace::Replaced;
 
 /// How often the command submits a flow whose steps are not stored yet. Each answer waits for them for a while.
 const MAX_SUBMITS: usize = 4;

@@ -11,12 +11,12 @@ use futures_util::future::join_all;
 use serde_json::Value;
 
 use super::lines::has_line_in_option;
-use crate::cli::answers::Job;
 use crate::cli::client::Client;
-use crate::cli::earlier_specs::job_with_key;
-use crate::cli::failure::Failure;
-use crate::cli::job_options::check;
-use crate::cli::render::note;
+use crate::cli::client::answers::Job;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::note;
+use crate::cli::submit::earlier_specs::job_with_key;
+use crate::cli::submit::job_options::check;
 
 /// The maximum number of lines whose jobs are searched. Each takes one request. A single line is too few, because the
 /// first jobs may have expired, and the last lines may be new.

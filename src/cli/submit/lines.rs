@@ -8,12 +8,14 @@ use flockwork::model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
 use super::{SubmitArgs, line_jobs, long_lists, task_dirs, with_limits};
-use crate::cli::earlier_specs::{EarlierField, exists_with};
-use crate::cli::failure::Failure;
-use crate::cli::input_files::Task;
-use crate::cli::job_options::{check, read_stdin};
-use crate::cli::render::note;
-use crate::cli::{Session, text, warnings};
+use crate::cli::Session;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::note;
+use crate::cli::settings::text;
+use crate::cli::submit::earlier_specs::{EarlierField, exists_with};
+use crate::cli::submit::input_files::Task;
+use crate::cli::submit::job_options::{check, read_stdin};
+use crate::cli::submit::warnings;
 
 /// The space for the names of an array's fields in a spec, in bytes.
 const ARRAY_BYTES: usize = 128;

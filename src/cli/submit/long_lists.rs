@@ -11,9 +11,9 @@ use serde_json::Value;
 use super::{SubmittedJob, accepted, print_submitted, submit_all};
 use crate::cli::Session;
 use crate::cli::client::Client;
-use crate::cli::failure::Failure;
-use crate::cli::render::note;
-use crate::cli::state::ListPart;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::note;
+use crate::cli::settings::state::ListPart;
 
 /// Returns how each array must end before the next one starts. `None` if the arrays may run at once.
 ///

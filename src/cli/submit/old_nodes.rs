@@ -8,8 +8,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::client::Client;
-use crate::cli::failure::{Failure, Kind};
-use crate::cli::nodes::{Node, members};
+use crate::cli::cluster::nodes::{Node, members};
+use crate::cli::output::error::{Failure, Kind};
 
 /// The beginnings of the versions that replace `{}` in fewer fields, and know no `{braces}`.
 const OLD_VERSIONS: [&str; 2] = ["0.1.", "0.2."];

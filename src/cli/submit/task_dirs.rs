@@ -5,7 +5,7 @@ use std::path::Path;
 use flockwork::model::array::with_literal_braces;
 use flockwork::model::spec::Spec;
 
-use crate::cli::failure::Failure;
+use crate::cli::output::error::Failure;
 
 /// Corrects the `cwd` of `template`, which is `given` after the current directory. `lines` are the inputs of the tasks.
 pub(super) fn settle(template: &mut Spec, given: Option<&str>, lines: &[String]) -> Result<(), Failure> {

@@ -33,35 +33,23 @@
 //! [`lifecycle`](super::lifecycle) decides the next action for a job, as a pure function. The files of this folder
 //! carry out the decisions. `ARCHITECTURE.md` says which file answers which question.
 
-mod arrays;
 mod attempts;
-mod blobs;
-mod comparing;
-mod convergence;
-mod dependencies;
+mod copies;
 mod drain;
 mod early_claims;
 mod events;
-mod files;
-mod flows;
 mod full_disk;
 mod imports;
+mod kinds;
 mod losses;
 mod members;
-mod needed_jobs;
 mod newer_checkpoints;
 mod node_impact;
 mod placing;
 mod pod_reports;
-mod pushes;
-mod quarantine;
 mod reconcile;
-mod replica_roles;
-mod retention;
 mod ring_changes;
-mod schedules;
 mod serve;
-mod uncreated_tasks;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -81,9 +69,9 @@ use crate::model::spec::OnPartition;
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::Message;
 
-use self::files::KeptFiles;
 use self::full_disk::{FullDisk, FullDiskStep};
-use self::needed_jobs::NeededJobs;
+use self::kinds::files::KeptFiles;
+use self::kinds::needed_jobs::NeededJobs;
 use self::newer_checkpoints::NewerCheckpoint;
 use super::absences::Absences;
 use super::agreement::Agreement;
@@ -119,8 +107,8 @@ use super::scheduler::Scheduler;
 use super::storage_queue::{Outgoing, StorageQueue};
 use super::unlisted_holders::UnlistedHolders;
 
-use comparing::{InSyncReplicas, OpenFetch};
-use quarantine::Quarantine;
+use copies::comparing::{InSyncReplicas, OpenFetch};
+use copies::quarantine::Quarantine;
 use serve::Caller;
 
 /// How much a node works before it handles new inputs, as the total weight of the records. A node that becomes the owner of

@@ -1,0 +1,5 @@
+//! Finds out who sends a request, and what they may do.
+
+pub(super) mod access;
+pub(super) mod browser_checks;
+pub(super) mod requester;

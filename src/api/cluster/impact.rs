@@ -1,0 +1,132 @@
+//! Answers what would happen if a node went down now.
+//!
+//! The answer covers the jobs that run on the node, and the job records that it stores. For both it says whether other
+//! nodes could replace the node.
+
+use axum::Json;
+use axum::extract::State;
+use serde::Serialize;
+
+use super::nodes::{find_node, state_word};
+use crate::api::App;
+use crate::api::http::errors::ApiError;
+use crate::api::http::input::{NoQuery, NodePath};
+use crate::model::id::{NodeId, ObjectId};
+use crate::model::member::{MemberState, majority_in_reach};
+use crate::model::request::NodeImpact;
+use crate::protocol::snapshot::Snapshot;
+
+/// The consequences if a node went down now.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct ImpactView {
+    /// ID of the node.
+    #[schema(value_type = String, example = "a3f19c02")]
+    node: NodeId,
+    /// Name of the node.
+    name: String,
+    /// State of the node, as in the list of nodes.
+    #[schema(value_type = String, example = "alive")]
+    state: &'static str,
+    /// True if no job would be lost, and every running job could run on another node. Also false if some nodes did not
+    /// answer.
+    safe: bool,
+    /// The jobs that run on the node.
+    jobs: JobsAtStake,
+    /// The partitions that the node serves.
+    partitions: PartitionsAtStake,
+    /// The job records that the node stores.
+    records: RecordsAtStake,
+    /// The nodes that would remain.
+    members: MembersLeft,
+}
+
+/// The jobs that run on a node. If it goes down, they start again on other nodes.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+struct JobsAtStake {
+    /// Number of jobs that run on the node or are about to start there.
+    running: u64,
+    /// Number of jobs that no other live node could run, even if it were idle.
+    stuck: u64,
+    /// IDs of some of the jobs that no other live node could run.
+    #[schema(value_type = Vec<String>)]
+    stuck_jobs: Vec<ObjectId>,
+}
+
+/// The partitions that a node serves. A partition is a fixed part of all job ids.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+struct PartitionsAtStake {
+    /// Number of partitions in the cluster.
+    total: u32,
+    /// Number of partitions for which the node decides where jobs run. Other nodes would take over.
+    owned: u32,
+    /// Number of partitions that the node stores, the owned ones included.
+    kept: u32,
+    /// Number of partitions about which no node answered. The other numbers do not include their jobs.
+    unknown: u32,
+}
+
+/// The job records that a node should store.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+struct RecordsAtStake {
+    /// Number of records.
+    kept: u64,
+    /// Number of records that would have fewer copies than a majority of the replicas.
+    below_majority: u64,
+    /// Number of records that would have no copy left.
+    only_here: u64,
+}
+
+/// The nodes that would remain.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+struct MembersLeft {
+    /// Number of other nodes that are alive.
+    alive: u32,
+    /// True if they are a majority of all members. Without a majority, jobs with `on_partition: pause` do not run.
+    majority: bool,
+}
+
+impl ImpactView {
+    fn new(snapshot: &Snapshot, node: NodeId, name: String, state: &'static str, dependents: NodeImpact) -> Self {
+        let NodeImpact { partitions, running, stuck, stuck_jobs, held, thin, only_here } = dependents;
+        let placement = &snapshot.placement;
+        let owned =
+            placement.all().filter(|partition| placement.active_replicas(*partition).first() == Some(&node)).count();
+        let kept = placement.all().filter(|partition| placement.active_replicas(*partition).contains(&node)).count();
+        let (total, answered) = (placement.partitions(), partitions.iter().count() as u32);
+        let unknown = total.saturating_sub(answered);
+        let mut left = snapshot.view.clone();
+        if let Some(member) = left.get_mut(&node).filter(|member| member.is_live()) {
+            member.state = MemberState::Down;
+        }
+        let alive = left.values().filter(|member| member.state == MemberState::Alive).count() as u32;
+        Self {
+            node,
+            name,
+            state,
+            safe: only_here == 0 && stuck == 0 && unknown == 0,
+            jobs: JobsAtStake { running, stuck, stuck_jobs },
+            partitions: PartitionsAtStake { total, owned: owned as u32, kept: kept as u32, unknown },
+            records: RecordsAtStake { kept: held, below_majority: thin, only_here },
+            members: MembersLeft { alive, majority: majority_in_reach(&left) },
+        }
+    }
+}
+
+/// Show what depends on a node
+///
+/// The answer says what would happen if the node went down now: which jobs could not run elsewhere, and how many job
+/// records would have too few copies. After a drain nothing depends on the node.
+#[utoipa::path(get, path = "/v1/nodes/{id}/impact", tag = "nodes", operation_id = "get_node_impact", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID or name of the node")),
+    responses((status = 200, body = ImpactView)))]
+pub(crate) async fn impact(
+    State(app): State<App>,
+    NodePath(text): NodePath,
+    _: NoQuery,
+) -> Result<Json<ImpactView>, ApiError> {
+    let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    let member = find_node(&snapshot, &text)?;
+    let dependents = app.answer(app.handle().dependents(member.info.node)).await?;
+    let (node, name, state) = (member.info.node, member.info.name.clone(), state_word(member));
+    Ok(Json(ImpactView::new(&snapshot, node, name, state, dependents)))
+}

@@ -1,0 +1,8 @@
+//! Handles the requests about members, tokens and secrets.
+
+pub(super) mod autoscale;
+pub(super) mod impact;
+pub(super) mod invites;
+pub(super) mod nodes;
+pub(super) mod secrets;
+pub(super) mod tokens;

@@ -1,0 +1,155 @@
+//! Handles requests that create, list and revoke the tokens of people and programs.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use serde::Serialize;
+
+use crate::api::App;
+use crate::api::http::errors::{ApiError, ErrorBody};
+use crate::api::http::input::{NoQuery, NodePath, Query};
+use crate::io::clock;
+use crate::model::invite::Token;
+use crate::model::member::Member;
+use crate::model::roster::{Permission, Role};
+use crate::model::spec::check_user;
+use crate::model::time::{Timestamp, duration};
+use crate::protocol::schedules::clock_lead;
+use crate::protocol::snapshot::Snapshot;
+
+/// The time for which a token is valid if the request names none.
+const DEFAULT_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3_600);
+
+/// Longest name of a token.
+const MAX_NAME_BYTES: usize = 64;
+
+/// Most addresses in a token. A client with one address that answers finds all others.
+const MAX_ADDRESSES: usize = 3;
+
+/// A new token.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct NewTokenView {
+    /// The text for `flockwork login`: the token, and after the `@` the addresses of nodes. No node can show it again.
+    login: String,
+    /// The token alone, for the header `Authorization: Bearer`.
+    token: String,
+    /// Whether this node runs jobs of the token as another OS user than its own. If not, its owner can control the cluster.
+    is_isolated: bool,
+    #[serde(flatten)]
+    permission: TokenView,
+}
+
+/// A token without its secret.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct TokenView {
+    /// Name of the person or program.
+    #[schema(example = "alice")]
+    name: String,
+    /// The role of its owner.
+    role: Role,
+    /// The end of the token.
+    #[schema(value_type = String, format = DateTime)]
+    ends_at: Timestamp,
+    /// The OS user of jobs that were submitted with the token. Null gives each attempt a user of its own. The jobs of an
+    /// administrator then run as the user of their node.
+    os_user: Option<String>,
+}
+
+/// All tokens that are not revoked.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct TokensView {
+    /// The tokens, sorted by name. Their secrets are stored nowhere.
+    tokens: Vec<TokenView>,
+}
+
+impl From<Permission> for TokenView {
+    fn from(Permission { name, role, ends_at, os_user, .. }: Permission) -> Self {
+        Self { name, role, ends_at, os_user }
+    }
+}
+
+/// Create a token
+///
+/// A person or program on another machine needs it to use the cluster. It is valid on all nodes.
+#[utoipa::path(post, path = "/v1/tokens", tag = "nodes", operation_id = "create_token", security(("token" = ["admin"])),
+    params(("name" = String, Query, description = "Name of the person or program"),
+        ("role" = Option<Role>, Query, description = "What the token permits. The default is `submit`"),
+        ("valid_for" = Option<String>, Query, description = "How long the token is valid. The default is `90days`"),
+        ("os_user" = Option<String>, Query, description = "The OS user of jobs that were submitted with the token, on nodes that run as root. By default, each attempt has a user of its own")),
+    responses((status = 200, body = NewTokenView),
+        (status = 409, description = "The node runs with --insecure", body = ErrorBody)))]
+pub(crate) async fn create(State(app): State<App>, mut query: Query) -> Result<Json<NewTokenView>, ApiError> {
+    let name = query.take("name", check_name)?.ok_or_else(|| ApiError::invalid("name", "it must be set"))?;
+    let role = query.take("role", str::parse)?.unwrap_or(Role::Submit);
+    let valid_for = query.take("valid_for", duration::parse)?.unwrap_or(DEFAULT_VALIDITY);
+    let os_user = query.take("os_user", |text| check_user(text).map(|()| text.to_owned()))?;
+    query.finish()?;
+    let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    let ends_at = time_of_cluster(clock::wall(), &snapshot) + valid_for;
+    let permission = Permission { name, role, ends_at, os_user, token_id: None };
+    let created = app.handle().create_token(permission.clone(), client_addresses(&snapshot));
+    let token: Token = app.answer(created).await?;
+    Ok(Json(NewTokenView {
+        login: token.to_string(),
+        token: token.to_header(),
+        is_isolated: permission.role < Role::Admin && rustix::process::geteuid().is_root(),
+        permission: permission.into(),
+    }))
+}
+
+/// List the tokens
+#[utoipa::path(get, path = "/v1/tokens", tag = "nodes", operation_id = "list_tokens", security(("token" = ["admin"])),
+    responses((status = 200, body = TokensView)))]
+pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Json<TokensView> {
+    let tokens = app.config().credentials.as_ref().map_or_else(Vec::new, |credentials| credentials.tokens());
+    Json(TokensView { tokens: tokens.into_iter().map(TokenView::from).collect() })
+}
+
+/// Revoke a token
+///
+/// All nodes refuse it from then on. If it has the role `submit`, the nodes cancel the unfinished jobs and
+/// schedules that were submitted with it, or with an earlier token of this name. So this also works for a token that is
+/// revoked already.
+#[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "nodes", operation_id = "revoke_token", security(("token" = ["admin"])),
+    params(("id" = String, Path, description = "Name of the token. If several have it, all of them are revoked"),
+        ("keep_jobs" = Option<bool>, Query, description = "`true`: its jobs continue. They can use secrets, but no longer the HTTP interface")),
+    responses((status = 204, description = "No token with this name is valid any more"),
+        (status = 404, description = "No token has this name", body = ErrorBody),
+        (status = 409, description = "The node runs with --insecure", body = ErrorBody)))]
+pub(crate) async fn revoke(
+    State(app): State<App>,
+    NodePath(name): NodePath,
+    mut query: Query,
+) -> Result<StatusCode, ApiError> {
+    let keeps_jobs = query.take_flag("keep_jobs")?;
+    query.finish()?;
+    app.answer(app.handle().revoke_token(name, !keeps_jobs)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn check_name(name: &str) -> Result<String, String> {
+    let is_valid = name.len() <= MAX_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
+    let message = || format!("it must have 1 to {MAX_NAME_BYTES} visible ASCII characters, and no slash");
+    is_valid.then(|| name.to_owned()).ok_or_else(message)
+}
+
+/// Returns the addresses of some nodes for clients: first this node, then others that can be reached from outside.
+fn client_addresses(snapshot: &Snapshot) -> Vec<String> {
+    let is_other = |member: &&Member| {
+        // A node on another machine has a loopback address if only that machine can use it.
+        let is_elsewhere = member.info.http_addr.ip().is_loopback() && !member.info.cluster_addr.ip().is_loopback();
+        member.is_live() && member.info.node != snapshot.node && !is_elsewhere
+    };
+    let others = snapshot.view.values().filter(is_other).map(|member| member.info.http_addr);
+    let all = std::iter::once(snapshot.node_info.http_addr).chain(others);
+    all.take(MAX_ADDRESSES).map(|address| address.to_string()).collect()
+}
+
+/// Returns the time by the median clock of the members, so that one wrong clock changes the end of no token. `now` is the
+/// time of this node.
+pub(crate) fn time_of_cluster(now: Timestamp, snapshot: &Snapshot) -> Timestamp {
+    let lead = clock_lead(snapshot.clock_skews_ms.iter().map(|(_, ahead)| *ahead));
+    Timestamp(now.0.saturating_add_signed(-lead))
+}

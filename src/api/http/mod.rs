@@ -1,0 +1,8 @@
+//! Serves connections, reads requests and writes errors, for all routes alike.
+
+pub(super) mod compression;
+pub(super) mod errors;
+pub(super) mod input;
+pub(super) mod openapi;
+pub(super) mod server;
+mod timeout_stream;

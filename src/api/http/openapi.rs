@@ -1,0 +1,120 @@
+//! Adds to the generated OpenAPI document what all operations have in common.
+//!
+//! Each handler documents its own parameters, its answers, and the role that it needs. This file adds:
+//!
+//! - the way in which clients send their token
+//! - the errors that any request can cause
+//! - a description for each answer that has none
+//! - the schema names of version 0.1.0, which generated clients use for their types
+
+use std::collections::BTreeMap;
+
+use utoipa::openapi::path::{Operation, ParameterIn};
+use utoipa::openapi::schema::{ObjectBuilder, Type};
+use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
+use utoipa::openapi::{ContentBuilder, Deprecated, OpenApi, Ref, RefOr, Response, ResponseBuilder, Schema};
+
+/// Status, name of the answer in the document, and description.
+type CommonError = (&'static str, &'static str, &'static str);
+
+const ERRORS_OF_ALL: [CommonError; 4] = [
+    ("400", "Malformed", "The request cannot be read."),
+    ("403", "Forbidden", "The role of the token is too low, or the node does not allow this `Host` or `Origin`."),
+    ("422", "Invalid", "A field or parameter has an invalid value or an unknown name."),
+    ("500", "Internal", "The node has an internal error."),
+];
+
+/// Health checks are answered for every user, also by a busy node.
+const ERRORS_UNLESS_HEALTH: [CommonError; 3] = [
+    ("401", "Unauthorized", "The token is missing, unknown, revoked, or has ended."),
+    ("429", "SlowDown", "The node is too busy. Try again after the seconds in `Retry-After`, or ask another node."),
+    ("503", "Unavailable", "The node cannot answer now. Ask another node, or try again later."),
+];
+
+const ERRORS_WITH_ID: [CommonError; 2] =
+    [("404", "NotFound", "No job or node has this `id`."), ("409", "Conflict", "Several jobs or nodes match `id`.")];
+
+const ERRORS_WITH_BODY: [CommonError; 3] = [
+    ("408", "Timeout", "The body did not arrive in time."),
+    ("413", "TooLarge", "The body is too large."),
+    ("415", "UnsupportedMediaType", "The body is not JSON, or `Content-Type` is missing or wrong."),
+];
+
+/// The names of schemas in version 0.1.0, and their current names.
+const RENAMED_SCHEMAS: [(&str, &str); 5] = [
+    ("ClusterView", "ClusterSettingsView"),
+    ("Disk", "DiskFault"),
+    ("DoubtView", "SuspicionVoteView"),
+    ("Plan", "FaultPlan"),
+    ("RanBeside", "OverlappingAttemptView"),
+];
+
+/// Adds common errors, missing descriptions and old schema names to `document`.
+pub(crate) fn complete(document: &mut OpenApi) {
+    let components = document.components.get_or_insert_default();
+    add_old_names(&mut components.schemas);
+    let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
+        "A token of `flockwork token create`. Each operation names the role that it needs: `read`, `submit` or `admin`. \
+         Each role includes those before it. Basic authentication works too, with the token as the password. The OS user \
+         who started the node needs no token on its machine.",
+    ));
+    components.security_schemes.insert("token".to_owned(), SecurityScheme::Http(scheme.build()).into());
+    let all = [ERRORS_OF_ALL.as_slice(), &ERRORS_UNLESS_HEALTH, &ERRORS_WITH_ID, &ERRORS_WITH_BODY].concat();
+    for (_, name, description) in all {
+        let body = ContentBuilder::new().schema(Some(Ref::from_schema_name("ErrorBody"))).build();
+        let response = ResponseBuilder::new().description(description).content("application/json", body).build();
+        components.responses.insert(name.to_owned(), response.into());
+    }
+    for operation in
+        document.paths.paths.values_mut().flat_map(|item| [&mut item.get, &mut item.post, &mut item.delete]).flatten()
+    {
+        add_errors(operation);
+        for parameter in operation.parameters.iter_mut().flatten() {
+            // The generator marks an optional header as nullable. But a header is either a text or absent.
+            if let RefOr::T(parameter) = parameter
+                && parameter.parameter_in == ParameterIn::Header
+            {
+                parameter.schema = Some(ObjectBuilder::new().schema_type(Type::String).into());
+            }
+        }
+        for response in operation.responses.responses.values_mut() {
+            if let RefOr::T(response) = response
+                && response.description.is_empty()
+            {
+                response.description = description_of_body(response, &components.schemas).unwrap_or_default();
+            }
+        }
+    }
+}
+
+/// Adds a deprecated copy of each renamed schema. For a reference, generators of clients would create no type.
+fn add_old_names(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
+    for (old, new) in RENAMED_SCHEMAS {
+        if let Some(RefOr::T(Schema::Object(mut copy))) = schemas.get(new).cloned() {
+            copy.description = Some(format!("The old name of `{new}`."));
+            copy.deprecated = Some(Deprecated::True);
+            schemas.insert(old.to_owned(), Schema::Object(copy).into());
+        }
+    }
+}
+
+fn add_errors(operation: &mut Operation) {
+    let is_health = operation.tags.iter().flatten().any(|tag| tag == "health");
+    let unless_health = ERRORS_UNLESS_HEALTH.iter().filter(|_| !is_health);
+    let has_id =
+        operation.parameters.iter().flatten().any(|parameter| matches!(parameter, RefOr::T(it) if it.name == "id"));
+    let with_id = ERRORS_WITH_ID.iter().filter(|_| has_id);
+    let with_body = ERRORS_WITH_BODY.iter().filter(|_| operation.request_body.is_some());
+    for (status, name, _) in ERRORS_OF_ALL.iter().chain(unless_health).chain(with_id).chain(with_body) {
+        let responses = &mut operation.responses.responses;
+        responses.entry((*status).to_owned()).or_insert_with(|| Ref::from_response_name(*name).into());
+    }
+}
+
+/// Returns the description of the schema that the answer refers to.
+fn description_of_body(response: &Response, schemas: &BTreeMap<String, RefOr<Schema>>) -> Option<String> {
+    let RefOr::T(content) = response.content.values().next()? else { return None };
+    let Some(RefOr::Ref(reference)) = &content.schema else { return None };
+    let schema = serde_json::to_value(schemas.get(reference.ref_location.rsplit('/').next()?)?).ok()?;
+    schema["description"].as_str().map(str::to_owned)
+}

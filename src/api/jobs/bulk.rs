@@ -1,0 +1,250 @@
+//! Cancels or retries many jobs with one request.
+//!
+//! - A request lists the ids of its jobs. There is no filter, so a request cannot affect jobs that the client has not
+//!   seen.
+//! - The node sends one request per job to the owner of the job, many at once.
+//! - If one job is refused, the others are not affected.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream::{self, StreamExt};
+use serde::{Deserialize, Serialize};
+
+use super::flows::widen_later_arrays;
+use super::read::check_reason;
+use super::submit::{
+    BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow,
+    submit_drafts, with_new_dependencies,
+};
+use crate::api::App;
+use crate::api::auth::requester::checked_for_change;
+use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
+use crate::api::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
+use crate::api::limits::spec_limits::SpecBudget;
+use crate::api::limits::turns::Work;
+use crate::model::flow::fits_one_flow;
+use crate::model::id::{JobIdPrefix, ObjectId};
+use crate::model::job::{Job, JobState};
+use crate::model::request::JobDraft;
+use crate::protocol::cancel_order::{self, JobToCancel};
+
+/// A valid body, which errors show.
+const JOBS_EXAMPLE: &str = "{\"jobs\": [\"ID\", \"ID\"]}";
+
+/// The jobs to cancel.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CancelBody {
+    /// IDs of the jobs, or their first digits. At most 10,000.
+    jobs: Vec<String>,
+    /// The reason. The jobs show it to people.
+    #[serde(default)]
+    reason: Option<String>,
+    /// True: running jobs are left as they are. A client that needs several requests sends all with this field first,
+    /// and then names the jobs again whose state was `running`.
+    #[serde(default)]
+    skip_running: bool,
+}
+
+/// The jobs to retry.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RetryBody {
+    /// IDs of the jobs, or their first digits. At most 10,000, each only once.
+    jobs: Vec<String>,
+    /// `true`: the new jobs are the steps of one flow, so all are submitted or none. Jobs that are too large for one flow
+    /// are submitted without one. An array that waits for another of the jobs runs all its tasks again.
+    #[serde(default)]
+    flow: bool,
+}
+
+/// The answer to a request that cancels many jobs.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct CancelledView {
+    /// One entry for each job of the request, in the same order.
+    jobs: Vec<CancelOutcomeView>,
+}
+
+/// The result for one job: its state or an error.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+#[serde(untagged)]
+pub(crate) enum CancelOutcomeView {
+    /// The job is cancelled, or had ended before.
+    Cancelled {
+        /// ID of the job.
+        #[schema(value_type = String)]
+        id: ObjectId,
+        /// State of the job. It is `running` until the attempt of the job has stopped.
+        state: JobState,
+        /// ID of the array, if the job is a task.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>)]
+        array: Option<ObjectId>,
+        /// Number of the task, if the job is one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u32>,
+    },
+    /// The job was not cancelled.
+    Refused {
+        /// ID of the job, as in the request.
+        id: String,
+        /// The reason.
+        error: ErrorView,
+    },
+}
+
+impl CancelOutcomeView {
+    fn of(record: &Job) -> Self {
+        let (array, number) = record.submission.task_of.map(|task| (task.array, task.number)).unzip();
+        Self::Cancelled { id: record.id, state: record.state(), array, number }
+    }
+}
+
+/// Cancel many jobs
+///
+/// The waiting jobs are cancelled first, so that none of them gets the slot of a running one.
+///
+/// The answer has a result for each job, in the order of the request. Its status is 207 if the results differ, else the
+/// status that they all have. A job that has already ended does not change, and counts as a success.
+#[utoipa::path(post, path = "/v1/jobs/cancel", tag = "jobs", operation_id = "cancel_many", security(("token" = ["submit"])),
+    request_body(content = CancelBody, description = "The jobs, and the reason"),
+    responses(
+        (status = 200, description = "All jobs are cancelled, or had ended before", body = CancelledView),
+        (status = 207, description = "Some jobs were refused", body = CancelledView),
+        (status = 413, description = "More than 10,000 jobs", body = ErrorBody),
+        (status = 422, description = "An id or the reason is invalid. No job was cancelled", body = ErrorBody),
+    ))]
+pub(crate) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
+    let CancelBody { jobs, reason, skip_running } = read_json(&body, JOBS_EXAMPLE)?;
+    let reason = reason.unwrap_or_else(|| "a client requested it".to_owned());
+    check_reason(&reason).map_err(|message| ApiError::invalid("reason", message))?;
+    let reading = prefixes_of(&jobs)?.into_iter().map(async |prefix| {
+        let record = app.job(prefix).await?.record;
+        // Records can be large, so they are not collected.
+        Ok((checked_for_change(&record, prefix)?, JobToCancel::of(&record), CancelOutcomeView::of(&record)))
+    });
+    let read: Vec<Result<_, ApiError>> = stream::iter(reading).buffered(MAX_CONCURRENT_JOBS).collect().await;
+    let (mut answers, mut targets, mut open) = (Vec::new(), Vec::new(), Vec::new());
+    for (at, read) in read.into_iter().enumerate() {
+        answers.push(read.map(|(prefix, job, present)| {
+            if !(skip_running && matches!(present, CancelOutcomeView::Cancelled { state: JobState::Running, .. })) {
+                targets.push((at, prefix));
+                open.push(job);
+            }
+            present
+        }));
+    }
+    for round in cancel_order::rounds(&open) {
+        let requests = round.into_iter().map(async |position| {
+            let (at, prefix) = targets[position];
+            let answer = app.answer(app.handle().cancel(prefix, reason.clone())).await;
+            (at, answer.map(|answer| CancelOutcomeView::of(&answer.record)))
+        });
+        for (at, answer) in stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).collect::<Vec<_>>().await {
+            answers[at] = answer;
+        }
+    }
+    let statuses: Vec<StatusCode> =
+        answers.iter().map(|answer| answer.as_ref().map_or_else(|error| error.status, |_| StatusCode::OK)).collect();
+    let outcomes = jobs
+        .into_iter()
+        .zip(answers)
+        .map(|(id, answer)| answer.unwrap_or_else(|error| CancelOutcomeView::Refused { id, error: error.view }));
+    Ok((common_status(&statuses), Json(CancelledView { jobs: outcomes.collect() })).into_response())
+}
+
+/// Retry many jobs
+///
+/// Submits a new job for each job of the request, as `/v1/jobs/{id}/retry` does. The answer has a result for each job,
+/// in the order of the request. If requests have the same header `Idempotency-Key`, only the first one creates jobs.
+///
+/// If a job of the request waited for another one of them, as `after` says, the new job waits for the other new job.
+#[utoipa::path(post, path = "/v1/jobs/retry", tag = "jobs", operation_id = "retry_many", security(("token" = ["submit"])),
+    params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of each new job is this text, `/` and the id of the old job")),
+    request_body(content = RetryBody, description = "The jobs"),
+    responses(
+        (status = 201, description = "New jobs", body = BulkView),
+        (status = 207, description = "Some jobs were refused, or are stored on fewer nodes than others", body = BulkView),
+        (status = 413, description = "More than 10,000 jobs", body = ErrorBody),
+        (status = 422, description = "An id is invalid. No job was submitted", body = ErrorBody),
+    ))]
+pub(crate) async fn retry(
+    State(app): State<App>,
+    _: NoQuery,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    let key = key_of(&headers)?;
+    let _turn = app.turn(Work::BulkRequest).await;
+    let RetryBody { jobs, flow } = read_json(&body, JOBS_EXAMPLE)?;
+    let mut seen = BTreeSet::new();
+    if let Some(at) = jobs.iter().position(|job| !seen.insert(job)) {
+        return Err(ApiError::invalid(format!("jobs[{at}]"), "is listed twice"));
+    }
+    let requests = prefixes_of(&jobs)?.into_iter().map(|prefix| {
+        let (app, key) = (&app, key.as_deref());
+        async move { retry_draft(app, prefix, |old| key.map(|key| format!("{key}/{old}"))).await }
+    });
+    let mut budget = SpecBudget::new();
+    let admit =
+        |draft: Result<JobDraft, ApiError>| draft.and_then(|draft| budget.admit_retry(&draft.spec).map(|()| draft));
+    let mut drafts: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).map(admit).collect().await;
+    if flow {
+        widen_later_arrays(&app, &mut drafts).await?;
+    }
+    if flow && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec)) && !drafts.is_empty() {
+        let drafts = drafts.into_iter().collect::<Result<_, _>>()?;
+        return Ok(bulk_response(submit_as_flow(&app, drafts, key).await?));
+    }
+    Ok(bulk_response(retry_in_order(&app, drafts).await?))
+}
+
+/// Submits the retries of several jobs, each after those on which it depends. Their fields `after` then name the new
+/// jobs instead of the old ones.
+async fn retry_in_order(app: &App, drafts: Vec<Result<JobDraft, ApiError>>) -> Result<Vec<JobOutcome>, ApiError> {
+    let mut outcomes: Vec<Option<JobOutcome>> = drafts.iter().map(|_| None).collect();
+    let mut waiting: BTreeMap<usize, Result<JobDraft, ApiError>> = drafts.into_iter().enumerate().collect();
+    // The new job for each old one. `None` if the retry was refused.
+    let mut new_ids: BTreeMap<ObjectId, Option<ObjectId>> = BTreeMap::new();
+    while !waiting.is_empty() {
+        let old_ids: BTreeSet<ObjectId> = waiting.values().flatten().filter_map(|draft| draft.retry_of).collect();
+        let is_ready = |draft: &JobDraft| !draft.spec.after.iter().any(|after| old_ids.contains(&after.job));
+        let (ready, later) = waiting.into_iter().partition(|(_, draft)| draft.as_ref().map_or(true, is_ready));
+        waiting = later;
+        let ready: BTreeMap<usize, Result<JobDraft, ApiError>> = ready;
+        if ready.is_empty() {
+            return Err(ApiError::conflict("some of the jobs wait for each other"));
+        }
+        // A round whose retries are all refused waits for nothing else.
+        tokio::task::yield_now().await;
+        let old_ids: Vec<_> =
+            ready.values().map(|draft| draft.as_ref().ok().and_then(|draft| draft.retry_of)).collect();
+        let places: Vec<usize> = ready.keys().copied().collect();
+        let drafts = ready.into_values().map(|draft| draft.and_then(|draft| with_new_dependencies(draft, &new_ids)));
+        let submitted = submit_drafts(app, drafts.collect()).await?;
+        for ((place, old), outcome) in places.into_iter().zip(old_ids).zip(submitted) {
+            new_ids.extend(old.map(|old| (old, outcome.job)));
+            outcomes[place] = Some(outcome);
+        }
+    }
+    Ok(outcomes.into_iter().flatten().collect())
+}
+
+fn prefixes_of(jobs: &[String]) -> Result<Vec<JobIdPrefix>, ApiError> {
+    if jobs.len() > MAX_JOBS_PER_REQUEST {
+        return Err(ApiError::too_large(format!("the request has more than {MAX_JOBS_PER_REQUEST} jobs"))
+            .with_hint("send several smaller requests")
+            .with_field("jobs"));
+    }
+    let read = |(at, text): (usize, &String)| {
+        text.parse().map_err(|error: crate::model::id::ParseIdError| {
+            ApiError::invalid(format!("jobs[{at}]"), error.to_string())
+        })
+    };
+    jobs.iter().enumerate().map(read).collect()
+}

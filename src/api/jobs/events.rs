@@ -1,0 +1,376 @@
+//! Streams the events of the cluster or of one job to clients, as Server-Sent Events.
+//!
+//! - A stream begins with the present. The node keeps no old events.
+//! - A client that reconnects or reads too slowly gets the event `lagged`. It should then read the state again.
+//! - A quiet stream sends a comment every 10 seconds, so that the client sees that the connection still works.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::sse::{Event as SseEvent, KeepAlive};
+use axum::response::{IntoResponse, Response, Sse};
+use futures_util::stream::{self, Stream, StreamExt};
+use serde::Serialize;
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+
+use super::event_summary::SummaryStream;
+use super::reason::Names;
+use super::views::JobView;
+use crate::api::auth::requester::Requester;
+use crate::api::http::errors::{ApiError, ErrorBody};
+use crate::api::http::input::{JobPath, NoQuery, Query};
+use crate::api::{App, RequestSlot};
+use crate::model::id::{NodeId, ObjectId};
+use crate::model::job::JobState;
+use crate::model::member::{MemberState, Status};
+use crate::model::request::{Event, EventKind, JobSnapshot};
+use crate::model::time::Timestamp;
+
+/// Interval of the comments on a stream without events.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+const LAST_EVENT_ID: &str = "last-event-id";
+
+/// An event in the cluster. `kind` says which one.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub(crate) enum EventView {
+    /// The state of a node changed.
+    Member {
+        /// ID of the node that reports the event.
+        #[schema(value_type = String)]
+        told_by: NodeId,
+        /// Time of the event.
+        #[schema(value_type = String, format = DateTime)]
+        at: Timestamp,
+        /// ID of the node that changed.
+        #[schema(value_type = String)]
+        node: NodeId,
+        /// Name of the node that changed.
+        name: String,
+        /// New state: `alive`, `suspect`, `down` or `left`.
+        #[schema(value_type = String)]
+        state: MemberState,
+        /// State of the node, as it reports itself.
+        #[schema(value_type = String)]
+        status: Status,
+        /// Previous state. Null for a new node.
+        #[schema(value_type = Option<String>)]
+        was: Option<MemberState>,
+        /// The reason, in a sentence.
+        reason: String,
+    },
+    /// The state of a job or of its latest attempt changed.
+    Job {
+        /// ID of the node that reports the event: the owner of the job.
+        #[schema(value_type = String)]
+        told_by: NodeId,
+        /// Time of the event.
+        #[schema(value_type = String, format = DateTime)]
+        at: Timestamp,
+        /// ID of the job.
+        #[schema(value_type = String)]
+        id: ObjectId,
+        /// ID of the array, if the job is a task.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>)]
+        array: Option<ObjectId>,
+        /// Number of the task, if the job is one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u32>,
+        /// Name of the job, or its command.
+        title: String,
+        /// New state of the job.
+        state: JobState,
+        /// Number of the latest attempt. Null if there is none.
+        attempt: Option<u32>,
+        /// ID of the node that runs or ran the latest attempt.
+        #[schema(value_type = Option<String>)]
+        node: Option<NodeId>,
+        /// Name of the node that runs or ran the latest attempt.
+        node_name: Option<String>,
+        /// The reason, in a few words.
+        reason: String,
+    },
+    /// A node was removed from the cluster, because it was away for too long or by request.
+    Forgotten {
+        /// ID of the node that reports the event.
+        #[schema(value_type = String)]
+        told_by: NodeId,
+        /// Time of the event.
+        #[schema(value_type = String, format = DateTime)]
+        at: Timestamp,
+        /// ID of the removed node.
+        #[schema(value_type = String)]
+        node: NodeId,
+        /// Name of the removed node.
+        name: String,
+    },
+    /// Two attempts of a job ran, or may have run, at the same time.
+    Overlap {
+        /// ID of the node that reports the event: the owner of the job.
+        #[schema(value_type = String)]
+        told_by: NodeId,
+        /// Time of the event.
+        #[schema(value_type = String, format = DateTime)]
+        at: Timestamp,
+        /// ID of the job.
+        #[schema(value_type = String)]
+        id: ObjectId,
+        /// ID of the array, if the job is a task.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>)]
+        array: Option<ObjectId>,
+        /// Number of the task, if the job is one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u32>,
+        /// Name of the job, or its command.
+        title: String,
+        /// The two attempts.
+        attempts: Vec<OverlappingAttemptView>,
+        /// True if both attempts certainly ran at the same time. False if one may have ended before the other started.
+        certain: bool,
+    },
+    /// A node rejected an invalid job record from another node.
+    Rejected {
+        /// ID of the node that rejected the record.
+        #[schema(value_type = String)]
+        told_by: NodeId,
+        /// Time of the event.
+        #[schema(value_type = String, format = DateTime)]
+        at: Timestamp,
+        /// ID of the job.
+        #[schema(value_type = String)]
+        id: ObjectId,
+        /// ID of the node that sent the record.
+        #[schema(value_type = String)]
+        from: NodeId,
+        /// The error in the record.
+        reason: String,
+    },
+}
+
+impl EventView {
+    fn new(told_by: NodeId, event: Event, names: Names<'_>) -> Self {
+        let at = event.at;
+        match event.kind {
+            EventKind::Member { node, name, state, status, was, reason } => {
+                Self::Member { told_by, at, node, name, state, status, was, reason }
+            }
+            EventKind::Forgotten { node, name } => Self::Forgotten { told_by, at, node, name },
+            EventKind::Job { job, task_of, title, state, attempt, node, reason } => {
+                let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
+                let node_name = node.map(|node| names.of(node));
+                Self::Job { told_by, at, id: job, array, number, title, state, attempt, node, node_name, reason }
+            }
+            EventKind::Overlap { job, task_of, title, attempts, certain } => {
+                let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
+                let attempts =
+                    attempts.map(|(number, node)| OverlappingAttemptView { number, node, node_name: names.of(node) });
+                Self::Overlap { told_by, at, id: job, array, number, title, attempts: attempts.into(), certain }
+            }
+            EventKind::Rejected { job, from, reason } => Self::Rejected { told_by, at, id: job, from, reason },
+        }
+    }
+
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Member { .. } => "member",
+            Self::Forgotten { .. } => "forgotten",
+            Self::Job { .. } => "job",
+            Self::Overlap { .. } => "overlap",
+            Self::Rejected { .. } => "rejected",
+        }
+    }
+}
+
+/// An attempt that ran at the same time as another one.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct OverlappingAttemptView {
+    /// Number of the attempt.
+    number: u32,
+    /// ID of the node that ran the attempt.
+    #[schema(value_type = String)]
+    node: NodeId,
+    /// Name of the node that ran the attempt.
+    node_name: String,
+}
+
+/// Data of the event `lagged`.
+#[derive(Debug, Serialize)]
+struct Missed {
+    /// Number of missed events. Null if it is unknown.
+    missed: Option<u64>,
+}
+
+/// Follow all events
+///
+/// The answer is a stream of Server-Sent Events about the whole cluster, from now on. The event `lagged` means that the
+/// client missed events, because it read too slowly or lost the connection. It should then read the state again.
+///
+/// With `summary`, the stream has only the event `changes`, at most once a second. Its data is `{"jobs_changed": 812,
+/// "members_changed": 1, "lagged": false}`. Clients that read the state again after each event need no more.
+#[utoipa::path(get, path = "/v1/events", tag = "events", operation_id = "follow_events", security(("token" = ["read"])),
+    params(("summary" = Option<bool>, Query, description = "Only count the changes, at most once a second"),
+        ("Last-Event-ID" = Option<String>, Header, description = "ID of the last event that the client received")),
+    responses((status = 200, description = "A stream that does not end", body = EventView, content_type = "text/event-stream")))]
+pub(crate) async fn all(State(app): State<App>, mut query: Query, headers: HeaderMap) -> Result<Response, ApiError> {
+    let summary = query.take_flag("summary")?;
+    query.finish()?;
+    let slot = app.long_slot()?;
+    if summary {
+        return Ok(event_stream(stream::unfold(SummaryStream::new(app, slot), |mut source| async move {
+            let event = source.next().await?;
+            Some((event, source))
+        })));
+    }
+    let reconnected = headers.contains_key(LAST_EVENT_ID);
+    let events = app.handle().events();
+    let source = ClusterEventStream { app, events, greeting: Some(reconnected), _slot: slot };
+    Ok(event_stream(stream::unfold(source, |mut source| async move {
+        let event = source.next().await?;
+        Some((event, source))
+    })))
+}
+
+struct ClusterEventStream {
+    app: App,
+    events: broadcast::Receiver<(NodeId, Event)>,
+    /// Whether the client reconnected. `None` after the first event was sent.
+    greeting: Option<bool>,
+    _slot: RequestSlot,
+}
+
+impl ClusterEventStream {
+    async fn next(&mut self) -> Option<SseEvent> {
+        match self.greeting.take() {
+            Some(true) => return Some(lagged(None)),
+            Some(false) => return Some(SseEvent::default().comment("listening")),
+            None => {}
+        }
+        let received = tokio::select! {
+            () = self.app.stop().cancelled() => return None,
+            received = self.events.recv() => received,
+        };
+        match received {
+            Ok((told_by, event)) => {
+                let id = format!("{told_by}-{}", event.seq);
+                let view = EventView::new(told_by, event, Names(&self.app.handle().snapshot().view));
+                Some(with_json(SseEvent::default().id(id).event(view.name()), &view))
+            }
+            Err(RecvError::Lagged(missed)) => Some(lagged(Some(missed))),
+            Err(RecvError::Closed) => None,
+        }
+    }
+}
+
+/// Follow a job
+///
+/// The answer is a stream of Server-Sent Events. The event `job` has the complete job. It comes at the beginning and
+/// after each change. The event `end` comes when the job has ended. A client that reconnects after `end` gets 204.
+#[utoipa::path(get, path = "/v1/jobs/{id}/events", tag = "events", operation_id = "follow_job", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("Last-Event-ID" = Option<String>, Header, description = "ID of the last event that the client received")),
+    responses((status = 200, description = "A stream that ends when the job has ended", body = JobView, content_type = "text/event-stream"),
+        (status = 204, description = "The job has ended, and the client has seen the end")))]
+pub(crate) async fn of_job(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let slot = app.long_slot()?;
+    let answer = app.job(prefix).await?;
+    let seen = headers.get(LAST_EVENT_ID).is_some_and(|id| id.as_bytes() == id_of(&answer).as_bytes());
+    if seen && answer.record.state().is_terminal() {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    let requester = Requester::current();
+    let source = JobEventStream { app, known: answer, stage: Stage::Show, _slot: slot };
+    Ok(event_stream(stream::unfold(source, move |mut source| {
+        // The stream is read after the request was handled.
+        let requester = requester.clone();
+        async move { Some((requester.handles(source.next()).await?, source)) }
+    })))
+}
+
+struct JobEventStream {
+    app: App,
+    known: JobSnapshot,
+    stage: Stage,
+    _slot: RequestSlot,
+}
+
+/// The next event in the stream of a job.
+enum Stage {
+    Show,
+    AwaitChange,
+    End,
+    Over,
+}
+
+impl JobEventStream {
+    async fn next(&mut self) -> Option<SseEvent> {
+        loop {
+            match self.stage {
+                Stage::Show => {
+                    let ended = self.known.record.state().is_terminal();
+                    self.stage = if ended { Stage::End } else { Stage::AwaitChange };
+                    let view = JobView::of_answer(&self.known, &self.app.handle().snapshot());
+                    return Some(with_json(SseEvent::default().id(id_of(&self.known)).event("job"), &view));
+                }
+                Stage::AwaitChange => {
+                    let known = Some(self.known.version);
+                    match self.app.wait_for_change(self.known.record.id, known, crate::api::LONG_POLL_TIMEOUT).await {
+                        Ok(None) => {}
+                        Ok(Some(changed)) => {
+                            self.known = changed;
+                            self.stage = Stage::Show;
+                        }
+                        Err(error) => {
+                            self.stage = Stage::Over;
+                            return Some(with_json(
+                                SseEvent::default().event("error"),
+                                &ErrorBody { error: error.view },
+                            ));
+                        }
+                    }
+                }
+                Stage::End => {
+                    self.stage = Stage::Over;
+                    let state = self.known.record.state();
+                    return Some(with_json(SseEvent::default().event("end"), &Ended { state }));
+                }
+                Stage::Over => return None,
+            }
+        }
+    }
+}
+
+/// Data of the event `end`.
+#[derive(Debug, Serialize)]
+struct Ended {
+    state: JobState,
+}
+
+fn id_of(answer: &JobSnapshot) -> String {
+    format!("{:?}", answer.version)
+}
+
+fn lagged(missed: Option<u64>) -> SseEvent {
+    with_json(SseEvent::default().event("lagged"), &Missed { missed })
+}
+
+/// Adds `data` to an event. If this fails, the result is a comment with the error, so that the stream can continue.
+pub(super) fn with_json(event: SseEvent, data: &impl Serialize) -> SseEvent {
+    event
+        .json_data(data)
+        .unwrap_or_else(|error| SseEvent::default().comment(format!("cannot write an event as JSON: {error}")))
+}
+
+fn event_stream(events: impl Stream<Item = SseEvent> + Send + 'static) -> Response {
+    Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new().interval(HEARTBEAT_INTERVAL)).into_response()
+}

@@ -1,0 +1,252 @@
+//! Handles requests for stored files: uploads, and the files that jobs have left.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::{Body, HttpBody};
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tokio_util::io::StreamReader;
+
+use crate::api::App;
+use crate::api::http::errors::{ApiError, ErrorBody};
+use crate::api::http::input::{self, JobPath, NoQuery};
+use crate::api::limits::turns::Work;
+use crate::io::executor::FileStore;
+use crate::model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree};
+use crate::model::job::Job;
+use crate::model::request::{ErrorCode, RequestError};
+
+/// A directory that a client stores.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DirectoryBody {
+    /// Stored files, by their paths in the directory. They must not be directories.
+    files: BTreeMap<String, FileRef>,
+    /// Links, empty directories and modes.
+    #[serde(default)]
+    attributes: Attributes,
+}
+
+/// The files of a job.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct FilesView {
+    /// The files, in the order of their paths.
+    files: Vec<FileView>,
+    /// Links, empty directories and modes. Left out if the files alone describe what the job has left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attributes: Option<Attributes>,
+}
+
+/// A file of a job.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct FileView {
+    /// The path below the working directory of the job.
+    path: String,
+    /// The stored file.
+    #[serde(flatten)]
+    file: FileRef,
+}
+
+/// Store a file
+///
+/// The body is the content, of up to 64 GiB. The answer has the `id` and `size` to use in the field `files_in` of a job.
+/// The nodes keep the file for a day, and longer while a job needs it. Equal files are stored once.
+#[utoipa::path(post, path = "/v1/files", tag = "files", operation_id = "store_file", security(("token" = ["submit"])),
+    request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content"),
+    responses(
+        (status = 201, description = "The stored file", body = FileRef),
+        (status = 413, description = "The file has more than 64 GiB", body = ErrorBody),
+        (status = 507, description = "The disks of the nodes are full", body = ErrorBody),
+    ))]
+pub(crate) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Result<Response, ApiError> {
+    if body.size_hint().lower() > MAX_FILE_BYTES {
+        return Err(ApiError::too_large(format!("a file must have at most {} GiB", MAX_FILE_BYTES >> 30)));
+    }
+    let _slot = app.long_slot()?;
+    // The node holds a piece of the file in memory, and client and disk can be slow.
+    let share = app.token_share();
+    let of_token = share.as_ref().map(|share| Arc::clone(&share.body_bytes).try_acquire_many_owned(PIECE_BYTES as u32));
+    let _counted = of_token.transpose().map_err(|_| input::too_many_bodies())?;
+    let part_timeout = app.config().body_timeout;
+    let parts = stream::unfold(body.into_data_stream(), move |mut parts| async move {
+        let part = match timeout(part_timeout, parts.next()).await {
+            Ok(part) => part?.map_err(io::Error::other),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        };
+        Some((part, parts))
+    });
+    let content = StreamReader::new(parts.boxed());
+    let files = app.files();
+    let stored = tokio::select! {
+        () = app.stop().cancelled() => return Err(crate::api::shutting_down()),
+        stored = files.store(content) => stored?,
+    };
+    Ok((StatusCode::CREATED, Json(stored)).into_response())
+}
+
+/// Store a directory
+///
+/// The body names stored files by their paths. A job finds them below the path that it gives to the directory in
+/// `files_in`, if that path ends with `/`.
+#[utoipa::path(post, path = "/v1/directories", tag = "files", operation_id = "store_directory", security(("token" = ["submit"])),
+    request_body(content = DirectoryBody),
+    responses(
+        (status = 201, description = "The stored directory", body = FileRef),
+        (status = 409, description = "A node of the cluster is too old for `attributes`", body = ErrorBody),
+    ))]
+pub(crate) async fn store_directory(
+    State(app): State<App>,
+    _: NoQuery,
+    body: axum::body::Bytes,
+) -> Result<Response, ApiError> {
+    let read =
+        move || serde_json::from_slice(&body).map_err(|error| ApiError::malformed(format!("not a directory: {error}")));
+    let DirectoryBody { files, attributes } = input::parse(&app, true, read).await?;
+    let _turn = app.turn(Work::ManyJobs).await;
+    let stored = app.in_time(app.files().store_tree(&Tree { files, attributes })).await?;
+    Ok((StatusCode::CREATED, Json(stored)).into_response())
+}
+
+/// List the files of a job
+///
+/// The job has left them according to `files_out`. Any node can read them, also after the node that ran the job has gone.
+#[utoipa::path(get, path = "/v1/jobs/{id}/files", tag = "files", operation_id = "list_job_files", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 200, body = FilesView)))]
+pub(crate) async fn list(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<FilesView>, ApiError> {
+    let record = app.job(prefix).await?.record;
+    super::flows::refuse_flow(&record, "files")?;
+    let tree = files_of(&app, &record).await?;
+    let named = tree.files.iter().filter(|(path, _)| !path.starts_with('/'));
+    let files = named.map(|(path, file)| FileView { path: path.clone(), file: *file }).collect();
+    Ok(Json(FilesView { files, attributes: (!tree.attributes.is_empty()).then(|| tree.attributes.clone()) }))
+}
+
+/// Read a file of a job
+///
+/// With the header `Range: bytes=N-`, the answer begins at byte N.
+#[utoipa::path(get, path = "/v1/jobs/{id}/files/{path}", tag = "files", operation_id = "read_job_file", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("path" = String, Path, description = "Path of the file below the working directory of the job, with `%2F` for each slash"),
+        ("Range" = Option<String>, Header, description = "`bytes=N-`")),
+    responses(
+        (status = 200, description = "The content", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 206, description = "The content from byte N on", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 404, description = "The job does not exist, or left no such file", body = ErrorBody),
+    ))]
+pub(crate) async fn read(
+    State(app): State<App>,
+    Path((id, path)): Path<(String, String)>,
+    _: NoQuery,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let prefix = id.parse().map_err(|_| ApiError::not_found(format!("no job has the id `{id}`")).with_field("id"))?;
+    let tree = files_of(&app, &app.job(prefix).await?.record).await?;
+    let file = tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
+    let file = file.ok_or_else(|| ApiError::not_found(format!("the job left no file `{path}`")).with_field("path"))?;
+    send(&app, file, &headers).await
+}
+
+/// Read the result of a job
+///
+/// The answer has the bytes of the result, of any size.
+#[utoipa::path(get, path = "/v1/jobs/{id}/result", tag = "files", operation_id = "read_job_result", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("Range" = Option<String>, Header, description = "`bytes=N-`")),
+    responses(
+        (status = 200, description = "The result", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 206, description = "The result from byte N on", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 404, description = "The job does not exist, or returned no result", body = ErrorBody),
+    ))]
+pub(crate) async fn result(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let answer = app.job(prefix).await?;
+    if let Some((_, result)) = answer.record.result() {
+        let blob = app.answer(app.handle().read_blob(result.blob(), super::read::holders_of(&answer))).await?;
+        let headers = [(header::CONTENT_TYPE, OCTETS), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        return Ok((headers, blob.bytes().clone()).into_response());
+    }
+    let stored = large_result(&app, &answer.record).await?;
+    let stored = stored.ok_or_else(|| ApiError::not_found("the job has returned no result"))?;
+    send(&app, stored, &headers).await
+}
+
+const OCTETS: &str = "application/octet-stream";
+
+/// The path to which clients upload files.
+pub(crate) const UPLOAD_PATH: &str = "/v1/files";
+
+/// Checks the type of an upload.
+pub(crate) fn check_type(headers: &HeaderMap) -> Result<(), ApiError> {
+    if headers.get(header::CONTENT_TYPE).is_some_and(|value| value == OCTETS) {
+        return Ok(());
+    }
+    Err(ApiError::unsupported_media_type(format!("a file must have the type {OCTETS}"))
+        .with_hint(format!("curl -H 'Content-Type: {OCTETS}' --data-binary @FILE"))
+        .with_field("Content-Type"))
+}
+
+/// The stored files of the attempt that counts, with the large result and the output under their own names.
+async fn files_of(app: &App, job: &Job) -> Result<Arc<Tree>, ApiError> {
+    let directory = job.representative_attempt().and_then(|attempt| attempt.files);
+    let Some(directory) = directory else { return Ok(Arc::default()) };
+    app.answer(app.files().tree(directory)).await?.ok_or_else(|| ApiError::internal("the files of the job are damaged"))
+}
+
+/// The result of the attempt that counts, if it is too large for the record of its job.
+pub(super) async fn large_result(app: &App, job: &Job) -> Result<Option<FileRef>, ApiError> {
+    Ok(files_of(app, job).await?.files.get(RESULT_FILE).copied())
+}
+
+async fn send(app: &App, file: FileRef, headers: &HeaderMap) -> Result<Response, ApiError> {
+    let slot = app.long_slot()?;
+    let offset = offset_of(headers, file.size)?;
+    let turn = slot.download_turn(file.size).await;
+    let content = app.answer(app.files().read(file, offset.unwrap_or(0))).await?;
+    let content = content.map_err(|error: RequestError| io::Error::other(error.to_string())).inspect(move |_| {
+        // The slot and the turn are free again when the answer has been sent.
+        let _ = (&slot, &turn);
+    });
+    let length = file.size - offset.unwrap_or(0);
+    let common = [
+        (header::CONTENT_TYPE, OCTETS.to_owned()),
+        (header::CONTENT_LENGTH, length.to_string()),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
+    ];
+    let body = Body::from_stream(content);
+    Ok(match offset {
+        None => (common, body).into_response(),
+        Some(offset) => {
+            let range = format!("bytes {offset}-{}/{}", file.size - 1, file.size);
+            (StatusCode::PARTIAL_CONTENT, [(header::CONTENT_RANGE, range)], common, body).into_response()
+        }
+    })
+}
+
+/// The first requested byte, if the client asks for the end of the file. Other ranges are ignored, as HTTP allows.
+fn offset_of(headers: &HeaderMap, size: u64) -> Result<Option<u64>, ApiError> {
+    let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
+    let offset = range.and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
+    match offset {
+        Some(offset) if offset >= size => {
+            let error = RequestError::new(ErrorCode::Invalid, format!("must begin before the end, at byte {size}"));
+            Err(ApiError::from(error).with_field("Range"))
+        }
+        offset => Ok(offset),
+    }
+}

@@ -1,0 +1,166 @@
+//! Checks the steps of a new flow, lists the steps of a flow, and builds the flow that retries several jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures_util::stream::{self, StreamExt};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::submit::{MAX_CONCURRENT_JOBS, with_new_dependencies};
+use crate::api::App;
+use crate::api::http::errors::ApiError;
+use crate::api::limits::spec_limits::SpecBudget;
+use crate::model::flow::Step;
+use crate::model::id::ObjectId;
+use crate::model::job::{Job, JobState};
+use crate::model::member::ClusterView;
+use crate::model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
+use crate::model::shape::Shape;
+use crate::model::spec::Spec;
+use crate::protocol::lifecycle::waits_for_jobs;
+
+/// How long the answer to the submit of a flow waits until its steps are stored.
+const STEPS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A step of a flow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub(crate) struct StepView {
+    /// Name of the step in its flow.
+    name: String,
+    /// ID of the step's job. The job exists as soon as the flow runs.
+    #[schema(value_type = String)]
+    id: ObjectId,
+}
+
+impl StepView {
+    /// Returns the steps of a flow, and none for other jobs.
+    pub(crate) fn all(record: &Job) -> Vec<Self> {
+        let steps = record.spec().steps.iter().zip(record.steps());
+        steps.map(|(step, (id, _))| Self { name: step.name.clone(), id }).collect()
+    }
+}
+
+/// Adds the name of a step to an error about its spec.
+pub(crate) fn of_step(step: &Step, mut error: ApiError) -> ApiError {
+    error.view.message = format!("step {}: {}", step.name, error.view.message);
+    error.view.field = error.view.field.map(|field| step.field(&field));
+    error
+}
+
+/// Returns why no live node can run the job, or one of its steps.
+pub(crate) fn warning(spec: &Spec, view: &ClusterView) -> Option<String> {
+    let of_step = |step: &Step| Some(format!("step {}: {}", step.name, Shape::of(&step.spec).no_fitting_node(view)?));
+    if spec.steps.is_empty() { Shape::of(spec).no_fitting_node(view) } else { spec.steps.iter().find_map(of_step) }
+}
+
+/// Refuses a request for something that only the steps of a flow have, such as `output`.
+pub(super) fn refuse_flow(record: &Job, what: &str) -> Result<(), ApiError> {
+    if !record.is_flow() {
+        return Ok(());
+    }
+    let id = record.id;
+    Err(ApiError::conflict(format!("job {id} is a flow, and only its steps have {what}"))
+        .with_hint(format!("`flockwork ps {id}` lists the steps")))
+}
+
+/// Waits for a while until the steps of a new flow are stored or refused. Returns its record.
+pub(super) async fn await_steps(app: &App, flow: ObjectId) -> Result<Arc<Job>, ApiError> {
+    let deadline = Instant::now() + STEPS_TIMEOUT;
+    let mut answer = app.job(flow.into()).await?;
+    while answer.record.state() == JobState::Pending && !waits_for_jobs(&answer.record) && Instant::now() < deadline {
+        let changed = app.wait_for_change(flow, Some(answer.version), deadline - Instant::now()).await?;
+        answer = changed.unwrap_or(answer);
+    }
+    Ok(answer.record)
+}
+
+/// Reads the steps of a flow that follow `after`, at most `limit`, and returns those that the filter accepts.
+pub(super) async fn page_of_steps(
+    app: &App,
+    flow: &Job,
+    filter: &JobFilter,
+    after: Option<ListCursor>,
+    limit: u32,
+) -> Result<JobPage<EncodedJob>, ApiError> {
+    let steps: Vec<ObjectId> = flow.steps().into_iter().map(|(id, _)| id).collect();
+    let first = after.and_then(|after| steps.iter().position(|id| *id == after.job)).map_or(0, |at| at + 1);
+    let mut answers = stream::iter(steps[first..].to_vec()).map(|id| app.job(id.into())).buffered(MAX_CONCURRENT_JOBS);
+    let (pattern, mut page) = (filter.name_pattern(), JobPage::default());
+    while let Some(answer) = answers.next().await {
+        let step = match answer {
+            // The step has expired, or is not stored yet.
+            Err(error) if error.status == StatusCode::NOT_FOUND => continue,
+            answer => answer?.record,
+        };
+        let spec = step.spec();
+        let node = step.representative_attempt().map(|attempt| attempt.claim.executor.node);
+        let is_accepted = filter.state.is_none_or(|state| step.state() == state)
+            && pattern.as_ref().is_none_or(|pattern| spec.name.as_ref().is_some_and(|name| pattern.matches(name)))
+            && filter.node.is_none_or(|wanted| node == Some(wanted))
+            && filter.queue.as_ref().is_none_or(|name| spec.queue.as_ref().is_some_and(|queue| queue.name == *name))
+            && (!filter.overlapped || !step.overlaps().is_empty())
+            && (!filter.dependent || !spec.after.is_empty());
+        if is_accepted && page.records.len() == limit as usize {
+            page.more = true;
+            break;
+        }
+        page.records.extend(is_accepted.then(|| EncodedJob::of(&step)));
+    }
+    Ok(page)
+}
+
+/// Gives an array all its tasks again if it waits for a job that is retried too. Its earlier tasks had other input.
+pub(super) async fn widen_later_arrays(app: &App, drafts: &mut [Result<JobDraft, ApiError>]) -> Result<(), ApiError> {
+    let retried: BTreeSet<ObjectId> = drafts.iter().flatten().filter_map(|draft| draft.retry_of).collect();
+    let mut budget = SpecBudget::new();
+    for draft in drafts.iter_mut().flatten() {
+        if draft.spec.array.is_none() || !draft.spec.after.iter().any(|after| retried.contains(&after.job)) {
+            continue;
+        }
+        // The retry of an array has only some of its tasks, so the first array counts.
+        let mut earlier = draft.retry_of;
+        while let Some(array) = earlier {
+            let record = match app.job(array.into()).await {
+                Err(error) if error.status == StatusCode::NOT_FOUND => {
+                    let message = format!("array {array} has expired, and all its tasks would have to run again");
+                    return Err(ApiError::conflict(message).with_hint("submit the flow again"));
+                }
+                answer => answer?.record,
+            };
+            draft.spec.array.clone_from(&record.spec().array);
+            earlier = record.submission.retry_of;
+            budget.admit_retry(&draft.spec)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the steps of a flow that retries these jobs. The name of each step is the id of the job that it retries.
+pub(super) fn steps_of_retries(drafts: Vec<JobDraft>) -> Result<Vec<Step>, ApiError> {
+    let mut waiting: BTreeMap<ObjectId, JobDraft> =
+        drafts.into_iter().filter_map(|draft| Some((draft.retry_of?, draft))).collect();
+    let retried: BTreeMap<ObjectId, String> = waiting.keys().map(|old| (*old, old.to_string())).collect();
+    let mut steps = Vec::with_capacity(waiting.len());
+    // A job is on the stack twice: first as its id, to add the jobs for which it waits, and then with its draft.
+    let mut stack: Vec<(ObjectId, Option<JobDraft>)> = retried.keys().map(|old| (*old, None)).collect();
+    while let Some((old, draft)) = stack.pop() {
+        let Some(mut draft) = draft else {
+            if let Some(draft) = waiting.remove(&old) {
+                let awaited: Vec<_> = draft.spec.after.iter().map(|after| (after.job, None)).collect();
+                stack.push((old, Some(draft)));
+                stack.extend(awaited);
+            }
+            continue;
+        };
+        let of_steps = draft.spec.after.extract_if(.., |after| retried.contains_key(&after.job));
+        let after = of_steps.map(|after| after.to_string()).collect();
+        let of_steps = draft.spec.files_from.extract_if(.., |_, job| retried.contains_key(job));
+        let files_from = of_steps.map(|(path, job)| (path, job.to_string())).collect();
+        let JobDraft { spec, retry_of } = with_new_dependencies(draft, &BTreeMap::new())?;
+        steps.push(Step { name: old.to_string(), spec, after, files_from, retry_of });
+    }
+    Ok(steps)
+}

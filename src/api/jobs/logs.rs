@@ -1,0 +1,906 @@
+//! Answers `GET /v1/jobs/{id}/logs`: the output of the attempts of a job.
+//!
+//! - When an attempt has ended, the last 16 KiB of each output are stored with the job record. If this is the whole
+//!   output, any replica has it. Otherwise this node requests the output from the node that ran the attempt, chunk by
+//!   chunk.
+//! - Both outputs come in the order in which they were written, with their times, as far as the executor recorded them.
+//! - With `follow`, the answer continues with the next attempt. It ends when the job has ended and all output was read.
+//! - If bytes are missing, the answer says how many and why. Lost output of one attempt is no reason to stop: the
+//!   output of the next attempt is more useful than an error.
+//!
+//! There are two formats: plain bytes for people and pipes, and lines of JSON for programs that need the attempt, the
+//! output and the offset of each part.
+
+use std::collections::VecDeque;
+use std::future::ready;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream::{self, BoxStream, StreamExt};
+use serde::Serialize;
+use tokio::time::{Instant, timeout};
+
+use super::read::holders_of;
+use super::reason::Names;
+use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
+use crate::api::http::input::{JobPath, Query};
+use crate::api::limits::turns::Turn;
+use crate::api::{App, RequestSlot};
+use crate::model::attempt::{Attempt, Phase};
+use crate::model::blob::{Blob, BlobRef};
+use crate::model::file::{FileContent, output_file};
+use crate::model::id::{Dot, Fence, NodeId};
+use crate::model::job::JobState;
+use crate::model::output_order::{Lengths, OutputOrder, Run};
+use crate::model::request::{ErrorCode, JobSnapshot, RequestError};
+use crate::model::time::Timestamp;
+use crate::model::wire::{LogChunk, LogRequest, Stream};
+
+/// Highest number of bytes in one chunk.
+const MAX_CHUNK_BYTES: u32 = 64 << 10;
+
+/// Longest time in which the executor waits for new output of a live attempt. It is short, because the attempt may have
+/// been lost and replaced in the meantime.
+const NEW_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Longest time in which the executor waits for the last output of an ended attempt. This output may not be in the log
+/// yet.
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Longest wait for each of the two outputs if the executor runs version 0.1.0, which cannot wait for both at once.
+const SINGLE_OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Longest time from the end of an attempt until the job record contains this end.
+const RECORD_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time to wait for a change of the job after its output could not be read.
+const JOB_CHANGE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long the follower of a silent log waits for a change of the job. All followers within this time share one question.
+const SHARED_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Header of plain bytes: the executor cannot be reached, so they may contain only the last part of the output.
+const TAIL_HEADER: &str = "x-flockwork-tail";
+
+/// Header of plain bytes: offset of the first byte, if the bytes before it are missing.
+const FROM_HEADER: &str = "x-flockwork-log-from";
+
+/// The attempts whose output a client wants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AttemptSelection {
+    /// The representative attempt: the one that succeeded, else the live one, else the last. With `follow`, also all
+    /// later ones.
+    Representative,
+    /// All attempts, from the first.
+    All,
+    /// The attempts with this number. During a network partition two attempts can get the same number.
+    Number(u32),
+}
+
+/// Output of an attempt that is missing in the answer.
+#[derive(Debug)]
+struct Missing {
+    attempt: u32,
+    stream: Stream,
+    node_name: String,
+    reason: RequestError,
+    /// Offset of the first missing byte.
+    offset: u64,
+    /// Number of missing bytes, if it is known.
+    bytes: Option<u64>,
+    /// True if later bytes of the same output come next.
+    continues: bool,
+    /// Time at which the later bytes were stored, if the attempt may have written more since then.
+    as_of: Option<Timestamp>,
+}
+
+/// A part of the answer.
+#[derive(Debug)]
+enum LogPart {
+    /// Bytes of an output.
+    Bytes { attempt: u32, stream: Stream, offset: u64, at: Option<Timestamp>, bytes: Vec<u8> },
+    /// Some output is missing at this place.
+    Missing(Missing),
+    /// The end: all output was read.
+    End(JobState),
+    /// The end after an error: some output was not read.
+    Broken(ApiError),
+}
+
+/// A line of the output in the format `application/x-ndjson`. The last line has `end` or `error`.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+#[serde(untagged)]
+pub(crate) enum LogLine {
+    /// A part of an output that is valid UTF-8.
+    Text {
+        /// The output: `stdout` or `stderr`.
+        stream: Stream,
+        /// Number of the attempt.
+        attempt: u32,
+        /// Offset of the first byte in this output.
+        offset: u64,
+        /// When the job wrote this part, to 10 ms. Absent if it is not known.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>, format = DateTime)]
+        at: Option<Timestamp>,
+        /// The text.
+        text: String,
+    },
+    /// A part of an output that is not valid UTF-8.
+    Bytes {
+        /// The output: `stdout` or `stderr`.
+        stream: Stream,
+        /// Number of the attempt.
+        attempt: u32,
+        /// Offset of the first byte in this output.
+        offset: u64,
+        /// When the job wrote this part, to 10 ms. Absent if it is not known.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>, format = DateTime)]
+        at: Option<Timestamp>,
+        /// The bytes in Base64.
+        base64: String,
+    },
+    /// A part of an output that is missing.
+    Missing {
+        /// The output: `stdout` or `stderr`.
+        stream: Stream,
+        /// Number of the attempt.
+        attempt: u32,
+        /// Name of the node that ran the attempt.
+        node_name: String,
+        /// Why this part is missing.
+        missing: String,
+        /// Offset of the first missing byte.
+        offset: u64,
+        /// Number of missing bytes. Absent if the number is unknown.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        bytes: Option<u64>,
+        /// True if later bytes of this output are available. They come next.
+        tail: bool,
+        /// Time at which the later bytes were stored, if the attempt may have written more since then.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>, format = DateTime)]
+        as_of: Option<Timestamp>,
+        /// True if the missing part may still be on a node that cannot be reached now.
+        unreachable: bool,
+    },
+    /// The last line if all output was read.
+    End {
+        /// Always true.
+        end: bool,
+        /// State of the job.
+        state: JobState,
+    },
+    /// The last line after an error. Some output was not read: try again, or ask another node.
+    Error {
+        /// The error.
+        error: ErrorView,
+    },
+}
+
+/// Read the output of a job
+///
+/// The answer has plain bytes of one output, or of both in the order in which they were written. With `Accept:
+/// application/x-ndjson`, it has lines of JSON. Each line says to which output, attempt and offset it belongs. The last
+/// line is `{"end": true, "state": ...}` if all output was read. Otherwise it has an `error`.
+///
+/// With `follow`, the answer continues with the next attempt if one is lost or fails. It ends when the job has ended.
+///
+/// The tasks of an array have output, the array itself has none.
+///
+/// A node keeps only the newest part of each output. If the node of an attempt cannot be reached, only the end of each
+/// output is available, 1 MiB unless the job's `keep_output` says more. Standard error then follows standard output. In lines of JSON, a line with `missing` says which bytes are missing, and why. With plain bytes, two
+/// headers say the same: `x-flockwork-log-from` has the offset of the first byte, and `x-flockwork-tail` says why and
+/// since when bytes may be missing. If the node notices missing bytes only after it has sent the headers, it sends all
+/// available bytes and then closes the connection without a proper end. `curl` reports this as error 18.
+#[utoipa::path(get, path = "/v1/jobs/{id}/logs", tag = "jobs", operation_id = "get_job_logs", security(("token" = ["read"])),
+    params(
+        ("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("follow" = Option<bool>, Query, description = "Wait for new output until the job has ended"),
+        ("stream" = Option<Stream>, Query, description = "Only this output. The default is both"),
+        ("attempt" = Option<String>, Query, description = "A number: only this attempt. `all`: all attempts from the first. The default is the attempt that succeeded, else the running one, else the last one; with `follow`, also all later ones"),
+    ),
+    responses(
+        (status = 200, description = "The output", content((String = "text/plain"), (LogLine = "application/x-ndjson"))),
+        (status = 404, description = "The job, the attempt or its output does not exist", body = ErrorBody),
+        (status = 429, description = "The node has too many open streams. Try again later, or ask another node", body = ErrorBody),
+        (status = 503, description = "The node that has the output cannot be reached", body = ErrorBody)))]
+pub(crate) async fn read(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    mut query: Query,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let follow = query.take_flag("follow")?;
+    let streams = query.take("stream", |text| match text {
+        "stdout" => Ok(vec![Stream::Stdout]),
+        "stderr" => Ok(vec![Stream::Stderr]),
+        _ => Err(format!("`{text}` is invalid: use stdout or stderr")),
+    })?;
+    let which = query.take("attempt", |text| match (text, text.parse()) {
+        ("all", _) => Ok(AttemptSelection::All),
+        (_, Ok(number)) => Ok(AttemptSelection::Number(number)),
+        (_, Err(_)) => Err(format!("`{text}` is invalid: use the number of an attempt, or all")),
+    })?;
+    query.finish()?;
+    let slot = app.long_slot()?;
+    let answer = app.job(prefix).await?;
+    super::flows::refuse_flow(&answer.record, "output")?;
+    if answer.record.has_tasks() {
+        let id = answer.record.id;
+        return Err(ApiError::not_found(format!("only the tasks of job {id} have output")).with_hint(format!(
+            "add the number of a task to the id, such as {id}.1: `GET /v1/jobs?array={id}` lists them"
+        )));
+    }
+    let mut reading = LogReadState {
+        app,
+        streams: streams.unwrap_or_else(|| vec![Stream::Stdout, Stream::Stderr]),
+        which: which.unwrap_or(AttemptSelection::Representative),
+        follow,
+        answer,
+        last: None,
+        went_back_from: None,
+        over: false,
+        whole_characters: false,
+        slot: Arc::new(slot),
+    };
+    if let AttemptSelection::Number(number) = reading.which
+        && (!follow || reading.answer.record.state().is_terminal())
+        && reading.next_attempt().is_none()
+    {
+        return Err(ApiError::not_found(format!("the job has no attempt {number} with output")).with_field("attempt"));
+    }
+    if accepts_lines(&headers) {
+        reading.whole_characters = true;
+        let lines = parts(reading).map(|part| line_of(part).map_err(io::Error::other));
+        return Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response());
+    }
+    let mut parts = parts(reading);
+    // Read up to the first bytes before answering. Then headers can say what is missing, or the answer can be an error.
+    let (mut first, mut missing) = (None, Vec::new());
+    while !follow && first.is_none() {
+        match parts.next().await {
+            Some(LogPart::Missing(part)) => missing.push(part),
+            Some(LogPart::Broken(error)) => return Err(error),
+            Some(LogPart::End(_)) if !missing.is_empty() => return Err(missing.remove(0).reason.into()),
+            Some(part @ (LogPart::Bytes { .. } | LogPart::End(_))) => first = Some(part),
+            None => break,
+        }
+    }
+    let unreachable = missing.iter().find(|part| part.reason.code == ErrorCode::Unavailable);
+    let only_tail = unreachable.map(|part| {
+        let as_of = part.as_of.map(|at| format!(", as it was at {at}")).unwrap_or_default();
+        format!("only the last part is available{as_of}")
+    });
+    let begin = match &first {
+        Some(LogPart::Bytes { stream, offset, .. }) => Some((*stream, *offset)),
+        Some(LogPart::Missing(_) | LogPart::End(_) | LogPart::Broken(_)) | None => None,
+    };
+    // The attempt and the reason of missing bytes that no header mentions.
+    let is_unreported =
+        |part: &&Missing| part.reason.code != ErrorCode::Unavailable && begin.is_none_or(|(of, _)| of != part.stream);
+    let mut unreported = missing.iter().find(is_unreported).map(|part| (part.attempt, part.reason.message.clone()));
+    let is_unreachable = only_tail.is_some();
+    let bytes = stream::iter(first).chain(parts).filter_map(move |part| {
+        ready(match part {
+            LogPart::Bytes { attempt, bytes, .. } => {
+                // Missing output of a lost attempt is no error if the output of the next attempt is available.
+                unreported = unreported.take().filter(|(number, _)| !follow || *number == attempt);
+                Some(Ok(Bytes::from(bytes)))
+            }
+            LogPart::Missing(Missing { attempt, reason, .. }) => {
+                if !is_unreachable || reason.code != ErrorCode::Unavailable {
+                    unreported = Some((attempt, reason.message));
+                }
+                None
+            }
+            // The headers are sent. A broken connection is the only way left to report missing bytes.
+            LogPart::End(_) => unreported.take().map(|(_, reason)| Err(io::Error::other(reason))),
+            LogPart::Broken(error) => Some(Err(io::Error::other(error.view.message))),
+        })
+    });
+    let headers = [
+        (header::CONTENT_TYPE, "text/plain; charset=utf-8"),
+        // A browser must not treat the output of a job as a web page of this node.
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    let mut response = (headers, Body::from_stream(bytes.boxed())).into_response();
+    if let Some(text) = only_tail.and_then(|text| HeaderValue::try_from(text).ok()) {
+        response.headers_mut().insert(TAIL_HEADER, text);
+    }
+    if let Some((_, from)) = begin.filter(|(_, from)| *from > 0) {
+        response.headers_mut().insert(FROM_HEADER, HeaderValue::from(from));
+    }
+    Ok(response)
+}
+
+fn accepts_lines(headers: &HeaderMap) -> bool {
+    headers.get_all(header::ACCEPT).iter().any(|value| {
+        value.to_str().is_ok_and(|text| {
+            let mut types = text.split(',').map(|part| part.split(';').next().unwrap_or_default().trim());
+            types.any(|accepted| accepted.eq_ignore_ascii_case("application/x-ndjson"))
+        })
+    })
+}
+
+fn line_of(part: LogPart) -> serde_json::Result<Bytes> {
+    let line = match part {
+        LogPart::Bytes { attempt, stream, offset, at, bytes } => match String::from_utf8(bytes) {
+            Ok(text) => LogLine::Text { stream, attempt, offset, at, text },
+            Err(error) => {
+                let base64 = data_encoding::BASE64.encode(error.as_bytes());
+                LogLine::Bytes { stream, attempt, offset, at, base64 }
+            }
+        },
+        LogPart::Missing(Missing { attempt, stream, node_name, reason, offset, bytes, continues, as_of }) => {
+            let (missing, tail, unreachable) = (reason.message, continues, reason.code == ErrorCode::Unavailable);
+            LogLine::Missing { stream, attempt, node_name, missing, offset, bytes, tail, as_of, unreachable }
+        }
+        LogPart::End(state) => LogLine::End { end: true, state },
+        LogPart::Broken(error) => LogLine::Error { error: error.view },
+    };
+    let mut bytes = serde_json::to_vec(&line)?;
+    bytes.push(b'\n');
+    Ok(bytes.into())
+}
+
+/// Reads the output of a job, attempt by attempt.
+struct LogReadState {
+    app: App,
+    streams: Vec<Stream>,
+    which: AttemptSelection,
+    follow: bool,
+    /// The latest known state of the job.
+    answer: JobSnapshot,
+    /// The last attempt whose output was read, or is being read.
+    last: Option<(Fence, Dot)>,
+    /// The value of `last` when the reader went back to an earlier attempt.
+    went_back_from: Option<(Fence, Dot)>,
+    over: bool,
+    whole_characters: bool,
+    slot: Arc<RequestSlot>,
+}
+
+fn parts(reading: LogReadState) -> BoxStream<'static, LogPart> {
+    stream::unfold(reading, |mut reading| async move {
+        let step = reading.next_step().await?;
+        Some((step, reading))
+    })
+    .flatten()
+    .boxed()
+}
+
+impl LogReadState {
+    /// Returns the next parts: the output of an attempt, or the end. Returns `None` after the end.
+    async fn next_step(&mut self) -> Option<BoxStream<'static, LogPart>> {
+        loop {
+            if self.over {
+                return None;
+            }
+            if self.app.stop().is_cancelled() {
+                return Some(self.last_part(LogPart::Broken(crate::api::shutting_down())));
+            }
+            if let Some((key, attempt)) = self.next_attempt() {
+                self.last = Some(key);
+                return Some(self.reader(key, &attempt).parts());
+            }
+            if let Some((key, attempt)) = self.earlier_survivor() {
+                self.went_back_from = self.last;
+                return Some(self.reader(key, &attempt).parts());
+            }
+            let state = self.answer.record.state();
+            let number_was_read = matches!(self.which, AttemptSelection::Number(_)) && self.last.is_some();
+            if !self.follow || state.is_terminal() || number_was_read {
+                return Some(self.last_part(LogPart::End(state)));
+            }
+            let (job, known) = (self.answer.record.id, Some(self.answer.version));
+            match self.app.wait_for_change(job, known, crate::api::LONG_POLL_TIMEOUT).await {
+                Ok(Some(changed)) => self.answer = changed,
+                Ok(None) => {}
+                Err(error) => return Some(self.last_part(LogPart::Broken(error))),
+            }
+        }
+    }
+
+    fn last_part(&mut self, part: LogPart) -> BoxStream<'static, LogPart> {
+        self.over = true;
+        stream::iter([part]).boxed()
+    }
+
+    /// Returns the next attempt that the client wants. An attempt that was returned before it started has no output.
+    fn next_attempt(&self) -> Option<((Fence, Dot), Attempt)> {
+        let record = &self.answer.record;
+        let mut wanted: Vec<_> = record
+            .attempts
+            .iter()
+            .filter(|(_, attempt)| attempt.outcome.phase != Phase::Returned || attempt.started_at.is_some())
+            .map(|(dot, attempt)| ((attempt.fence(), *dot), attempt))
+            .filter(|(key, attempt)| match (self.which, self.last) {
+                (AttemptSelection::Number(number), _) if attempt.claim.number != number => false,
+                (AttemptSelection::Number(_) | AttemptSelection::All, last) => last.is_none_or(|last| *key > last),
+                (AttemptSelection::Representative, None) => {
+                    record.representative_attempt().is_some_and(|attempt| attempt.fence() == key.0)
+                }
+                (AttemptSelection::Representative, Some(last)) => self.follow && *key > last,
+            })
+            .collect();
+        wanted.sort_by_key(|(key, _)| *key);
+        wanted.first().map(|(key, attempt)| (*key, Attempt::clone(attempt)))
+    }
+
+    /// Returns an attempt that has outlasted the one that was read last. A client that follows the job gets its output
+    /// from the beginning.
+    fn earlier_survivor(&self) -> Option<((Fence, Dot), Attempt)> {
+        let follows_job = self.follow && !matches!(self.which, AttemptSelection::Number(_));
+        let record = &self.answer.record;
+        let shown = record.representative_attempt().filter(|_| follows_job && self.went_back_from != self.last)?;
+        let (claim, _) = record.attempts.iter().find(|(_, attempt)| attempt.claim == shown.claim)?;
+        let key = (shown.fence(), *claim);
+        (shown.was_revived() && Some(key) < self.last).then(|| (key, shown.clone()))
+    }
+
+    fn reader(&self, (_, claim): (Fence, Dot), attempt: &Attempt) -> AttemptReader {
+        AttemptReader {
+            app: self.app.clone(),
+            slot: Arc::clone(&self.slot),
+            answer: self.answer.clone(),
+            claim,
+            number: attempt.claim.number,
+            node: attempt.claim.executor.node,
+            streams: self.streams.clone(),
+            follow: self.follow,
+            whole_characters: self.whole_characters,
+            at: [0; 2],
+            written_at: [None; 2],
+            held_back: [Vec::new(), Vec::new()],
+            ready_parts: VecDeque::new(),
+            is_over: false,
+            older_node: None,
+            stored: None,
+            await_end_until: None,
+        }
+    }
+}
+
+/// Reads the output of one attempt.
+struct AttemptReader {
+    app: App,
+    slot: Arc<RequestSlot>,
+    /// The latest known state of the job.
+    answer: JobSnapshot,
+    claim: Dot,
+    number: u32,
+    node: NodeId,
+    /// The outputs that the client wants.
+    streams: Vec<Stream>,
+    follow: bool,
+    /// True if parts must not end in the middle of a UTF-8 character.
+    whole_characters: bool,
+    /// Number of bytes that were read or skipped of each output.
+    at: Lengths,
+    /// When the last bytes of each output were written, if it is known.
+    written_at: [Option<Timestamp>; 2],
+    /// For each output, the beginning of a character whose other bytes have not arrived.
+    held_back: [Vec<u8>; 2],
+    /// Parts that were read, but not returned yet.
+    ready_parts: VecDeque<LogPart>,
+    is_over: bool,
+    older_node: Option<OlderNode>,
+    /// The output that outlives the executor, if this reads from there.
+    stored: Option<StoredOutput>,
+    /// Time until which to wait for the end of the attempt in the job record.
+    await_end_until: Option<Instant>,
+}
+
+/// The rest of an output that the executor has stored in the cluster.
+struct StoredOutput {
+    stream: Stream,
+    parts: BoxStream<'static, Result<Bytes, RequestError>>,
+    /// The end, from which on the output is stored with the job record.
+    until: u64,
+    _turn: Option<Turn>,
+}
+
+/// State for an executor of version 0.1.0. It returns one output per request, so the outputs are requested in turn.
+#[derive(Debug, Clone, Copy, Default)]
+struct OlderNode {
+    /// Position of the next output in `streams`.
+    next: usize,
+    /// Number of successive answers without new bytes.
+    silent: usize,
+    /// The outputs that have ended.
+    ended: [bool; 2],
+}
+
+impl AttemptReader {
+    fn parts(self) -> BoxStream<'static, LogPart> {
+        stream::unfold(self, |mut reader| async move {
+            let part = reader.next().await?;
+            Some((part, reader))
+        })
+        .boxed()
+    }
+
+    async fn next(&mut self) -> Option<LogPart> {
+        while self.ready_parts.is_empty() && !self.is_over {
+            self.read_more().await;
+            if self.is_over {
+                Stream::BOTH.into_iter().for_each(|stream| self.flush(stream));
+            }
+        }
+        self.ready_parts.pop_front()
+    }
+
+    /// Reads the next parts, or notices the end of the output.
+    async fn read_more(&mut self) {
+        if self.rest_is_stored() {
+            let reason = "no node that has the last part of the output can be reached";
+            return self.read_tails(RequestError::new(ErrorCode::Unavailable, reason), true).await;
+        }
+        if self.read_stored_part().await {
+            return;
+        }
+        let is_live = self.is_live() || self.may_be_revived();
+        let request = self.request_chunk(is_live);
+        let result = tokio::select! {
+            // `LogReadState` then reports that the node is shutting down.
+            () = self.app.stop().cancelled() => {
+                self.is_over = true;
+                return;
+            }
+            result = request => result,
+        };
+        match result {
+            Ok(chunk) => {
+                let (is_new, end) = self.handle_chunk(chunk);
+                if end {
+                    // The executor may have lost the last bytes, for instance in a restart. The job record has the
+                    // total number.
+                    self.wait_for_recorded_end().await;
+                    let reason = RequestError::new(ErrorCode::NotFound, "the node could not write them to its disk");
+                    self.read_tails(reason, true).await;
+                } else if !is_new && self.follow && is_live {
+                    if let Err(error) = self.wait_for_change(SHARED_CHECK_TIMEOUT).await {
+                        self.ready_parts.push_back(LogPart::Broken(error));
+                        self.is_over = true;
+                    }
+                } else {
+                    self.is_over = !is_new;
+                }
+            }
+            // The pod may not have started yet, or the executor may be going down.
+            Err(error) if self.follow && is_live => {
+                if self.wait_for_change(JOB_CHANGE_TIMEOUT).await.is_err() {
+                    self.read_tails(error, false).await;
+                }
+            }
+            // An attempt that never started has no output.
+            Err(error) if error.code == ErrorCode::NotFound && !self.has_started() => self.is_over = true,
+            // The attempt has just ended, and its output is stored with the job record.
+            Err(error) if error.code == ErrorCode::NotFound && is_live && self.wait_for_recorded_end().await => {}
+            Err(error) => {
+                // Get the latest job record: it may contain the end of the attempt.
+                let _ = self.wait_for_change(Duration::ZERO).await;
+                if !self.open_stored_output(&error).await {
+                    self.read_tails(error, false).await;
+                }
+            }
+        }
+    }
+
+    /// Opens the next output that the executor has stored in the cluster, because the executor cannot be reached.
+    /// Returns false if there is none with unread bytes before those in the job record.
+    async fn open_stored_output(&mut self, reason: &RequestError) -> bool {
+        let stored = self.attempt().and_then(|attempt| Some((attempt.tails, attempt.files?)));
+        let Some((tails, directory)) = stored else { return false };
+        let files = self.app.files();
+        let Ok((FileContent::Directory(stored), _)) = files.content(directory).await else { return false };
+        for stream in self.streams.clone() {
+            let unread = tails.of(stream).filter(|tail| tail.offset > self.at[stream as usize]);
+            let Some((tail, file)) = unread.zip(stored.get(output_file(stream))) else { continue };
+            let first = tail.end().saturating_sub(file.size);
+            if first >= tail.offset {
+                continue;
+            }
+            self.skip(stream, first, reason.clone());
+            let turn = self.slot.download_turn(file.size).await;
+            let Ok(parts) = files.read(*file, self.at[stream as usize] - first).await else { return false };
+            self.stored = Some(StoredOutput { stream, parts: parts.boxed(), until: tail.offset, _turn: turn });
+            return true;
+        }
+        false
+    }
+
+    /// Reads the next part of the stored output. Returns false if none is open, or if it is read.
+    async fn read_stored_part(&mut self) -> bool {
+        let Some(mut stored) = self.stored.take() else { return false };
+        let left = stored.until.saturating_sub(self.at[stored.stream as usize]);
+        let Some(Ok(part)) = stored.parts.next().await.filter(|_| left > 0) else { return false };
+        let wanted = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+        self.add(stored.stream, None, &part[..wanted]);
+        self.stored = Some(stored);
+        true
+    }
+
+    fn request_chunk(&self, is_live: bool) -> impl Future<Output = Result<LogChunk, RequestError>> + use<> {
+        let wait = match (self.follow, is_live, self.older_node) {
+            (false, _, _) => Duration::ZERO,
+            (true, true, Some(_)) if self.streams.len() > 1 => SINGLE_OUTPUT_TIMEOUT,
+            (true, true, _) => NEW_OUTPUT_TIMEOUT,
+            (true, false, _) => LAST_OUTPUT_TIMEOUT,
+        };
+        let stream = self.streams[self.older_node.map_or(0, |older| older.next)];
+        let other = self.streams.iter().find(|other| **other != stream);
+        let request = LogRequest {
+            job: self.answer.record.id,
+            claim: self.claim,
+            stream,
+            offset: self.at[stream as usize],
+            limit: MAX_CHUNK_BYTES,
+            wait_ms: wait.as_millis() as u32,
+            in_pieces: true,
+            other_offset: other.map(|other| self.at[*other as usize]),
+        };
+        let (app, node) = (self.app.clone(), self.node);
+        async move {
+            let deadline = wait + app.config().answer_timeout;
+            timeout(deadline, app.handle().read_log(node, request)).await.unwrap_or_else(|_| {
+                Err(RequestError::new(ErrorCode::Unavailable, "the node that has the output did not answer in time"))
+            })
+        }
+    }
+
+    fn attempt(&self) -> Option<&Attempt> {
+        self.answer.record.attempts.get(&self.claim).map(|attempt| &**attempt)
+    }
+
+    /// Returns whether the attempt may still write, according to the latest known job record.
+    fn is_live(&self) -> bool {
+        self.attempt().is_some_and(Attempt::is_live)
+    }
+
+    /// Returns whether the attempt is marked as lost, but has no replacement and continues if its node returns.
+    fn may_be_revived(&self) -> bool {
+        self.answer.record.state() == JobState::Pending
+            && self.attempt().is_some_and(|attempt| attempt.is_protected() && attempt.lost_mark().is_some())
+    }
+
+    fn has_started(&self) -> bool {
+        self.attempt().is_some_and(|attempt| attempt.started_at.is_some())
+    }
+
+    /// Returns whether the attempt has ended, and all unread output is stored with the job record. The result is false
+    /// for a record without any log tail: such a record may have been restored from the memory of other nodes, so the
+    /// executor must be asked.
+    fn rest_is_stored(&self) -> bool {
+        let attempt = self.attempt().filter(|attempt| has_all_tails(attempt) && !attempt.tails.is_empty());
+        attempt.is_some_and(|attempt| {
+            let begins = |stream: &Stream| attempt.tails.of(*stream).map_or(0, |tail| tail.offset);
+            self.streams.iter().all(|stream| begins(stream) <= self.at[*stream as usize])
+        })
+    }
+
+    /// Waits for a change of the job. After an error there will be no further changes.
+    async fn wait_for_change(&mut self, max_wait: Duration) -> Result<(), ApiError> {
+        let (job, known) = (self.answer.record.id, Some(self.answer.version));
+        if let Some(changed) = self.app.wait_for_change(job, known, max_wait).await? {
+            self.answer = changed;
+        }
+        Ok(())
+    }
+
+    /// Waits until the job record contains the end of the attempt, after the executor has reported this end. Returns
+    /// false if the wait took too long.
+    async fn wait_for_recorded_end(&mut self) -> bool {
+        let until = *self.await_end_until.get_or_insert_with(|| Instant::now() + RECORD_UPDATE_TIMEOUT);
+        while self.is_live() {
+            let left = until.saturating_duration_since(Instant::now());
+            if left.is_zero() || self.wait_for_change(left).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Handles an answer of the executor. Returns whether it had new output, and whether this was the end.
+    fn handle_chunk(&mut self, chunk: LogChunk) -> (bool, bool) {
+        let Some(pieces) = chunk.pieces else { return self.handle_chunk_of_older_node(chunk) };
+        let mut bytes = chunk.bytes.as_slice();
+        for piece in &pieces {
+            if let Some(reason) = &piece.missing {
+                self.skip(
+                    piece.stream,
+                    piece.offset.saturating_add(piece.size),
+                    RequestError::new(ErrorCode::NotFound, reason),
+                );
+            } else {
+                let size = usize::try_from(piece.size).unwrap_or(usize::MAX).min(bytes.len());
+                let (own, rest) = bytes.split_at(size);
+                self.add(piece.stream, piece.written_at, own);
+                bytes = rest;
+            }
+        }
+        (!pieces.is_empty(), chunk.end)
+    }
+
+    fn handle_chunk_of_older_node(&mut self, chunk: LogChunk) -> (bool, bool) {
+        let mut older = self.older_node.unwrap_or_default();
+        let stream = self.streams[older.next];
+        if chunk.bytes.is_empty() {
+            older.silent += 1;
+        } else {
+            older.silent = 0;
+            if chunk.offset > self.at[stream as usize] {
+                let reason = "a node keeps only the newest part of each output (--log-limit)";
+                self.skip(stream, chunk.offset, RequestError::new(ErrorCode::NotFound, reason));
+            }
+            self.add(stream, None, &chunk.bytes);
+        }
+        older.ended[stream as usize] = chunk.end;
+        if chunk.end || chunk.bytes.is_empty() {
+            older.next = (older.next + 1) % self.streams.len();
+        }
+        self.older_node = Some(older);
+        let is_over = self.streams.iter().all(|stream| older.ended[*stream as usize]);
+        (older.silent < self.streams.len(), is_over)
+    }
+
+    /// Adds the next bytes of an output, and when they were written.
+    fn add(&mut self, stream: Stream, written_at: Option<Timestamp>, bytes: &[u8]) {
+        self.at[stream as usize] += bytes.len() as u64;
+        self.written_at[stream as usize] = written_at;
+        let held_back = &mut self.held_back[stream as usize];
+        held_back.extend_from_slice(bytes);
+        if self.whole_characters {
+            let rest = held_back.split_off(held_back.len() - incomplete_character_len(held_back));
+            let whole = std::mem::replace(held_back, rest);
+            self.push_bytes(stream, whole);
+        } else {
+            self.flush(stream);
+        }
+    }
+
+    /// Returns the held back bytes of an output, because the rest of the character will not come.
+    fn flush(&mut self, stream: Stream) {
+        let rest = std::mem::take(&mut self.held_back[stream as usize]);
+        self.push_bytes(stream, rest);
+    }
+
+    fn push_bytes(&mut self, stream: Stream, bytes: Vec<u8>) {
+        if !bytes.is_empty() {
+            let offset = self.at[stream as usize] - (bytes.len() + self.held_back[stream as usize].len()) as u64;
+            let (attempt, at) = (self.number, self.written_at[stream as usize]);
+            self.ready_parts.push_back(LogPart::Bytes { attempt, stream, offset, at, bytes });
+        }
+    }
+
+    /// Reports the bytes of an output before `until` as missing, and continues there.
+    fn skip(&mut self, stream: Stream, until: u64, reason: RequestError) {
+        let gap = until.saturating_sub(self.at[stream as usize]);
+        if gap > 0 {
+            self.push_missing(stream, reason, Some(gap), true, None);
+            self.at[stream as usize] = until;
+        }
+    }
+
+    fn push_missing(
+        &mut self,
+        stream: Stream,
+        reason: RequestError,
+        bytes: Option<u64>,
+        continues: bool,
+        as_of: Option<Timestamp>,
+    ) {
+        self.flush(stream);
+        let node_name = Names(&self.app.handle().snapshot().view).of(self.node);
+        let (attempt, offset) = (self.number, self.at[stream as usize]);
+        let missing = Missing { attempt, stream, node_name, reason, offset, bytes, continues, as_of };
+        self.ready_parts.push_back(LogPart::Missing(missing));
+    }
+
+    /// Reads the unread part of the log tails that are stored with the job record. `reason` says why the executor does
+    /// not have the output. `is_known` means that the tails contain the end of each output.
+    async fn read_tails(&mut self, reason: RequestError, is_known: bool) {
+        self.is_over = true;
+        let Some(attempt) = self.attempt() else { return };
+        let (tails, is_known) = (attempt.tails, is_known || has_all_tails(attempt));
+        // Tails without an order were written shortly before the end.
+        let ended_at = (has_all_tails(attempt) && tails.order.is_none()).then_some(attempt.outcome.at);
+        let (mut contents, mut ends, mut absent) = ([const { None }; 2], self.at, Vec::new());
+        for stream in self.streams.clone() {
+            let at = self.at[stream as usize];
+            let tail = tails.of(stream).filter(|tail| tail.end() > at);
+            let content = match tail {
+                Some(tail) => self.read_blob(tail.blob).await,
+                None => None,
+            };
+            let (Some(tail), Some(content)) = (tail, content) else {
+                if tail.is_some() || !is_known {
+                    absent.push((stream, tail.filter(|_| is_known).map(|tail| tail.end() - at)));
+                }
+                continue;
+            };
+            let gap = tail.offset.saturating_sub(at);
+            if gap > 0 || !is_known {
+                let as_of = tail.as_of.filter(|_| !is_known);
+                self.push_missing(stream, reason.clone(), (gap > 0).then_some(gap), true, as_of);
+                self.at[stream as usize] += gap;
+            }
+            ends[stream as usize] = tail.end();
+            contents[stream as usize] = Some((tail.offset, content));
+        }
+        let order = match tails.order {
+            Some(order) => self.read_blob(order.blob).await,
+            None => None,
+        };
+        let order = order.map_or_else(OutputOrder::default, |order| OutputOrder::decode(order.bytes()));
+        for Run { stream, from, until, written_at } in order.runs(self.at, ends) {
+            if let Some((begin, content)) = &contents[stream as usize] {
+                self.add(
+                    stream,
+                    written_at.or(ended_at),
+                    &content.bytes()[(from - begin) as usize..(until - begin) as usize],
+                );
+            }
+        }
+        for (stream, bytes) in absent {
+            self.push_missing(stream, reason.clone(), bytes, false, None);
+        }
+    }
+
+    fn read_blob(&self, blob: BlobRef) -> impl Future<Output = Option<Blob>> + Send + use<> {
+        let (app, holders) = (self.app.clone(), holders_of(&self.answer));
+        async move {
+            let content = app.answer(app.handle().read_blob(blob, holders)).await.ok()?;
+            // Other code slices these bytes by the size in the record, so both must be equal.
+            (content.size() == blob.size).then_some(content)
+        }
+    }
+}
+
+/// Returns whether the executor itself reported the end of the attempt. With this report it stored the last bytes of
+/// each output.
+fn has_all_tails(attempt: &Attempt) -> bool {
+    !attempt.is_live() && attempt.outcome.reported_by_executor && attempt.outcome.phase != Phase::Lost
+}
+
+/// Returns the number of bytes at the end that begin an incomplete UTF-8 character.
+fn incomplete_character_len(bytes: &[u8]) -> usize {
+    let tail = &bytes[bytes.len().saturating_sub(3)..];
+    for (at, byte) in tail.iter().enumerate().rev() {
+        let length = match byte {
+            0xC2..=0xDF => 2,
+            0xE0..=0xEF => 3,
+            0xF0..=0xF4 => 4,
+            // In the middle of a character: search its first byte.
+            0x80..=0xBF => continue,
+            _ => return 0,
+        };
+        let here = tail.len() - at;
+        return if here < length { here } else { 0 };
+    }
+    0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::incomplete_character_len;
+
+    #[test]
+    fn character_is_held_back_until_it_is_complete() {
+        assert_eq!(incomplete_character_len("abc".as_bytes()), 0);
+        assert_eq!(incomplete_character_len("ä".as_bytes()), 0);
+        assert_eq!(incomplete_character_len(&"aä".as_bytes()[..2]), 1);
+        assert_eq!(incomplete_character_len(&"a€".as_bytes()[..3]), 2);
+        assert_eq!(incomplete_character_len(&"a🦆".as_bytes()[..4]), 3);
+        assert_eq!(incomplete_character_len("a🦆".as_bytes()), 0);
+        assert_eq!(incomplete_character_len(&[0x80, 0x80, 0x80]), 0);
+        assert_eq!(incomplete_character_len(&[]), 0);
+    }
+}

@@ -1,0 +1,18 @@
+//! Handles the requests about jobs, with their logs, files and events.
+
+pub(super) mod backup;
+pub(super) mod bulk;
+mod event_summary;
+pub(super) mod events;
+pub(super) mod files;
+pub(super) mod flows;
+pub(super) mod logs;
+mod named_inputs;
+pub(super) mod queues;
+pub(super) mod read;
+pub(super) mod reason;
+pub(super) mod schedules;
+pub(super) mod services;
+pub(super) mod submit;
+pub(super) mod views;
+pub(super) mod watches;

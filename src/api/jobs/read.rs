@@ -1,0 +1,558 @@
+//! Handles requests that list, read, cancel, locate and explain jobs, or wait for them.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use futures_util::future::OptionFuture;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::flows;
+use super::reason::Names;
+use super::views::{Content, JobView, ListedJobView, NodeRef, ShortJobView};
+use crate::api::App;
+use crate::api::auth::requester::{Requester, job_to_change};
+use crate::api::cluster::nodes::find_node;
+use crate::api::http::errors::ApiError;
+use crate::api::http::input::{JobPath, NoQuery, Query};
+use crate::api::limits::turns::Work;
+use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
+use crate::model::job::{JobState, MAX_REASON_BYTES};
+use crate::model::request::{
+    EncodedJob, Explanation, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, MAX_PATTERN_BYTES,
+};
+use crate::model::time::{Timestamp, duration};
+use crate::model::wire::TYPICAL_RECORD_BYTES;
+use crate::protocol::snapshot::Snapshot;
+
+const DEFAULT_LIMIT: u32 = 100;
+const MAX_LIMIT: u32 = 1_000;
+
+/// The highest `limit` with `fields=row`. The node reads such a page in parts of [`MAX_LIMIT`] jobs.
+const MAX_LIMIT_OF_ROWS: u32 = 10_000;
+
+/// After this time, a page gets no further part.
+const MAX_PAGE_TIME: Duration = Duration::from_secs(1);
+
+/// A page ends when its jobs exceed this size, even if it has fewer jobs than `limit`.
+const MAX_LIST_BYTES: usize = 8 << 20;
+
+/// From this number of jobs on, a second thread is worth its start.
+const MIN_JOBS_FOR_TWO_THREADS: usize = 200;
+
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// Highest number of nodes that are asked for a blob of a job, for instance for its result.
+const MAX_HOLDERS: usize = 8;
+
+/// A page of the list of jobs.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct ListView {
+    /// The `cursor` of the next page. Null on the last page. This field comes first, so that a client can request the next
+    /// page while it reads the jobs.
+    next_cursor: Option<String>,
+    /// True if some nodes did not answer. The list may then lack jobs.
+    partial: bool,
+    /// IDs of the nodes that did not answer.
+    #[schema(value_type = Vec<String>)]
+    missing: Vec<NodeId>,
+    /// The jobs, newest first.
+    jobs: Vec<ListedJobView>,
+}
+
+/// The values of the parameter `fields`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fields {
+    All,
+    Short,
+    Row,
+}
+
+/// Jobs as JSON, each followed by a comma.
+#[derive(Default)]
+struct WrittenJobs {
+    json: Vec<u8>,
+    /// The number of jobs that were written, or left out because of their name or kind.
+    count: usize,
+}
+
+/// List jobs
+///
+/// The newest jobs come first. The list leaves out standard input above 1 KiB, and all but the last 20 attempts of a
+/// job. A page of large jobs can have fewer jobs than `limit`. Continue with `next_cursor` until it is null.
+#[utoipa::path(get, path = "/v1/jobs", tag = "jobs", operation_id = "list_jobs", security(("token" = ["read"])),
+    params(
+        ("state" = Option<JobState>, Query, description = "Only jobs in this state"),
+        ("name" = Option<String>, Query, description = "Only jobs whose name matches this pattern: `*` stands for any text, `?` for one character"),
+        ("exact" = Option<bool>, Query, description = "`true`: `name` is the exact name, so `*` and `?` are no wildcards"),
+        ("node" = Option<String>, Query, description = "Only jobs whose latest attempt is on this node (id or name)"),
+        ("overlapped" = Option<bool>, Query, description = "Only jobs with attempts that ran, or may have run, at the same time, also tasks of arrays"),
+        ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest"),
+        ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first, or the steps of this flow. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
+        ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
+        ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs, and the steps of retried flows"),
+        ("limit" = Option<u32>, Query, description = "Number of jobs on a page: 1 to 1000, or to 10000 with `fields=row`. The default is 100. A page can have fewer, or none, if the jobs are large or the search takes long. Only a page without `next_cursor` is the last one"),
+        ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
+    ),
+    responses((status = 200, body = ListView)))]
+pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Response, ApiError> {
+    let snapshot = app.handle().snapshot();
+    let array = query.take("array", |text| text.parse::<JobIdPrefix>().map_err(|error| error.to_string()))?;
+    let mut flow = None;
+    let filter = JobFilter {
+        state: query.take("state", state_of)?,
+        name: query.take("name", |text| match text.len() {
+            0..=MAX_PATTERN_BYTES => Ok(text.to_owned()),
+            _ => Err(format!("must have at most {MAX_PATTERN_BYTES} bytes")),
+        })?,
+        node: query.take("node", |text| match (find_node(&snapshot, text), text.parse()) {
+            (Ok(member), _) => Ok(member.info.node),
+            (Err(_), Ok(forgotten)) => Ok(forgotten),
+            (Err(error), Err(_)) => {
+                let hint = error.view.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+                Err(format!("{}{hint}", error.view.message))
+            }
+        })?,
+        overlapped: query.take_flag("overlapped")?,
+        array: match array {
+            Some(array) => {
+                let record = app.job(array).await?.record;
+                if record.is_flow() {
+                    flow = Some(Arc::clone(&record));
+                } else if !record.has_tasks() {
+                    return Err(ApiError::invalid("array", format!("job {} has no tasks", record.shown_id())));
+                }
+                Some(record.id)
+            }
+            None => None,
+        },
+        queue: query.take("queue", |text| Ok(text.to_owned()))?,
+        dependent: query.take_flag("dependent")?,
+        unfinished: false,
+    };
+    // Each name matches itself as a pattern. So the nodes search for the pattern, and this one leaves out other names.
+    let exact_name: Option<Arc<str>> = match (query.take_flag("exact")?, &filter.name) {
+        (true, None) => return Err(ApiError::invalid("exact", "needs the parameter `name`")),
+        (is_exact, name) => name.as_deref().filter(|_| is_exact).map(Arc::from),
+    };
+    let fields = query.take("fields", |text| match text {
+        "short" => Ok(Fields::Short),
+        "row" => Ok(Fields::Row),
+        _ => Err(format!("`{text}` is invalid: use `short` or `row`, or leave it out")),
+    })?;
+    let max_limit = if fields == Some(Fields::Row) { MAX_LIMIT_OF_ROWS } else { MAX_LIMIT };
+    let limit = query.take("limit", |text| match text.parse::<u32>() {
+        Ok(limit) if (1..=max_limit).contains(&limit) => Ok(limit),
+        _ => Err(format!("must be a number from 1 to {max_limit}")),
+    })?;
+    let after = query.take("cursor", |text| {
+        cursor_of(text).ok_or_else(|| "is invalid: use the `next_cursor` of the previous page".to_owned())
+    })?;
+    query.finish()?;
+    let _turn = app.turn(Work::ManyJobs).await;
+    let (mut jobs, mut missing) = (WrittenJobs::default(), BTreeSet::new());
+    let read = async |after, left: usize| {
+        let limit = MAX_LIMIT.min(left as u32);
+        match &flow {
+            Some(flow) => flows::page_of_steps(&app, flow, &filter, after, limit).await.map(Arc::new),
+            None => app.in_time(app.handle().list_encoded(filter.clone(), after, limit)).await.map(Arc::new),
+        }
+    };
+    let limit = limit.unwrap_or(DEFAULT_LIMIT) as usize;
+    let until = Instant::now() + MAX_PAGE_TIME;
+    let mut part = read(after, limit).await?;
+    let next = loop {
+        // The nodes search the next part while this one is written.
+        let left = limit.saturating_sub(jobs.count + part.records.len());
+        let goes_on = left > 0
+            && part.records.len() == MAX_LIMIT as usize
+            && jobs.json.len() < MAX_LIST_BYTES / 2
+            && Instant::now() < until;
+        let following = OptionFuture::from(part.next().filter(|_| goes_on).map(|after| read(Some(after), left)));
+        let (following, written) =
+            tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All), exact_name.as_ref()));
+        let WrittenJobs { json, count } = written?;
+        jobs.json.extend(json);
+        jobs.count += count;
+        missing.extend(part.missing.iter().copied());
+        match following {
+            _ if count < part.records.len() => break Some(part.records[count - 1].position()),
+            Some(following) => part = following?,
+            None => break part.next(),
+        }
+    };
+    let missing = Vec::from_iter(missing);
+    let empty =
+        ListView { next_cursor: next.map(cursor_text), partial: !missing.is_empty(), missing, jobs: Vec::new() };
+    let empty = serde_json::to_vec(&empty).map_err(cannot_write)?;
+    let (head, tail) = empty.split_at(empty.len() - "]}".len());
+    let body = [head, jobs.json.strip_suffix(b",").unwrap_or_default(), tail].concat();
+    Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+/// Writes the jobs of a page, or the first ones if they are large. Two threads share the work for long lists.
+async fn write_page(
+    page: &Arc<JobPage<EncodedJob>>,
+    snapshot: &Arc<Snapshot>,
+    fields: Fields,
+    exact_name: Option<&Arc<str>>,
+) -> Result<WrittenJobs, ApiError> {
+    let write = async |range: Range<usize>| {
+        let (page, snapshot, requester) = (Arc::clone(page), Arc::clone(snapshot), Requester::current());
+        let name = exact_name.cloned();
+        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, name.as_deref()));
+        tokio::task::spawn_blocking(writing).await.map_err(cannot_write)?
+    };
+    let count = page.records.len();
+    if count < MIN_JOBS_FOR_TWO_THREADS {
+        return write(0..count).await;
+    }
+    let (mut first, second) = tokio::try_join!(write(0..count / 2), write(count / 2..count))?;
+    if first.json.len() + second.json.len() <= MAX_LIST_BYTES {
+        first.json.extend(second.json);
+        first.count += second.count;
+    }
+    Ok(first)
+}
+
+/// Writes jobs until they exceed [`MAX_LIST_BYTES`]. With `exact_name`, leaves out jobs with another name.
+fn write_jobs(
+    records: &[EncodedJob],
+    snapshot: &Snapshot,
+    fields: Fields,
+    exact_name: Option<&str>,
+) -> Result<WrittenJobs, ApiError> {
+    let mut written = WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0 };
+    while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
+        let record = record.decode()?;
+        written.count += 1;
+        if !record.is_listed() || exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name)) {
+            continue;
+        }
+        let view = match fields {
+            Fields::Row => ListedJobView::Short(Box::new(ShortJobView::without_reason(&record, snapshot))),
+            Fields::Short => ListedJobView::Short(Box::new(ShortJobView::new(&record, snapshot))),
+            Fields::All => ListedJobView::Full(Box::new(JobView::of_listed(&record, snapshot))),
+        };
+        serde_json::to_writer(&mut written.json, &view).map_err(cannot_write)?;
+        written.json.push(b',');
+    }
+    Ok(written)
+}
+
+fn cannot_write(error: impl Display) -> ApiError {
+    ApiError::internal(format!("cannot write a list as JSON: {error}"))
+}
+
+/// Get a job
+///
+/// The answer has the state of the job and its reason, all attempts, and the result.
+#[utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", operation_id = "get_job", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 200, body = JobView)))]
+pub(crate) async fn read(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<JobView>, ApiError> {
+    let answer = app.job(prefix).await?;
+    Ok(Json(view_with_result(&app, &answer).await))
+}
+
+/// Cancel a job
+///
+/// The answer has the state of the job right after the request. A running attempt takes a moment to stop. If the job
+/// has ended before, the request changes nothing and succeeds.
+#[utoipa::path(delete, path = "/v1/jobs/{id}", tag = "jobs", operation_id = "cancel_job", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("reason" = Option<String>, Query, description = "The reason. The job shows it to people")),
+    responses((status = 200, body = JobView)))]
+pub(crate) async fn cancel(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    mut query: Query,
+) -> Result<Json<JobView>, ApiError> {
+    let reason = query.take("reason", |text| check_reason(text).map(|()| text.to_owned()))?;
+    query.finish()?;
+    let reason = reason.unwrap_or_else(|| "a client requested it".to_owned());
+    let answer = app.answer(app.handle().cancel(job_to_change(&app, prefix).await?, reason)).await?;
+    Ok(Json(view(&app, &answer)))
+}
+
+/// Pause a schedule
+///
+/// No run begins until the schedule is resumed. Runs that have begun continue.
+#[utoipa::path(post, path = "/v1/jobs/{id}/pause", tag = "jobs", operation_id = "pause_schedule", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the schedule, or its first digits")),
+    responses((status = 200, body = JobView), (status = 409, description = "The job is no schedule", body = crate::api::http::errors::ErrorBody)))]
+pub(crate) async fn pause(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<JobView>, ApiError> {
+    Ok(Json(view(&app, &app.answer(app.handle().pause(job_to_change(&app, prefix).await?, true)).await?)))
+}
+
+/// Resume a schedule
+///
+/// The next run begins at the next planned time. The times that have passed since the pause are left out.
+#[utoipa::path(post, path = "/v1/jobs/{id}/resume", tag = "jobs", operation_id = "resume_schedule", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the schedule, or its first digits")),
+    responses((status = 200, body = JobView), (status = 409, description = "The job is no schedule", body = crate::api::http::errors::ErrorBody)))]
+pub(crate) async fn resume(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<JobView>, ApiError> {
+    Ok(Json(view(&app, &app.answer(app.handle().pause(job_to_change(&app, prefix).await?, false)).await?)))
+}
+
+/// Checks the length of the reason for cancelling a job.
+pub(super) fn check_reason(text: &str) -> Result<(), String> {
+    match text.len() {
+        0..=MAX_REASON_BYTES => Ok(()),
+        _ => Err(format!("must have at most {MAX_REASON_BYTES} bytes")),
+    }
+}
+
+/// Wait for the end of a job
+///
+/// The node answers when the job has ended, or after `timeout`. In the second case the answer has `timed_out: true`.
+/// If no node can answer at the moment, the request goes on until `timeout`.
+/// Repeat the request until `state` is `succeeded`, `failed` or `cancelled`.
+#[utoipa::path(get, path = "/v1/jobs/{id}/wait", tag = "jobs", operation_id = "wait_for_job", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("timeout" = Option<String>, Query, description = "How long to wait, for example `1m30s`. The default is `1m`, the longest time `1h`")),
+    responses((status = 200, body = JobView)))]
+pub(crate) async fn wait(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    mut query: Query,
+) -> Result<Response, ApiError> {
+    let wait_timeout = query.take("timeout", |text| match duration::parse(text)? {
+        wait_timeout if wait_timeout <= MAX_WAIT_TIMEOUT => Ok(wait_timeout),
+        _ => Err(format!("must be at most {} seconds", MAX_WAIT_TIMEOUT.as_secs())),
+    })?;
+    query.finish()?;
+    let _slot = app.long_slot()?;
+    let deadline = Instant::now() + wait_timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT);
+    let mut answer = loop {
+        match app.job(prefix).await {
+            Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE && Instant::now() < deadline => {
+                app.delay_retry().await?;
+            }
+            answer => break answer?,
+        }
+    };
+    while !answer.record.state().is_terminal() {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Ok(Json(JobView { timed_out: true, ..view(&app, &answer) }).into_response());
+        }
+        if let Some(changed) = app.wait_for_change(answer.record.id, Some(answer.version), left).await? {
+            answer = changed;
+        }
+    }
+    Ok(Json(view_with_result(&app, &answer).await).into_response())
+}
+
+/// The nodes that store a job and the node that runs it.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct WhereView {
+    /// ID of the job.
+    #[schema(value_type = String)]
+    id: ObjectId,
+    /// The partition of the job: a fixed part of all ids. All jobs of a partition have the same replicas.
+    #[schema(value_type = u16)]
+    partition: Partition,
+    /// The node that decides when and where the job runs. Null if no node serves its partition.
+    owner: Option<NodeRef>,
+    /// The nodes that should store the job when all nodes are up.
+    preference_list: Vec<NodeRef>,
+    /// The old name of `preference_list`. The next release removes it.
+    home: Vec<NodeRef>,
+    /// The nodes that store the job now. The first one is its owner.
+    active_replicas: Vec<NodeRef>,
+    /// The old name of `active_replicas`. The next release removes it.
+    acting: Vec<NodeRef>,
+    /// The nodes that should have the job on disk, and whether they have the latest copy.
+    replicas: Vec<ReplicaView>,
+    /// The node that received the submit.
+    coordinator: NodeRef,
+    /// The old name of `coordinator`. The next release removes it.
+    gateway: NodeRef,
+    /// The node that runs the job. Null if the job does not run.
+    executor: Option<NodeRef>,
+}
+
+/// A node that should have a job on disk.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct ReplicaView {
+    /// ID of the node that holds this replica.
+    #[schema(value_type = String)]
+    node: NodeId,
+    /// Name of the node.
+    name: String,
+    /// True if the node has the latest copy on disk.
+    agrees: bool,
+}
+
+/// Show where a job is stored
+///
+/// The answer names the job's owner, its replicas, and the node that runs it.
+#[utoipa::path(get, path = "/v1/jobs/{id}/where", tag = "jobs", operation_id = "locate_job", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 200, body = WhereView)))]
+pub(crate) async fn locate(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<WhereView>, ApiError> {
+    let JobSnapshot { record, replicas, .. } = app.job(prefix).await?;
+    let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    let names = Names(&snapshot.view);
+    let placement = &snapshot.placement;
+    let partition = placement.partition_of(record.id);
+    let replica = |(node, agrees): (NodeId, bool)| ReplicaView { node, name: names.of(node), agrees };
+    Ok(Json(WhereView {
+        id: record.id,
+        partition,
+        owner: placement.owner(partition).map(|owner| NodeRef::new(owner, names)),
+        preference_list: NodeRef::all(placement.preference_list(partition), names),
+        home: NodeRef::all(placement.preference_list(partition), names),
+        active_replicas: NodeRef::all(placement.active_replicas(partition), names),
+        acting: NodeRef::all(placement.active_replicas(partition), names),
+        replicas: replicas.into_iter().map(replica).collect(),
+        coordinator: NodeRef::new(record.submission.coordinator, names),
+        gateway: NodeRef::new(record.submission.coordinator, names),
+        executor: record.current_attempt().map(|(_, attempt)| NodeRef::new(attempt.claim.executor.node, names)),
+    }))
+}
+
+/// Why a job runs or waits.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct ExplanationView {
+    /// ID of the job.
+    #[schema(value_type = String)]
+    id: ObjectId,
+    /// State of the job.
+    state: JobState,
+    /// The reason, in a sentence.
+    reason: String,
+    /// The node that decides when and where the job runs. This answer is from that node.
+    owner: NodeRef,
+    /// Time at which the job can start, if it waits for a time.
+    #[schema(value_type = Option<String>, format = DateTime)]
+    due_at: Option<Timestamp>,
+    /// Number of jobs before this one in the queue of the owner, if the job waits for free capacity.
+    ahead: Option<u32>,
+    /// All live nodes. Each entry says whether the node can run the job.
+    nodes: Vec<FitView>,
+}
+
+/// Whether a node can run a job.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct FitView {
+    /// ID of the node.
+    #[schema(value_type = String)]
+    node: NodeId,
+    /// Name of the node.
+    name: String,
+    /// True if the node can run the job now.
+    fits: bool,
+    /// Why the node cannot run the job. Null if it can.
+    obstacle: Option<String>,
+}
+
+/// Explain why a job runs or waits
+///
+/// The answer says what the job waits for, and for each node why it cannot run the job.
+#[utoipa::path(get, path = "/v1/jobs/{id}/explain", tag = "jobs", operation_id = "explain_job", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 200, body = ExplanationView)))]
+pub(crate) async fn explain(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<ExplanationView>, ApiError> {
+    let prefix = app.job(prefix).await?.record.id.into();
+    let Explanation { id, state, reason, owner, due_at, ahead, nodes } =
+        app.answer(app.handle().explain(prefix)).await?;
+    let snapshot = app.handle().snapshot();
+    let names = Names(&snapshot.view);
+    let fit = |(node, obstacle): (NodeId, Option<String>)| FitView {
+        node,
+        name: names.of(node),
+        fits: obstacle.is_none(),
+        obstacle,
+    };
+    let (owner, nodes) = (NodeRef::new(owner, names), nodes.into_iter().map(fit).collect());
+    Ok(Json(ExplanationView { id, state, reason, owner, due_at, ahead, nodes }))
+}
+
+fn view(app: &App, answer: &JobSnapshot) -> JobView {
+    let snapshot: &Snapshot = &app.handle().snapshot();
+    JobView::of_answer(answer, snapshot)
+}
+
+/// Returns the view of a job with its result. If no node that has the result answers, the view has only the size of the
+/// result.
+async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
+    let view = view(app, answer);
+    let Some((_, result)) = answer.record.result() else {
+        let Ok(Some(large)) = super::files::large_result(app, &answer.record).await else { return view };
+        let result_attempt = answer.record.representative_attempt().map(|attempt| attempt.claim.number);
+        return JobView { result_bytes: Some(large.size), result_attempt, ..view };
+    };
+    match app.answer(app.handle().read_blob(result.blob(), holders_of(answer))).await {
+        Ok(blob) => JobView { result: Some(Content(blob.bytes().clone())), ..view },
+        Err(_) => view,
+    }
+}
+
+/// Returns the nodes that most likely have the blobs of a job: the node that answered, then the active replicas, then
+/// the executors.
+pub(super) fn holders_of(answer: &JobSnapshot) -> Vec<NodeId> {
+    let replicas = answer.replicas.iter().map(|(node, _)| *node);
+    let executors = answer.record.attempts.values().rev().map(|attempt| attempt.claim.executor.node);
+    let mut holders = Vec::new();
+    for node in [answer.by].into_iter().chain(replicas).chain(executors) {
+        if !holders.contains(&node) && holders.len() < MAX_HOLDERS {
+            holders.push(node);
+        }
+    }
+    holders
+}
+
+fn state_of(text: &str) -> Result<JobState, String> {
+    use JobState::{Cancelled, Failed, Pending, Running, Succeeded};
+    let states = [Pending, Running, Succeeded, Failed, Cancelled];
+    states.into_iter().find(|state| state.as_str() == text).ok_or_else(|| {
+        let known: Vec<_> = states.iter().map(|state| state.as_str()).collect();
+        format!("`{text}` is no state of a job: use one of {}", known.join(", "))
+    })
+}
+
+/// Encodes a cursor as Base64 text: 8 bytes for the time and 16 for the id.
+fn cursor_text(cursor: ListCursor) -> String {
+    let mut bytes = Vec::with_capacity(24);
+    bytes.extend_from_slice(&cursor.submitted_at.unix_ms().to_be_bytes());
+    bytes.extend_from_slice(&cursor.job.0.to_be_bytes());
+    data_encoding::BASE64URL_NOPAD.encode(&bytes)
+}
+
+fn cursor_of(text: &str) -> Option<ListCursor> {
+    let bytes = data_encoding::BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
+    let (time, job) = bytes.split_first_chunk::<8>()?;
+    let job: [u8; 16] = job.try_into().ok()?;
+    Some(ListCursor { submitted_at: Timestamp(u64::from_be_bytes(*time)), job: ObjectId(u128::from_be_bytes(job)) })
+}

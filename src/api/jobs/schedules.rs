@@ -1,0 +1,55 @@
+//! Handles requests that run a schedule now, or end it without stopping its runs.
+
+use axum::Json;
+use axum::extract::State;
+
+use super::read::check_reason;
+use super::views::JobView;
+use crate::api::App;
+use crate::api::auth::requester::job_to_change;
+use crate::api::http::errors::{ApiError, ErrorBody};
+use crate::api::http::input::{JobPath, NoQuery, Query};
+use crate::model::features::require_schedule_actions;
+use crate::model::id::JobIdPrefix;
+use crate::model::schedule::ScheduleAction;
+
+/// Run a schedule now
+///
+/// The answer is the new run. Its planned time is the present second, so all requests of one second get the same run. The
+/// pause of the schedule and its rule for overlaps apply.
+#[utoipa::path(post, path = "/v1/jobs/{id}/trigger", tag = "jobs", operation_id = "trigger_schedule", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the schedule, or its first digits")),
+    responses((status = 200, body = JobView),
+        (status = 409, description = "The job is no schedule, or may begin no run now", body = ErrorBody)))]
+pub(crate) async fn trigger(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<JobView>, ApiError> {
+    act(&app, prefix, ScheduleAction::Trigger { at: crate::io::clock::wall() }).await
+}
+
+/// End a schedule after its runs
+///
+/// No further run begins. Runs that have begun continue, and the schedule is cancelled when they have ended.
+#[utoipa::path(post, path = "/v1/jobs/{id}/retire", tag = "jobs", operation_id = "retire_schedule", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the schedule, or its first digits"),
+        ("reason" = Option<String>, Query, description = "The reason. The schedule shows it to people")),
+    responses((status = 200, body = JobView), (status = 409, description = "The job is no schedule", body = ErrorBody)))]
+pub(crate) async fn retire(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    mut query: Query,
+) -> Result<Json<JobView>, ApiError> {
+    let reason = query.take("reason", |text| check_reason(text).map(|()| text.to_owned()))?;
+    query.finish()?;
+    let reason = reason.unwrap_or_else(|| "a client requested it".to_owned());
+    act(&app, prefix, ScheduleAction::Retire { reason }).await
+}
+
+async fn act(app: &App, prefix: JobIdPrefix, action: ScheduleAction) -> Result<Json<JobView>, ApiError> {
+    let schedule = job_to_change(app, prefix).await?;
+    require_schedule_actions(&app.handle().snapshot().view)?;
+    let answer = app.answer(app.handle().act_on_schedule(schedule, action)).await?;
+    Ok(Json(JobView::of_answer(&answer, &app.handle().snapshot())))
+}

@@ -1,0 +1,135 @@
+//! Lists the network services that running jobs offer, and tells clients when they change.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use futures_util::stream;
+use serde::Serialize;
+use tokio::sync::watch;
+
+use crate::api::http::errors::ApiError;
+use crate::api::http::input::{NamePath, NoQuery, Query};
+use crate::api::{App, RequestSlot};
+use crate::model::id::ObjectId;
+use crate::model::member::Member;
+use crate::protocol::snapshot::Snapshot;
+
+/// Network services that running jobs offer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub(crate) struct ServicesView {
+    /// The services in the order of their names and addresses.
+    services: Vec<ServiceView>,
+}
+
+/// A network service of a running job.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, utoipa::ToSchema)]
+pub(crate) struct ServiceView {
+    /// Name of the service.
+    #[schema(example = "web")]
+    name: String,
+    /// Address for clients.
+    #[schema(value_type = String, example = "10.0.0.2:8080")]
+    address: SocketAddr,
+    /// Name of the node that runs the job.
+    node: String,
+    /// ID of the job.
+    #[schema(value_type = String)]
+    job: ObjectId,
+    /// True if the last check of the service succeeded.
+    healthy: bool,
+}
+
+impl ServicesView {
+    /// Returns the services of all live nodes, or those with this name.
+    fn new(snapshot: &Snapshot, name: Option<&str>) -> Self {
+        let of_member = |member: &Member| {
+            let (address, node) = (member.info.cluster_addr.ip(), member.info.name.clone());
+            let services = member.info.services.clone().into_iter();
+            services.map(move |service| ServiceView {
+                name: service.name,
+                address: SocketAddr::new(address, service.port),
+                node: node.clone(),
+                job: service.job,
+                healthy: service.is_healthy,
+            })
+        };
+        let live = snapshot.view.values().filter(|member| member.is_live());
+        let is_wanted = |service: &ServiceView| name.is_none_or(|name| service.name == name);
+        let mut services: Vec<ServiceView> = live.flat_map(of_member).filter(is_wanted).collect();
+        services.sort_unstable();
+        Self { services }
+    }
+}
+
+/// List network services
+///
+/// Jobs offer services with the field `serve` of their spec. A service is listed while its job runs and its node is live.
+#[utoipa::path(get, path = "/v1/services", tag = "jobs", operation_id = "list_services", security(("token" = ["read"])), responses((status = 200, body = ServicesView)))]
+pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<ServicesView>, ApiError> {
+    let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    Ok(Json(ServicesView::new(&snapshot, None)))
+}
+
+/// List the instances of a network service
+///
+/// With `follow`, the answer is a stream of JSON lines that does not end. The first line has the present instances. After
+/// each change follows a line with all instances.
+#[utoipa::path(get, path = "/v1/services/{name}", tag = "jobs", operation_id = "get_service", security(("token" = ["read"])),
+    params(("name" = String, Path, description = "Name of the service"),
+        ("follow" = Option<bool>, Query, description = "Send a line after each change")),
+    responses((status = 200, description = "The instances. The list is empty if no job offers the service", body = ServicesView)))]
+pub(crate) async fn read(
+    State(app): State<App>,
+    NamePath(name): NamePath,
+    mut query: Query,
+) -> Result<Response, ApiError> {
+    let follow = query.take_flag("follow")?;
+    query.finish()?;
+    if !follow {
+        let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+        return Ok(Json(ServicesView::new(&snapshot, Some(&name))).into_response());
+    }
+    let slot = app.long_slot()?;
+    let changes = ServiceChanges { snapshots: app.handle().snapshots(), app, name, sent: None, _slot: slot };
+    let lines = stream::unfold(changes, |mut changes| async move {
+        let line = changes.next().await?;
+        Some((line, changes))
+    });
+    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+}
+
+/// Follows the instances of a service.
+struct ServiceChanges {
+    app: App,
+    name: String,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+    sent: Option<ServicesView>,
+    _slot: RequestSlot,
+}
+
+impl ServiceChanges {
+    /// Returns the next line. `None` if the node stops.
+    async fn next(&mut self) -> Option<io::Result<Bytes>> {
+        loop {
+            let services = ServicesView::new(&self.snapshots.borrow_and_update(), Some(&self.name));
+            if self.sent.as_ref() != Some(&services) {
+                let line = serde_json::to_vec(&services).map(|mut line| {
+                    line.push(b'\n');
+                    Bytes::from(line)
+                });
+                self.sent = Some(services);
+                return Some(line.map_err(io::Error::other));
+            }
+            tokio::select! {
+                () = self.app.stop().cancelled() => return None,
+                changed = self.snapshots.changed() => changed.ok()?,
+            }
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Lists the problems that a person should look at, for the console and `flockwork status`.
+//!
+//! - The order is fixed: first what never gets better without a person, then what explains surprises.
+//! - Jobs with the same problem share one entry.
+//! - All functions here are pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::headline::{grouped, span};
+use super::job_index::{IndexedJob, Jobs, Overlapping};
+use crate::api::cluster::nodes::since;
+use crate::api::jobs::reason::Names;
+use crate::api::jobs::views::NodeRef;
+use crate::model::id::ObjectId;
+use crate::model::member::{MemberState, Status, majority_in_reach};
+use crate::model::time::Timestamp;
+use crate::protocol::absences::Evidence;
+use crate::protocol::snapshot::Snapshot;
+
+/// Most entries in the list.
+pub(super) const MAX_ENTRIES: usize = 20;
+
+/// Failed jobs are listed for this long after their end.
+const FAILURES_SHOWN_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+/// Clocks that differ by more than this are listed.
+const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
+
+/// The kind of an entry in the attention list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum AttentionKind {
+    /// Jobs that no live node can run.
+    NoFittingNode,
+    /// Jobs that failed within the last 24 hours.
+    Failed,
+    /// Jobs whose attempts certainly ran at the same time.
+    RanTwice,
+    /// A node that is down.
+    NodeDown,
+    /// A node with a full disk.
+    DiskFull,
+    /// A node whose clock differs by more than 5 seconds from the clock of the answering node.
+    ClockDiffers,
+    /// Stored job records that are invalid, so the answering node does not use them.
+    Quarantined,
+    /// Another problem of the cluster.
+    Warning,
+}
+
+/// Something that a person should look at.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub(crate) struct AttentionView {
+    /// The kind of the problem.
+    pub(crate) kind: AttentionKind,
+    /// The problem, in a sentence.
+    #[schema(example = "3 jobs wait: no live node can run this job: 3 of 3 have no label gpu=yes")]
+    pub(crate) text: String,
+    /// Number of jobs or records with this problem. Null for a problem of a node.
+    pub(crate) count: Option<usize>,
+    /// ID of the newest job with this problem.
+    #[schema(value_type = Option<String>)]
+    pub(crate) job: Option<ObjectId>,
+    /// ID of the array, if the entry is about its tasks.
+    #[schema(value_type = Option<String>)]
+    pub(crate) array: Option<ObjectId>,
+    /// The node with this problem.
+    pub(crate) node: Option<NodeRef>,
+    /// A command that shows more, or that solves the problem.
+    #[schema(example = "flockwork explain 3f2a9c04")]
+    pub(crate) command: String,
+}
+
+/// Returns the entries in the order of [`AttentionKind`], and the number of further ones.
+pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot) -> (Vec<AttentionView>, usize) {
+    let mut entries = of_jobs(jobs, snapshot.now.wall);
+    entries.extend(of_nodes(snapshot));
+    let omitted = entries.len().saturating_sub(MAX_ENTRIES);
+    entries.truncate(MAX_ENTRIES);
+    (entries, omitted)
+}
+
+fn of_jobs(jobs: &Jobs, now: Timestamp) -> Vec<AttentionView> {
+    let arrays: BTreeMap<ObjectId, &IndexedJob> =
+        jobs.iter().filter(|job| job.tasks.is_some()).map(|job| (job.id, job)).collect();
+    // The jobs with one problem, or the tasks of one array with one problem: their number, and the newest one of them.
+    let mut problems: BTreeMap<(AttentionKind, Option<ObjectId>, &str), (usize, &IndexedJob)> = BTreeMap::new();
+    let is_old = |job: &IndexedJob| job.ended_at.is_some_and(|end| now.since(end) >= FAILURES_SHOWN_FOR);
+    for job in jobs.iter() {
+        let array = job.task_of.map(|task| task.array);
+        let problem =
+            job.problem.as_ref().filter(|_| !is_old(job)).map(|problem| (problem.kind, array, &*problem.text));
+        let ran_twice = (job.overlapping() == Overlapping::Certainly).then_some((AttentionKind::RanTwice, None, ""));
+        for key in [problem, ran_twice].into_iter().flatten() {
+            problems.entry(key).or_insert((0, job)).0 += 1;
+        }
+    }
+    let quoted = |job: &IndexedJob| format!("`{}`", job.title.chars().take(60).collect::<String>());
+    let mut entries: Vec<AttentionView> = problems
+        .into_iter()
+        .map(|((kind, array, problem), (count, newest))| {
+            let array = array.and_then(|array| arrays.get(&array));
+            let jobs = match (count, array) {
+                (1, _) => quoted(newest),
+                (_, Some(array)) => format!("{} tasks of {}", grouped(count as u64), quoted(array)),
+                (_, None) => format!("{} jobs", grouped(count as u64)),
+            };
+            let (text, command) = if kind == AttentionKind::NoFittingNode {
+                let waits = if count == 1 { "waits" } else { "wait" };
+                (format!("{jobs} {waits}: {problem}"), format!("flockwork explain {}", newest.short_id()))
+            } else if kind == AttentionKind::RanTwice {
+                (format!("{jobs} ran twice at the same time"), "flockwork merges".to_owned())
+            } else {
+                (format!("{jobs} failed: {problem}"), format!("flockwork logs {}", newest.short_id()))
+            };
+            let array = array.map(|array| array.id);
+            AttentionView { kind, text, count: Some(count), job: Some(newest.id), array, node: None, command }
+        })
+        .collect();
+    // The problems that affect most jobs come first.
+    entries.sort_by_key(|entry| (entry.kind, std::cmp::Reverse(entry.count)));
+    entries
+}
+
+fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
+    let names = Names(&snapshot.view);
+    let about = |kind, node, text, command: &str| AttentionView {
+        kind,
+        text,
+        count: None,
+        job: None,
+        array: None,
+        node,
+        command: command.to_owned(),
+    };
+    let mut entries = Vec::new();
+    for member in snapshot.view.values() {
+        let (name, node) = (&member.info.name, Some(NodeRef::new(member.info.node, names)));
+        if snapshot.hold_back.as_ref().is_some_and(|hold| hold.awaited.contains(&member.info.node)) {
+            continue;
+        }
+        if member.state == MemberState::Down {
+            let away = span(snapshot.now.wall.since(since(member, snapshot)));
+            let has_ended = snapshot.absences.get(&member.info.node).is_some_and(|it| it.evidence == Evidence::Refused);
+            let (advice, command) = if has_ended || majority_in_reach(&snapshot.view) {
+                ("If it will not return, forget it.", format!("flockwork forget {name}"))
+            } else {
+                let advice = "This node may be the one that is cut off. Forget a node only if you know that it is off.";
+                (advice, "flockwork nodes".to_owned())
+            };
+            let text = format!("{name} has been down for {away}. {advice}");
+            entries.push(about(AttentionKind::NodeDown, node, text, &command));
+        } else if member.info.status == Status::ReadOnly && member.state != MemberState::Left {
+            let text = format!("The disk of {name} is full. The node takes no new jobs.");
+            entries.push(about(AttentionKind::DiskFull, node, text, "flockwork nodes"));
+        }
+    }
+    if let Some(hold) = &snapshot.hold_back
+        && let Some(first) = hold.awaited.first()
+    {
+        let held = match hold.deadline.since(snapshot.now.moment) {
+            Duration::ZERO => "Unfinished jobs with --on-partition pause wait for it".to_owned(),
+            left => format!("Unfinished jobs wait for it, most of them for another {}", span(left)),
+        };
+        let newer = hold.describe(&snapshot.view);
+        let text =
+            format!("{newer}, because it was stopped later. {held}. Start it, or forget it if it will not return.");
+        let command = format!("flockwork forget {}", names.of(*first));
+        entries.push(about(AttentionKind::NodeDown, Some(NodeRef::new(*first, names)), text, &command));
+    }
+    for (node, skew_ms) in &snapshot.clock_skews_ms {
+        if skew_ms.unsigned_abs() > MAX_CLOCK_DIFFERENCE_MS {
+            let by = span(Duration::from_millis(skew_ms.unsigned_abs()));
+            let direction = if *skew_ms > 0 { "ahead of" } else { "behind" };
+            let text =
+                format!("The clock of {} is {by} {direction} that of {}", names.of(*node), snapshot.node_info.name);
+            let node = Some(NodeRef::new(*node, names));
+            entries.push(about(AttentionKind::ClockDiffers, node, text, "flockwork debug"));
+        }
+    }
+    if let Some(first) = snapshot.quarantined.first() {
+        let count = snapshot.quarantined.len();
+        let records = if count == 1 { "1 job record is".to_owned() } else { format!("{count} job records are") };
+        let text = format!("{records} invalid, and not used: {}", first.reason);
+        let entry = about(AttentionKind::Quarantined, None, text, "flockwork debug");
+        entries.push(AttentionView { count: Some(count), job: first.job, ..entry });
+    }
+    let warning = |text: &String| about(AttentionKind::Warning, None, text.clone(), "flockwork nodes");
+    entries.extend(snapshot.complaints.iter().map(warning));
+    entries.sort_by_key(|entry| entry.kind);
+    entries
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::model::array::{Array, ArrayProgress, TaskCounts, TaskOf};
+    use crate::model::attempt::{AttemptOutcome, Exit, Phase};
+    use crate::model::id::{Actor, Dot, Generation, NodeId};
+    use crate::model::job::{Job, Submission};
+    use crate::model::member::ClusterView;
+    use crate::model::spec::Spec;
+
+    const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
+
+    fn dot(counter: u64) -> Dot {
+        Dot { actor: ME, counter }
+    }
+
+    fn job(id: ObjectId, name: &str, task_of: Option<TaskOf>) -> Job {
+        let spec = Spec { command: vec!["true".into()], name: Some(name.into()), ..Spec::default() };
+        let submission = Submission { task_of, ..Submission::new(spec, Timestamp(1), ME.node, vec![ME.node]) };
+        Job::new(id, Arc::new(submission), dot(1))
+    }
+
+    fn failed(mut job: Job, code: i32) -> Job {
+        job.claim(dot(2), ME, Timestamp(2));
+        job.start(dot(3), dot(2), Timestamp(3));
+        let (exit, reason) = (Some(Exit::Code(code)), "cannot read the input; row 17 is empty".to_owned());
+        let outcome = AttemptOutcome {
+            phase: Phase::Failed,
+            reported_by_executor: true,
+            dot: dot(4),
+            at: Timestamp(4),
+            exit,
+            reason,
+        };
+        job.advance(dot(2), outcome);
+        job
+    }
+
+    #[test]
+    fn equal_failures_share_an_entry_and_tasks_name_their_array() {
+        let array_id = ObjectId(0xabcd_ef01 << 96);
+        let mut array = job(array_id, "render {}", None);
+        let template = Arc::make_mut(&mut array.submission);
+        template.spec.array = Some(Box::new(Array::of_range("1-9")));
+        let (revision, at, started_at, is_halted) = (1, Timestamp(5), Timestamp(2), false);
+        let tasks = TaskCounts { succeeded: 6, failed: 3, ..TaskCounts::default() };
+        array.count_tasks(dot(2), ArrayProgress { revision, at, started_at, is_halted, tasks });
+        let task = |number, code| {
+            let task_of = Some(TaskOf { array: array_id, number });
+            failed(job(array_id.of_task(number), &format!("render {number}"), task_of), code)
+        };
+        let records = [
+            array,
+            task(3, 1),
+            task(4, 1),
+            task(5, 2),
+            failed(job(ObjectId(1 << 96), "one", None), 1),
+            failed(job(ObjectId(2 << 96), "two", None), 1),
+        ];
+        let jobs = Jobs::of(&records, &ClusterView::new(), Timestamp(9));
+        let entries = of_jobs(&jobs, Timestamp(9));
+        let texts: Vec<(&str, &str)> = entries.iter().map(|entry| (&*entry.text, &*entry.command)).collect();
+        assert_eq!(
+            texts,
+            [
+                ("2 jobs failed: exit code 1: cannot read the input", "flockwork logs 00000002"),
+                ("2 tasks of `render {}` failed: exit code 1: cannot read the input", "flockwork logs abcdef01.4"),
+                ("`render 5` failed: exit code 2: cannot read the input", "flockwork logs abcdef01.5"),
+            ]
+        );
+        let day_later = Timestamp(4) + FAILURES_SHOWN_FOR;
+        assert_eq!(of_jobs(&jobs, day_later), [], "old failures are no news");
+    }
+}

@@ -1,0 +1,491 @@
+//! Keeps a short entry for each job in memory, for the summary and the timeline of the console.
+//!
+//! Invariants:
+//!
+//! - The index exists only while clients ask for it. A minute after the last request it is freed.
+//! - Entries are computed from the merged records that [`Handle::list`](crate::node::handle::Handle::list) returns. An
+//!   event only says which job to read again.
+//! - The task reads only after a request, and for at most a fifth of the time, however many jobs change.
+//! - The number of entries has a limit. [`Jobs::complete`] is false if there may be jobs without an entry.
+//!
+//! One task fills the index. A round reads the list of all jobs, and the tasks of each array that changed. If there are
+//! many jobs, the task reads only two kinds of them between two rounds: jobs that changed, and jobs that wait. The
+//! reason why a job waits depends on the time and on the members.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Notify, broadcast, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::attention::AttentionKind;
+use crate::api::App;
+use crate::api::jobs::reason::of_exit;
+use crate::api::limits::turns::Work;
+use crate::model::array::{ArrayProgress, TaskOf};
+use crate::model::attempt::{Attempt, NOTE_PREFIX, Phase};
+use crate::model::id::{Dot, NodeId, ObjectId};
+use crate::model::job::{Job, JobState, StopKind};
+use crate::model::member::ClusterView;
+use crate::model::request::{Event, EventKind, JobFilter, ListCursor};
+use crate::model::time::Timestamp;
+use crate::protocol::pending_reason::{PendingReason, WaitingFor, obstacle_of_tasks, pending_reason};
+
+/// Number of jobs that one request of the task reads.
+const PAGE: u32 = 1_000;
+
+/// Most entries of the index. If the jobs are spread over more nodes than each job has copies, every node sends a full
+/// page, so fewer jobs are read.
+const MAX_JOBS: usize = 200_000;
+
+/// Most attempts of one job in the index. Older ones are left out.
+const MAX_ATTEMPTS: usize = 16;
+
+/// Longest text of a problem, in characters.
+const MAX_PROBLEM: usize = 200;
+
+/// If more jobs than this have changed, the task starts a new round instead of reading each of them.
+const MAX_CHANGED: usize = 1_000;
+
+/// Number of changed jobs that are read at once.
+const MAX_CONCURRENT_READS: usize = 32;
+
+/// After a read, the task pauses for at least this many times as long as the read took.
+const PAUSE_FACTOR: u32 = 4;
+
+/// A round of many jobs is repeated after this time, or later if rounds take long. It finds changes that caused no
+/// event here. A round of few jobs costs little, so it is repeated for each request.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The index is freed after this time without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Longest time for which a request waits until the task has read the latest changes. It then gets the entries as they
+/// are.
+const MAX_WAIT: Duration = Duration::from_millis(400);
+
+/// The entry of a job.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct IndexedJob {
+    pub(crate) id: ObjectId,
+    pub(crate) title: Box<str>,
+    pub(crate) state: JobState,
+    pub(crate) waiting_for: Option<WaitingFor>,
+    /// The reason why no node can run the job, or why the job failed. An array has the first problem for all its tasks.
+    /// The second one belongs to each task that failed.
+    pub(super) problem: Option<Problem>,
+    pub(crate) ended_at: Option<Timestamp>,
+    /// The array to which the job belongs as a task.
+    pub(crate) task_of: Option<TaskOf>,
+    /// The latest count of the tasks, if the job is an array.
+    pub(crate) tasks: Option<ArrayProgress>,
+    /// The node of an attempt whose start was not reported. The attempt may run all the same.
+    pub(super) claimed_on: Option<NodeId>,
+    /// The latest attempts that ran, in the order of their fences.
+    pub(crate) attempts: Box<[IndexedAttempt]>,
+}
+
+/// A problem of a job.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Problem {
+    pub(crate) kind: AttentionKind,
+    /// The reason, without the names of nodes and the numbers of attempts. So jobs with the same problem have the same
+    /// text.
+    pub(crate) text: Box<str>,
+}
+
+/// An attempt in the entry of its job.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct IndexedAttempt {
+    pub(crate) number: u32,
+    pub(crate) node: NodeId,
+    pub(crate) phase: Phase,
+    /// Start of the attempt, or the time of the claim if the executor did not report the start.
+    pub(crate) started_at: Timestamp,
+    pub(crate) ended_at: Option<Timestamp>,
+    pub(crate) overlap: Overlapping,
+}
+
+/// Whether an attempt ran while another attempt of its job ran.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) enum Overlapping {
+    /// No other attempt ran at the same time.
+    #[default]
+    No,
+    /// Another attempt may have run at the same time.
+    Perhaps,
+    /// Another attempt certainly ran at the same time.
+    Certainly,
+}
+
+impl IndexedJob {
+    pub(crate) fn new(record: &Job, view: &ClusterView, now: Timestamp) -> Self {
+        let tasks = record.tasks.as_ref().filter(|_| record.has_tasks()).map(|progress| ***progress);
+        let task_of = record.submission.task_of;
+        let pending = pending_reason(record, view, now, None);
+        let claimed = record.current_attempt().filter(|(_, attempt)| attempt.phase() == Phase::Claimed);
+        let problem = |kind, text: String| Problem { kind, text: text.chars().take(MAX_PROBLEM).collect() };
+        Self {
+            id: record.id,
+            title: record.spec().title().into(),
+            state: record.state(),
+            waiting_for: pending.as_ref().map(|reason| reason.waiting_for),
+            problem: match impossible(record, pending, view) {
+                Some(text) => task_of.is_none().then(|| problem(AttentionKind::NoFittingNode, text)),
+                None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
+            },
+            ended_at: record.ended_at(),
+            task_of,
+            tasks,
+            claimed_on: claimed.map(|(_, attempt)| attempt.claim.executor.node),
+            attempts: attempts_of(record),
+        }
+    }
+
+    /// Returns a short name for the job that all commands accept.
+    pub(super) fn short_id(&self) -> String {
+        let digits = |id: ObjectId| id.to_string().chars().take(8).collect::<String>();
+        self.task_of.map_or_else(|| digits(self.id), |task| format!("{}.{}", digits(task.array), task.number))
+    }
+
+    /// Whether two attempts of the job ran at the same time.
+    pub(super) fn overlapping(&self) -> Overlapping {
+        self.attempts.iter().map(|attempt| attempt.overlap).max().unwrap_or_default()
+    }
+}
+
+/// Returns why no live node can run the job, or any of its tasks.
+fn impossible(record: &Job, pending: Option<PendingReason>, view: &ClusterView) -> Option<String> {
+    let has_unfinished_tasks = record.tasks.as_ref().is_some_and(|progress| progress.tasks.unfinished() > 0);
+    match pending {
+        Some(reason) => (reason.waiting_for == WaitingFor::FittingNode).then_some(reason.sentence),
+        None if has_unfinished_tasks && record.stop.is_none() => obstacle_of_tasks(record, view),
+        None => None,
+    }
+}
+
+/// Describes why a failed job failed, without node names and attempt numbers. Returns `None` for an array with failed
+/// tasks: each of these has a reason of its own.
+fn failure(record: &Job) -> Option<String> {
+    if record.state() != JobState::Failed {
+        return None;
+    }
+    if let Some(stop) = record.stop.as_ref().filter(|stop| stop.kind == StopKind::TimedOut) {
+        return Some(if stop.reason.is_empty() { "time limit reached".to_owned() } else { stop.reason.clone() });
+    }
+    if record.has_tasks() || record.is_flow() {
+        return None;
+    }
+    let Some(last) = record.representative_attempt() else { return Some("no attempt ran".to_owned()) };
+    Some(match (last.outcome.phase, last.outcome.exit, last.outcome.reason.as_str()) {
+        (Phase::Lost, _, _) => "too many attempts were lost with their nodes".to_owned(),
+        (_, Some(exit), reason) if reason.is_empty() || reason.starts_with(NOTE_PREFIX) => of_exit(exit),
+        (_, Some(exit), reason) => format!("{}: {}", of_exit(exit), first_clause(reason)),
+        (_, None, "") => "failed without a reason".to_owned(),
+        (_, None, reason) => first_clause(reason).to_owned(),
+    })
+}
+
+/// Returns a reason without its details, such as the directories that were searched for a program.
+fn first_clause(reason: &str) -> &str {
+    reason.split("; ").next().unwrap_or(reason)
+}
+
+fn attempts_of(record: &Job) -> Box<[IndexedAttempt]> {
+    let ran = |attempt: &Attempt| attempt.outcome.phase == Phase::Running || attempt.may_have_run();
+    let mut order: Vec<(Dot, &Attempt)> = Vec::with_capacity(record.attempts.len());
+    order.extend(record.attempts.iter().map(|(dot, attempt)| (*dot, &**attempt)).filter(|(_, attempt)| ran(attempt)));
+    order.sort_unstable_by_key(|(dot, attempt)| (attempt.fence(), *dot));
+    let omitted = order.len().saturating_sub(MAX_ATTEMPTS);
+    let overlaps = if order.len() > 1 && omitted == 0 { record.overlaps() } else { Vec::new() };
+    let time = |attempt: &Attempt| {
+        let started_at = attempt.started_at.unwrap_or(attempt.claim.at);
+        (started_at, (!attempt.is_live()).then_some(attempt.outcome.at.max(started_at)))
+    };
+    // Attempts that did not run at the same time by the clocks of their nodes count as possible overlaps.
+    let intersect = |one: &Attempt, other: &Attempt| {
+        let ((from, until), (other_from, other_until)) = (time(one), time(other));
+        until.is_none_or(|until| until > other_from) && other_until.is_none_or(|until| until > from)
+    };
+    let overlap_of = |dot: Dot| {
+        let pairs = overlaps.iter().filter(|pair| pair.first == dot || pair.second == dot);
+        let kinds = pairs.map(|pair| match (record.attempts.get(&pair.first), record.attempts.get(&pair.second)) {
+            (Some(one), Some(other)) if pair.certain && intersect(one, other) => Overlapping::Certainly,
+            _ => Overlapping::Perhaps,
+        });
+        kinds.max().unwrap_or_default()
+    };
+    let shown = order[omitted..].iter().map(|(dot, attempt)| {
+        let (started_at, ended_at) = time(attempt);
+        IndexedAttempt {
+            number: attempt.claim.number,
+            node: attempt.claim.executor.node,
+            phase: attempt.phase(),
+            started_at,
+            ended_at,
+            overlap: overlap_of(*dot),
+        }
+    });
+    shown.collect()
+}
+
+/// The entries of the index.
+#[derive(Debug, Default)]
+pub(crate) struct Jobs {
+    /// The entries by submit time and id, each with the last round that found the job.
+    entries: BTreeMap<ListCursor, (u32, IndexedJob)>,
+    round: u32,
+    /// The arrays and schedules whose tasks have entries, each with the round that read these, and the count of tasks
+    /// at that time.
+    tasks_read: BTreeMap<ObjectId, (u32, ArrayProgress)>,
+    /// Whether the first round has not ended yet.
+    pub(super) counting: bool,
+    /// Whether every job that the cluster knows had an entry at the end of the last round.
+    pub(crate) complete: bool,
+}
+
+impl Jobs {
+    /// Returns all entries, newest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &IndexedJob> {
+        self.entries.values().rev().map(|(_, job)| job)
+    }
+
+    fn insert(&mut self, record: &Job, view: &ClusterView, now: Timestamp) {
+        if !record.is_listed() {
+            return;
+        }
+        let cursor = ListCursor { submitted_at: record.submission.submitted_at, job: record.id };
+        self.entries.insert(cursor, (self.round, IndexedJob::new(record, view, now)));
+    }
+
+    /// Returns the arrays and schedules whose tasks have changed since they were read.
+    fn with_changed_tasks(&self) -> Vec<(ObjectId, ArrayProgress)> {
+        let arrays = self.iter().filter_map(|job| Some((job.id, job.tasks?)));
+        arrays.filter(|(id, tasks)| self.tasks_read.get(id).is_none_or(|(_, read)| read != tasks)).collect()
+    }
+
+    /// Ends a round. If all nodes have answered, removes the entries of expired jobs: the round has read them in vain.
+    fn end_round(&mut self, complete: Option<bool>) {
+        (self.counting, self.complete) = (false, complete == Some(true));
+        if complete.is_none() {
+            return;
+        }
+        let round = self.round;
+        let found = self.entries.values().filter(|(found_in, job)| *found_in == round && job.tasks.is_some());
+        let arrays: BTreeSet<ObjectId> = found.map(|(_, job)| job.id).collect();
+        self.tasks_read.retain(|array, _| arrays.contains(array));
+        // The tasks of an array that has not changed were not read again.
+        let is_unchanged = |array| self.tasks_read.get(&array).is_some_and(|(read_in, _)| *read_in != round);
+        self.entries.retain(|_, (found_in, job)| {
+            *found_in == round || job.task_of.is_some_and(|task| is_unchanged(task.array))
+        });
+    }
+
+    fn has_pending(&self) -> bool {
+        self.entries.values().any(|(_, job)| job.state == JobState::Pending)
+    }
+}
+
+#[cfg(test)]
+impl Jobs {
+    /// Creates an index of these records, for unit tests.
+    pub(crate) fn of(records: &[Job], view: &ClusterView, now: Timestamp) -> Self {
+        let mut jobs = Self { complete: true, ..Self::default() };
+        records.iter().for_each(|record| jobs.insert(record, view, now));
+        jobs
+    }
+}
+
+/// The index of one node. Cloning it is cheap.
+#[derive(Debug, Clone)]
+pub(crate) struct JobIndex(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    jobs: RwLock<Jobs>,
+    /// Whether the task runs.
+    is_maintained: Mutex<bool>,
+    /// Lets one reader compute at a time. Each computation goes through all jobs of the index.
+    computing: tokio::sync::Mutex<()>,
+    /// Wakes the task.
+    wanted: Notify,
+    /// Grows by one when the task begins to read, and again when it has read. So it is odd while the task reads.
+    reads: watch::Sender<u64>,
+}
+
+impl Default for JobIndex {
+    fn default() -> Self {
+        let reads = watch::channel(0).0;
+        Self(Arc::new(Shared {
+            jobs: RwLock::default(),
+            is_maintained: Mutex::default(),
+            computing: tokio::sync::Mutex::default(),
+            wanted: Notify::new(),
+            reads,
+        }))
+    }
+}
+
+impl JobIndex {
+    /// Returns what `compute` makes of the entries, with the changes until now. If reading these takes too long, the
+    /// result is based on older entries.
+    pub(crate) async fn read<T>(&self, app: &App, compute: impl FnOnce(&Jobs) -> T) -> T {
+        let mut reads = self.0.reads.subscribe();
+        let before = *reads.borrow_and_update();
+        self.0.wanted.notify_one();
+        if !std::mem::replace(&mut *self.is_maintained(), true) {
+            self.update(|jobs| jobs.counting = true);
+            tokio::spawn(maintain(app.clone(), self.clone()));
+        }
+        // A read that has already begun may have missed the latest changes, so the next one counts.
+        let next_read = before + 2 + before % 2;
+        let _ = timeout(MAX_WAIT, reads.wait_for(|reads| *reads >= next_read)).await;
+        let _turn = app.turn(Work::ManyJobs).await;
+        let _computing = self.0.computing.lock().await;
+        beside_runtime(|| compute(&self.0.jobs.read().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    fn is_maintained(&self) -> MutexGuard<'_, bool> {
+        self.0.is_maintained.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut Jobs) -> T) -> T {
+        beside_runtime(|| change(&mut self.0.jobs.write().unwrap_or_else(PoisonError::into_inner)))
+    }
+}
+
+/// Runs work that takes long, or waits for the lock of the index. Another thread meanwhile runs the other tasks and reads the
+/// sockets, if the runtime allows that.
+fn beside_runtime<T>(work: impl FnOnce() -> T) -> T {
+    let has_threads = tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::MultiThread;
+    if has_threads { tokio::task::block_in_place(work) } else { work() }
+}
+
+/// Fills the index until no client has asked for [`IDLE_TIMEOUT`], or until the node stops.
+async fn maintain(app: App, index: JobIndex) {
+    let mut changes = Changes { events: app.handle().events(), jobs: BTreeSet::new(), missed_events: false };
+    let (mut next_round, mut next_read) = (Instant::now(), Instant::now());
+    loop {
+        let wanted = async {
+            sleep_until(next_read).await;
+            timeout(IDLE_TIMEOUT, index.0.wanted.notified()).await.is_ok()
+        };
+        let is_wanted = tokio::select! {
+            () = app.stop().cancelled() => return,
+            is_wanted = changes.collect_until(wanted) => is_wanted,
+        };
+        if !is_wanted {
+            *index.is_maintained() = false;
+            index.update(|jobs| *jobs = Jobs::default());
+            return;
+        }
+        let begun = Instant::now();
+        index.0.reads.send_modify(|reads| *reads += 1);
+        let has_few_jobs = index.update(|jobs| jobs.entries.len() < PAGE as usize);
+        if has_few_jobs || begun >= next_round || changes.missed_events || changes.jobs.len() > MAX_CHANGED {
+            changes.jobs.clear();
+            changes.missed_events = false;
+            let complete = read_all(&app, &index).await;
+            index.update(|jobs| jobs.end_round(complete));
+            let pause = complete.map_or(Duration::ZERO, |_| ROUND_INTERVAL.max(begun.elapsed() * 10));
+            next_round = Instant::now() + pause;
+        } else {
+            read_changed(&app, &index, std::mem::take(&mut changes.jobs)).await;
+        }
+        index.0.reads.send_modify(|reads| *reads += 1);
+        next_read = Instant::now() + begun.elapsed() * PAUSE_FACTOR;
+    }
+}
+
+/// The jobs that changed since they were last read.
+struct Changes {
+    events: broadcast::Receiver<(NodeId, Event)>,
+    jobs: BTreeSet<ObjectId>,
+    missed_events: bool,
+}
+
+impl Changes {
+    /// Notes the jobs of all events until `end` is ready, and returns its result.
+    async fn collect_until<T>(&mut self, end: impl Future<Output = T>) -> T {
+        let mut end = pin!(end);
+        loop {
+            tokio::select! {
+                result = &mut end => return result,
+                received = self.events.recv() => match received {
+                    Ok((_, event)) => match event.kind {
+                        EventKind::Job { job, .. } | EventKind::Overlap { job, .. } => {
+                            self.jobs.insert(job);
+                        }
+                        EventKind::Member { .. } | EventKind::Forgotten { .. } | EventKind::Rejected { .. } => {}
+                    },
+                    Err(RecvError::Lagged(_)) => self.missed_events = true,
+                    Err(RecvError::Closed) => return end.await,
+                },
+            }
+        }
+    }
+}
+
+/// Reads all jobs, newest first. If there are too many, it also reads older ones that matter most to users. Returns
+/// whether these are all, or `None` if nodes did not answer.
+async fn read_all(app: &App, index: &JobIndex) -> Option<bool> {
+    index.update(|jobs| jobs.round += 1);
+    let snapshot = app.handle().snapshot();
+    let replicas = snapshot.node_info.cluster.replicas as usize;
+    let live = snapshot.view.values().filter(|member| member.is_live()).count();
+    let most = if live <= replicas { MAX_JOBS } else { MAX_JOBS / live };
+    let mut complete = read_list(app, index, JobFilter::default(), most).await;
+    if complete == Some(false) {
+        for state in [JobState::Running, JobState::Pending, JobState::Failed] {
+            read_list(app, index, JobFilter { state: Some(state), ..JobFilter::default() }, most / 4).await;
+        }
+        read_list(app, index, JobFilter { overlapped: true, ..JobFilter::default() }, most / 4).await;
+    }
+    for (array, tasks) in index.update(|jobs| jobs.with_changed_tasks()) {
+        let left = most.saturating_sub(index.update(|jobs| jobs.entries.len()));
+        let has_all = read_list(app, index, JobFilter { array: Some(array), ..JobFilter::default() }, left).await;
+        if has_all == Some(true) {
+            index.update(|jobs| jobs.tasks_read.insert(array, (jobs.round, tasks)));
+        }
+        complete = complete.zip(has_all).map(|(all_jobs, all_tasks)| all_jobs && all_tasks);
+    }
+    complete
+}
+
+/// Reads up to `most` jobs that `filter` accepts. Returns whether these are all, or `None` if nodes did not answer.
+async fn read_list(app: &App, index: &JobIndex, filter: JobFilter, most: usize) -> Option<bool> {
+    let (mut after, mut count, mut all_answered) = (None, 0, true);
+    while count < most {
+        let listing = app.list(filter.clone(), after, PAGE).await.ok()?;
+        let snapshot = app.handle().snapshot();
+        index.update(|jobs| {
+            listing.records.iter().for_each(|record| jobs.insert(record, &snapshot.view, snapshot.now.wall));
+        });
+        all_answered &= listing.missing.is_empty();
+        count += listing.records.len();
+        after = listing.next();
+        if after.is_none() {
+            return all_answered.then_some(true);
+        }
+    }
+    all_answered.then_some(false)
+}
+
+async fn read_changed(app: &App, index: &JobIndex, changed: BTreeSet<ObjectId>) {
+    let requests = changed.into_iter().map(|job| app.job(job.into()));
+    let mut answers = stream::iter(requests).buffer_unordered(MAX_CONCURRENT_READS);
+    while let Some(answer) = answers.next().await {
+        let snapshot = app.handle().snapshot();
+        if let Ok(answer) = answer {
+            index.update(|jobs| jobs.insert(&answer.record, &snapshot.view, snapshot.now.wall));
+        }
+    }
+    if index.update(|jobs| jobs.has_pending()) {
+        let pending = JobFilter { state: Some(JobState::Pending), ..JobFilter::default() };
+        read_list(app, index, pending, PAGE as usize).await;
+    }
+}

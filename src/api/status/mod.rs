@@ -1,0 +1,8 @@
+//! Summarises the whole cluster, for the console and `flockwork status`.
+
+mod attention;
+mod headline;
+pub(super) mod job_index;
+pub(super) mod merges;
+pub(super) mod summary;
+pub(super) mod timeline;

@@ -1,0 +1,254 @@
+//! Answers with the state of the whole cluster in one sentence, a few numbers, and a list of problems.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use serde::Serialize;
+
+use super::attention::{self, AttentionView};
+use super::headline::{Condition, DownNode, Health, MovedJobs};
+use super::job_index::{Jobs, Overlapping};
+use crate::api::App;
+use crate::api::cluster::nodes::since;
+use crate::api::diagnostics::debug::VerdictView;
+use crate::api::http::errors::ApiError;
+use crate::api::http::input::NoQuery;
+use crate::api::jobs::reason::Names;
+use crate::api::jobs::views::NodeRef;
+use crate::model::attempt::Phase;
+use crate::model::id::NodeId;
+use crate::model::job::JobState;
+use crate::model::member::{Member, MemberState};
+use crate::model::time::Timestamp;
+use crate::protocol::absences::Evidence;
+use crate::protocol::membership::MembershipReport;
+use crate::protocol::pending_reason::WaitingFor;
+use crate::protocol::snapshot::Snapshot;
+
+/// Number of the latest changes of members in the answer.
+const MAX_CHANGES: usize = 10;
+
+/// An attempt counts as lost by an absence if it was declared lost at most this long before its node was declared down.
+/// Another node can notice the absence earlier.
+const MAX_EARLIER_LOSS_MS: u64 = 30_000;
+
+/// The state of the cluster, as the answering node sees it.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct SummaryView {
+    /// The node that answers.
+    node: NodeRef,
+    /// Time of the answer.
+    #[schema(value_type = String, format = DateTime)]
+    as_of: Timestamp,
+    /// The most important condition of the cluster.
+    condition: Condition,
+    /// The condition of the cluster, in a sentence.
+    #[schema(example = "All 3 nodes agree.")]
+    sentence: String,
+    /// Number of members that have not left.
+    members: usize,
+    /// Number of members that are alive.
+    members_alive: usize,
+    /// Numbers of jobs.
+    jobs: JobNumbersView,
+    /// The problems that a person should look at, at most 20.
+    attention: Vec<AttentionView>,
+    /// Number of further entries that are left out.
+    attention_omitted: usize,
+    /// The latest changes of members that the answering node saw, newest first.
+    member_changes: Vec<VerdictView>,
+}
+
+/// Numbers of jobs. An array counts as one job, whatever the number of its tasks.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub(crate) struct JobNumbersView {
+    /// True if the numbers include all jobs. False while the node still counts them, or if there are too many jobs.
+    complete: bool,
+    /// True while the node still counts the jobs. The next answer has higher numbers.
+    counting: bool,
+    /// Number of all jobs.
+    total: usize,
+    /// Number of jobs in each state. States without jobs are left out.
+    #[schema(value_type = BTreeMap<String, usize>)]
+    by_state: BTreeMap<JobState, usize>,
+    /// Number of pending jobs for each condition that they wait for.
+    waiting_for: WaitingNumbersView,
+    /// Number of jobs and tasks whose attempts certainly ran at the same time.
+    ran_twice: usize,
+    /// Number of other jobs and tasks whose attempts may have run at the same time.
+    may_have_run_twice: usize,
+}
+
+/// Number of pending jobs for each condition that they wait for.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub(crate) struct WaitingNumbersView {
+    /// They wait for a time: the end of their delay, or of the pause before a retry.
+    time: usize,
+    /// They wait for free resources.
+    resources: usize,
+    /// They wait for a node that can run them: no live node can.
+    fitting_node: usize,
+    /// They wait for the end of other jobs.
+    jobs: usize,
+    /// They wait for a place in their queue.
+    queue: usize,
+    /// They wait for a majority of the members.
+    majority: usize,
+}
+
+impl JobNumbersView {
+    fn new(jobs: &Jobs) -> Self {
+        let mut numbers = Self { complete: jobs.complete, counting: jobs.counting, ..Self::default() };
+        for job in jobs.iter() {
+            match job.overlapping() {
+                Overlapping::Certainly => numbers.ran_twice += 1,
+                Overlapping::Perhaps => numbers.may_have_run_twice += 1,
+                Overlapping::No => {}
+            }
+            if job.task_of.is_some() {
+                continue;
+            }
+            numbers.total += 1;
+            *numbers.by_state.entry(job.state).or_default() += 1;
+            let waiting = &mut numbers.waiting_for;
+            match job.waiting_for {
+                Some(WaitingFor::Time) => waiting.time += 1,
+                Some(WaitingFor::Resources) => waiting.resources += 1,
+                Some(WaitingFor::FittingNode) => waiting.fitting_node += 1,
+                Some(WaitingFor::Jobs) => waiting.jobs += 1,
+                Some(WaitingFor::Queue) => waiting.queue += 1,
+                Some(WaitingFor::Majority) => waiting.majority += 1,
+                None => {}
+            }
+        }
+        numbers
+    }
+}
+
+/// Summarize the state of the cluster
+///
+/// The answer says in a sentence whether all is well. It counts the jobs, and lists what a person should look at. The
+/// first answer after a while can lack jobs: `jobs.counting` is then true.
+#[utoipa::path(get, path = "/v1/summary", tag = "health", operation_id = "get_summary", security(("token" = ["read"])),
+    responses((status = 200, body = SummaryView)))]
+pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<SummaryView>, ApiError> {
+    let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    let report = app.answer(app.handle().members()).await?;
+    let names = Names(&snapshot.view);
+    let compute = |jobs: &Jobs| {
+        let (attention, omitted) = attention::list(jobs, &snapshot);
+        (health(jobs, &snapshot, &report), JobNumbersView::new(jobs), attention, omitted)
+    };
+    let (health, jobs, attention, attention_omitted) = app.index().read(&app, compute).await;
+    let (condition, sentence) = health.describe();
+    Ok(Json(SummaryView {
+        node: NodeRef::new(snapshot.node, names),
+        as_of: snapshot.now.wall,
+        condition,
+        sentence,
+        members: health.members,
+        members_alive: health.alive,
+        jobs,
+        attention,
+        attention_omitted,
+        member_changes: report
+            .history
+            .iter()
+            .rev()
+            .filter(|verdict| verdict.was != verdict.is)
+            .take(MAX_CHANGES)
+            .map(|verdict| VerdictView::new(verdict, names))
+            .collect(),
+    }))
+}
+
+/// Collects the facts on which the sentence depends.
+fn health(jobs: &Jobs, snapshot: &Snapshot, report: &MembershipReport) -> Health {
+    let now = snapshot.now.wall;
+    let present: Vec<&Member> = snapshot.view.values().filter(|member| member.state != MemberState::Left).collect();
+    let in_state = |state| present.iter().filter(move |member| member.state == state);
+    let absence = |member: &&Member| {
+        let down_since = since(member, snapshot);
+        let mut jobs = moved_jobs(jobs, member.info.node, down_since);
+        if snapshot.absences.get(&member.info.node).is_some_and(|absence| absence.evidence == Evidence::Refused) {
+            jobs.waiting += std::mem::take(&mut jobs.awaited);
+        }
+        DownNode { name: member.info.name.clone(), since: now.since(down_since), jobs }
+    };
+    let suspicion = |member: &&Member| {
+        let reported = report.members.iter().find(|reported| reported.node == member.info.node);
+        let until = reported.and_then(|reported| reported.suspicion.as_ref()).map(|suspicion| suspicion.until);
+        (member.info.name.clone(), until.map(|until| until.since(now)))
+    };
+    let mut down: Vec<DownNode> = in_state(MemberState::Down).map(absence).collect();
+    down.sort_by_key(|absence| absence.since);
+    let convergence = &snapshot.convergence;
+    let own_ring = snapshot.placement.fingerprint();
+    let waiting_to_be_sent = convergence.moving.map_or(0, |moving| moving.waiting_to_be_sent);
+    let copies_left =
+        convergence.missing_copies.objects.max(u64::from(convergence.misplaced_copies)).max(waiting_to_be_sent);
+    let copies_take = convergence.moving.filter(|moving| moving.handed_off > 0).map(|moving| {
+        let elapsed = snapshot.now.moment.since(moving.since_moment);
+        elapsed.mul_f64(copies_left as f64 / moving.handed_off as f64)
+    });
+    Health {
+        node: snapshot.node_info.name.clone(),
+        members: present.len(),
+        alive: in_state(MemberState::Alive).count(),
+        down,
+        suspect: in_state(MemberState::Suspect).map(suspicion).collect(),
+        same_ring: convergence.fingerprints.iter().all(|(_, ring)| *ring == own_ring),
+        copies_left,
+        copies_take,
+    }
+}
+
+/// Finds out what became of the jobs that ran on `node` when it went down.
+fn moved_jobs(jobs: &Jobs, node: NodeId, down_since: Timestamp) -> MovedJobs {
+    let mut moved = MovedJobs::default();
+    let earliest_loss = down_since.unix_ms().saturating_sub(MAX_EARLIER_LOSS_MS);
+    for job in jobs.iter() {
+        let was_there = job.attempts.iter().any(|attempt| {
+            let is_lost = attempt.phase == Phase::Lost
+                && attempt.ended_at.is_some_and(|ended_at| ended_at.unix_ms() >= earliest_loss);
+            attempt.node == node && (is_lost || attempt.phase.is_live())
+        });
+        if job.claimed_on == Some(node) {
+            moved.awaited += 1;
+            continue;
+        }
+        if !was_there {
+            continue;
+        }
+        let runs_elsewhere = job.attempts.iter().any(|attempt| attempt.phase.is_live() && attempt.node != node);
+        match job.state {
+            JobState::Succeeded | JobState::Failed | JobState::Cancelled => moved.ended += 1,
+            JobState::Running if runs_elsewhere => moved.running += 1,
+            JobState::Running if job.attempts.iter().any(|attempt| attempt.phase.is_live()) => moved.awaited += 1,
+            JobState::Running | JobState::Pending => moved.waiting += 1,
+        }
+    }
+    moved
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::model::id::{Actor, Dot, Generation, ObjectId};
+    use crate::model::job::{Job, Submission};
+    use crate::model::member::ClusterView;
+    use crate::model::spec::Spec;
+
+    #[test]
+    fn job_may_still_run_on_a_node_that_went_down_before_it_reported_the_start() {
+        let actor = Actor { node: NodeId(1), generation: Generation(1) };
+        let submission = Submission::new(Spec::default(), Timestamp(1), actor.node, Vec::new());
+        let mut job = Job::new(ObjectId(1), Arc::new(submission), Dot { actor, counter: 1 });
+        job.claim(Dot { actor, counter: 2 }, actor, Timestamp(2));
+        let jobs = Jobs::of(&[job], &ClusterView::default(), Timestamp(3));
+        assert_eq!(moved_jobs(&jobs, actor.node, Timestamp(3)), MovedJobs { awaited: 1, ..MovedJobs::default() });
+    }
+}

@@ -1,0 +1,303 @@
+//! Commands for people who use a cluster from another machine: `login`, `logout`, `token` and `curl-config`.
+//!
+//! - The token comes from FLOCKWORK_TOKEN, or from the file that `login` has written.
+//! - The token is sent only over HTTPS, and only to nodes of the cluster that it names. So another program on the port
+//!   of a stopped node never gets it.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use flockwork::io::https::key_hash;
+use flockwork::model::invite::Token;
+use flockwork::model::roster::Role;
+use flockwork::model::time::{Timestamp, duration};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::cli::Session;
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::cluster::nodes::members;
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{OutputForm, note, printable};
+use crate::cli::settings::state::StateFolder;
+
+/// The environment variable with the token.
+pub(crate) const TOKEN_VARIABLE: &str = "FLOCKWORK_TOKEN";
+
+/// A token, and where it is used.
+#[derive(Debug, Clone)]
+pub(crate) struct Login {
+    pub(crate) token: Token,
+    /// Whether the token comes from the environment. It is then used for every node.
+    is_from_environment: bool,
+}
+
+impl Login {
+    /// Returns the token from the environment, else that of the last `flockwork login`.
+    pub(crate) fn read(state: &StateFolder) -> Result<Option<Self>, Failure> {
+        match std::env::var(TOKEN_VARIABLE).ok().filter(|text| !text.is_empty()) {
+            Some(text) => {
+                let token = text.parse().map_err(|error| Failure::usage(format!("{TOKEN_VARIABLE}: {error}")))?;
+                Ok(Some(Self { token, is_from_environment: true }))
+            }
+            None => Ok(state.login().map(|token| Self { token, is_from_environment: false })),
+        }
+    }
+
+    /// Whether a node gets the token. `address` is `host:port`. A user who has logged in to another machine can still
+    /// use nodes of their own.
+    pub(crate) fn applies_to(&self, address: &str) -> bool {
+        let is_local = address.starts_with("localhost:")
+            || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
+        self.is_from_environment || !is_local || self.token.addresses.iter().any(|known| known == address)
+    }
+}
+
+/// `flockwork login`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct LoginArgs {
+    /// The text that `flockwork token create` has printed [default: read from standard input]
+    token: Option<String>,
+}
+
+pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
+    let text = match &args.token {
+        Some(text) if text != "-" => text.clone(),
+        _ => crate::cli::settings::text::read("-", crate::cli::settings::text::SMALL)?.text()?,
+    };
+    let mut token: Token = text.parse().map_err(|error| Failure::usage(format!("{error}")))?;
+    if token.addresses.is_empty() {
+        token.addresses.clone_from(&session.addresses.value);
+    }
+    let login = Login { token, is_from_environment: true };
+    let client = Client::new(&login.token.addresses, Some(&login))?;
+    client.ask(&Request::get("/v1/summary")).await?;
+    let stored = session.state.write_login(&login.token);
+    stored.map_err(|error| Failure::internal(format!("cannot store the token: {error}")))?;
+    note(&format!(
+        "logged in to cluster {}; all commands now use {}",
+        login.token.cluster.short(),
+        login.token.addresses.join(", ")
+    ));
+    if std::env::var_os(TOKEN_VARIABLE).is_some() {
+        note(&format!("{TOKEN_VARIABLE} is set, and has precedence"));
+    }
+    Ok(exit::SUCCESS)
+}
+
+pub(crate) fn logout(session: &Session) -> Outcome {
+    let removed = session.state.remove_login();
+    removed.map_err(|error| Failure::internal(format!("cannot remove the token: {error}")))?;
+    note("logged out; commands use the nodes of this machine again");
+    Ok(exit::SUCCESS)
+}
+
+/// `flockwork token`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Let a person or program use the cluster from another machine
+    #[command(after_help = crate::cli::help::TOKEN)]
+    Create {
+        /// Name of the person or program
+        name: String,
+        /// Role of the person or program: read, submit or admin
+        #[arg(long, value_name = "ROLE", default_value = "submit")]
+        role: Role,
+        /// How long the token is valid [default: 90days]
+        #[arg(long = "for", value_name = "TIME", value_parser = duration::parse)]
+        valid_for: Option<Duration>,
+        /// OS user of the jobs, if their nodes run as root [default: each attempt has a user of its own]
+        #[arg(long, value_name = "NAME|UID[:GID]")]
+        os_user: Option<String>,
+    },
+    /// List the tokens that are not revoked
+    #[command(visible_alias = "list", after_help = crate::cli::help::TOKEN)]
+    Ls,
+    /// Make a token invalid on all nodes, and cancel its jobs
+    #[command(after_help = crate::cli::help::TOKEN)]
+    Revoke {
+        /// Name of the token
+        name: String,
+        /// Let the jobs and schedules of the token continue
+        #[arg(long)]
+        keep_jobs: bool,
+    },
+}
+
+#[derive(Debug, Deserialize)]
+struct NewToken {
+    login: String,
+    ends_at: Timestamp,
+    #[serde(default)]
+    is_isolated: bool,
+}
+
+#[derive(Debug, Deserialize)]
+struct Tokens {
+    tokens: Vec<TokenEntry>,
+}
+
+#[derive(Debug, Deserialize)]
+struct TokenEntry {
+    name: String,
+    role: String,
+    ends_at: Timestamp,
+}
+
+pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome {
+    let (client, printer) = (session.client()?, session.printer);
+    match command {
+        TokenCommand::Create { name, role, valid_for, os_user } => {
+            let mut request =
+                Request::post("/v1/tokens", RetrySafety::OnlyIfUnsent).query("name", name).query("role", role);
+            if let Some(valid_for) = valid_for {
+                request = request.query("valid_for", humantime::format_duration(*valid_for));
+            }
+            if let Some(os_user) = os_user {
+                request = request.query("os_user", os_user);
+            }
+            let answer = client.ask(&request).await?;
+            let created: NewToken = answer.read()?;
+            match printer.form {
+                OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
+                OutputForm::Id => printer.line(&created.login)?,
+                OutputForm::Table | OutputForm::Wide => {
+                    note(&format!(
+                        "{} has the role {role} until {}. This is shown only once:",
+                        printable(name),
+                        created.ends_at
+                    ));
+                    // Other users of a machine can see the arguments of a program, but not those of the shell's `echo`.
+                    printer.line(&format!("echo {} | flockwork login", created.login))?;
+                    let addresses = created.login.split_once('@').map_or("", |(_, addresses)| addresses);
+                    if addresses.split(',').all(is_loopback) {
+                        note(
+                            "warning: other machines cannot reach this node; start it with --http and an address of its machine",
+                        );
+                    }
+                    if *role == Role::Submit && !created.is_isolated {
+                        note(&format!(
+                            "warning: this node does not run as root, so jobs of {} run as its own user, and can control \
+                             the cluster",
+                            printable(name)
+                        ));
+                    }
+                }
+            }
+        }
+        TokenCommand::Ls => {
+            let answer = client.ask(&Request::get("/v1/tokens")).await?;
+            let Tokens { tokens } = answer.read()?;
+            match printer.form {
+                OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
+                OutputForm::Id => tokens.iter().try_for_each(|token| printer.line(&token.name))?,
+                OutputForm::Table | OutputForm::Wide => {
+                    let row = |token: TokenEntry| vec![token.name, token.role, token.ends_at.to_string()];
+                    printer.table(&["NAME", "ROLE", "ENDS"], &["NAME"], tokens.into_iter().map(row).collect())?;
+                }
+            }
+        }
+        TokenCommand::Revoke { name, keep_jobs } => {
+            let Tokens { tokens } = client.read(&Request::get("/v1/tokens")).await?;
+            let has_role = |role: Role| tokens.iter().any(|token| token.name == *name && token.role == role.name());
+            let request =
+                Request::delete(format!("/v1/tokens/{}", crate::cli::jobs::fetch::encoded(name)), RetrySafety::Freely);
+            client.ask(&if *keep_jobs { request.query("keep_jobs", true) } else { request }).await?;
+            note(&format!("the token of {} is not valid any more", printable(name)));
+            // A token that was revoked earlier is not in the list. The node accepts its name only to cancel its jobs.
+            let was_revoked = tokens.iter().all(|token| token.name != *name);
+            if (has_role(Role::Submit) || was_revoked) && !keep_jobs {
+                note("the nodes cancel its unfinished jobs and schedules");
+            }
+            if has_role(Role::Admin) {
+                note("jobs that were submitted with the role admin continue");
+            }
+        }
+    }
+    Ok(exit::SUCCESS)
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+}
+
+pub(crate) async fn curl_config(session: &Session) -> Outcome {
+    let Some(login) = &session.login else {
+        return Err(Failure::usage("there is no token for curl").with_hint(
+            "log in with `flockwork login TOKEN`; on the machine of a node, its OS user needs neither: \
+             curl http://127.0.0.1:7070/v1/jobs",
+        ));
+    };
+    let certificates = certificates(session, login).await?;
+    let hashes = certificates.iter().map(|(_, certificate)| key_hash(certificate));
+    let hashes: Result<BTreeSet<_>, _> = hashes.collect();
+    let hashes = hashes.map_err(|error| Failure::internal(format!("a certificate is invalid: {error}")))?;
+    let keys: Vec<String> =
+        hashes.iter().map(|hash| format!("sha256//{}", data_encoding::BASE64.encode(hash))).collect();
+    keep_output_private();
+    session.printer.message(&format!(
+        "# Use: curl -K THIS_FILE https://{}/v1/jobs\n\
+         # `insecure` only means that no certificate authority is asked. curl accepts the keys below, and no others.\n\
+         insecure\n\
+         proto = \"=https\"\n\
+         pinnedpubkey = \"{}\"\n\
+         header = \"Authorization: Bearer {}\"",
+        session.addresses.value.first().map_or("HOST:PORT", |address| address.trim_start_matches("https://")),
+        keys.join(";"),
+        login.token.to_header(),
+    ))?;
+    Ok(exit::SUCCESS)
+}
+
+/// Returns the addresses and certificates of all nodes that answer over HTTPS.
+async fn certificates(session: &Session, login: &Login) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    let nodes = members(&session.client()?).await?;
+    // A loopback address is that of this machine only if the whole cluster is here.
+    let is_here = session.addresses.value.iter().all(|address| is_loopback(address.trim_start_matches("https://")));
+    let others = nodes.iter().filter(|node| node.is_live()).map(|node| node.addresses.http.clone());
+    let addresses: BTreeSet<String> = others.filter(|address| is_here || !is_loopback(address)).collect();
+    let mut certificates = Vec::new();
+    for address in addresses {
+        let address = format!("https://{address}");
+        match Client::new(std::slice::from_ref(&address), Some(login))?.certificate().await {
+            Ok(certificate) => certificates.push((address, certificate)),
+            Err(why) => note(&format!("left out {}: {why}", printable(&address))),
+        }
+    }
+    if certificates.is_empty() {
+        return Err(Failure::new(Kind::Unreachable, "no node has answered over https"));
+    }
+    Ok(certificates)
+}
+
+/// Prints what a client in another language needs to reach the same nodes as this command line: their addresses, the
+/// token for `https://` addresses, and the certificates to accept there.
+pub(crate) async fn client_config(session: &Session) -> Outcome {
+    let mut addresses = session.client()?.bases();
+    let (mut token, mut certificates) = (None, Vec::new());
+    if let Some(login) = session.login.as_ref().filter(|_| addresses.iter().any(|base| base.starts_with("https://"))) {
+        token = Some(login.token.to_header());
+        for (address, certificate) in self::certificates(session, login).await? {
+            certificates.push(data_encoding::BASE64.encode(&certificate));
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        keep_output_private();
+    }
+    let config = json!({"addresses": addresses, "token": token, "certificates": certificates});
+    session.printer.line(&config.to_string())?;
+    Ok(exit::SUCCESS)
+}
+
+/// If standard output is a file, no other user may read it, because it gets a token.
+fn keep_output_private() {
+    let stdout = std::io::stdout();
+    let is_file = rustix::fs::fstat(&stdout)
+        .is_ok_and(|file| rustix::fs::FileType::from_raw_mode(file.st_mode) == rustix::fs::FileType::RegularFile);
+    if is_file && let Err(error) = rustix::fs::fchmod(&stdout, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR) {
+        note(&format!("other users may be able to read the file: {error}"));
+    }
+}

@@ -1,0 +1,5 @@
+//! Commands that admit people and machines, and manage secrets.
+
+pub(super) mod invites;
+pub(super) mod login;
+pub(super) mod secrets;

@@ -1,0 +1,90 @@
+//! `flockwork secret` sets, lists and removes values that jobs get as environment variables.
+
+use std::io::IsTerminal;
+
+use clap::Subcommand;
+use flockwork::model::time::Timestamp;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::cli::Session;
+use crate::cli::client::{Request, RetrySafety};
+use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::output::render::{OutputForm, note, printable};
+
+/// `flockwork secret`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum SecretCommand {
+    /// Set a secret to the text on standard input, without the line end after it
+    #[command(after_help = crate::cli::help::SECRET)]
+    Set {
+        /// Name of the secret, and of the environment variable that jobs get
+        name: String,
+    },
+    /// List the names of all secrets
+    #[command(visible_alias = "list", after_help = crate::cli::help::SECRET)]
+    Ls,
+    /// Remove a secret
+    #[command(visible_alias = "remove", after_help = crate::cli::help::SECRET)]
+    Rm {
+        /// Name of the secret
+        name: String,
+    },
+}
+
+#[derive(Debug, Deserialize)]
+struct Secrets {
+    secrets: Vec<Secret>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Secret {
+    name: String,
+    set_at: Timestamp,
+}
+
+pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Outcome {
+    let (client, printer) = (session.client()?, session.printer);
+    match command {
+        SecretCommand::Set { name } => {
+            let body = json!({"name": name, "value": read_value(name)?});
+            client.ask(&Request::post("/v1/secrets", RetrySafety::Freely).json(&body)).await?;
+            note(&format!("{} is set; jobs get it with --secret {0}", printable(name)));
+        }
+        SecretCommand::Ls => {
+            let answer = client.ask(&Request::get("/v1/secrets")).await?;
+            let Secrets { secrets } = answer.read()?;
+            match printer.form {
+                OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
+                OutputForm::Id => secrets.iter().try_for_each(|secret| printer.line(&secret.name))?,
+                OutputForm::Table | OutputForm::Wide => {
+                    let row = |secret: Secret| vec![secret.name, secret.set_at.to_string()];
+                    printer.table(&["NAME", "SET"], &["NAME"], secrets.into_iter().map(row).collect())?;
+                }
+            }
+        }
+        SecretCommand::Rm { name } => {
+            client.ask(&Request::delete(format!("/v1/secrets/{name}"), RetrySafety::Freely)).await?;
+            note(&format!("{} is removed", printable(name)));
+        }
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Reads the value of a secret: a line from the terminal, which does not show it, or all of standard input.
+fn read_value(name: &str) -> Result<String, Failure> {
+    let unreadable = |error| Failure::usage(format!("cannot read the value of {name}: {error}"));
+    if std::io::stdin().is_terminal() {
+        let terminal = console::Term::stderr();
+        terminal.write_str(&format!("value of {}: ", printable(name))).map_err(unreadable)?;
+        return terminal.read_secure_line().map_err(unreadable);
+    }
+    let mut value = crate::cli::settings::text::read("-", crate::cli::settings::text::SMALL)?.exact_text()?;
+    if let Some(line) = value.strip_suffix('\n') {
+        value.truncate(line.strip_suffix('\r').unwrap_or(line).len());
+    }
+    if value.is_empty() {
+        return Err(Failure::usage(format!("the value of {name} is empty: write it to standard input")));
+    }
+    Ok(value)
+}

@@ -1,0 +1,742 @@
+//! The HTTP client of the command line sends requests to any node that answers.
+//!
+//! - A client has one or more addresses. It begins with the node that answered last. If a node refuses the connection,
+//!   does not answer, or is not ready, the client tries the next address. Any node answers for the whole cluster.
+//! - A request whose answer was lost may have been carried out. Reads can be repeated, and so can submits, whose jobs
+//!   have idempotency keys. All other requests have [`RetrySafety::OnlyIfUnsent`]: a lost answer is then an error.
+//! - With a token, requests go over HTTPS to nodes of the token's cluster (`login`). Without one, they go over HTTP to
+//!   nodes of this machine, or to insecure nodes.
+//! - Every wait has a timeout: for a connection, for an answer, and for any node at all. If a node sends nothing for
+//!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
+
+pub(super) mod answers;
+mod reserved_port;
+pub(super) mod task_names;
+pub(super) mod waiting;
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use flockwork::io::https::client_config;
+use flockwork::io::socket_user::user_of_listener;
+use flockwork::model::id::KeyId;
+use futures_util::TryStreamExt;
+use indicatif::ProgressBar;
+use reqwest::tls::TlsInfo;
+use reqwest::{Body, Method, StatusCode, header};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::Instant;
+use tokio_util::io::ReaderStream;
+
+use super::access::login::Login;
+use super::output::error::{Failure, Kind};
+use super::output::render::{note, span};
+
+/// How long a node may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a node may send nothing, before or within an answer, until the client asks whether it is alive.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a node may take to answer, unless the request has its own timeout.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the upload of a file may take.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+
+/// The size of the parts in which a file is read and sent.
+const FILE_PART_BYTES: usize = 256 << 10;
+
+/// How long the client retries if a node answered that it is busy or not ready, or if an answer was lost.
+const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a command that follows a job (`run`, `wait`, `logs -f`) retries if no node answers.
+const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The longest line of a stream.
+const MAX_LINE_BYTES: usize = 16 << 20;
+
+/// The longest answer that the client reads, in bytes.
+const MAX_ANSWER_BYTES: usize = 256 << 20;
+
+/// The first and the longest delay before the client tries all addresses again. The delay doubles each time.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+/// Whether a request may be sent again after its answer was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RetrySafety {
+    /// Yes: carrying it out twice has the same effect as once.
+    Freely,
+    /// No: it may be sent again only if it certainly was not carried out.
+    OnlyIfUnsent,
+}
+
+/// One request.
+#[derive(Debug, Clone)]
+pub(crate) struct Request {
+    method: Method,
+    path: String,
+    query: Vec<(&'static str, String)>,
+    /// The content type and the bytes of the body.
+    body: Option<(&'static str, bytes::Bytes)>,
+    /// The file whose content is the body, and the bar that shows how much was sent.
+    file: Option<(PathBuf, ProgressBar)>,
+    from_byte: u64,
+    accept: &'static str,
+    idempotency_key: Option<String>,
+    answer_within: Duration,
+    repeat: RetrySafety,
+}
+
+impl Request {
+    fn new(method: Method, path: impl Into<String>, repeat: RetrySafety) -> Self {
+        let (path, accept) = (path.into(), "application/json");
+        Self {
+            method,
+            path,
+            query: Vec::new(),
+            body: None,
+            file: None,
+            from_byte: 0,
+            accept,
+            idempotency_key: None,
+            answer_within: ANSWER_TIMEOUT,
+            repeat,
+        }
+    }
+
+    pub(crate) fn get(path: impl Into<String>) -> Self {
+        Self::new(Method::GET, path, RetrySafety::Freely)
+    }
+
+    pub(crate) fn post(path: impl Into<String>, repeat: RetrySafety) -> Self {
+        Self::new(Method::POST, path, repeat)
+    }
+
+    pub(crate) fn delete(path: impl Into<String>, repeat: RetrySafety) -> Self {
+        Self::new(Method::DELETE, path, repeat)
+    }
+
+    #[must_use]
+    pub(crate) fn query(mut self, name: &'static str, value: impl ToString) -> Self {
+        self.query.push((name, value.to_string()));
+        self
+    }
+
+    #[must_use]
+    pub(crate) fn json(mut self, body: &Value) -> Self {
+        self.body = Some(("application/json", body.to_string().into()));
+        self
+    }
+
+    #[must_use]
+    pub(crate) fn bytes(self, body: Vec<u8>) -> Self {
+        Self { body: Some(("application/octet-stream", body.into())), ..self }
+    }
+
+    /// Sends the content of a file. The answer may take a day.
+    #[must_use]
+    pub(crate) fn file(self, path: &Path, bar: ProgressBar) -> Self {
+        Self { file: Some((path.to_owned(), bar)), answer_within: UPLOAD_TIMEOUT, ..self }
+    }
+
+    /// Asks for the end of a file, from this byte on.
+    #[must_use]
+    pub(crate) fn starting_at(self, from_byte: u64) -> Self {
+        Self { from_byte, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn accept(self, accept: &'static str) -> Self {
+        Self { accept, ..self }
+    }
+
+    /// Adds a random idempotency key, so that the request can safely be sent again.
+    #[must_use]
+    pub(crate) fn with_random_key(self) -> Self {
+        Self { idempotency_key: Some(random_key()), repeat: RetrySafety::Freely, ..self }
+    }
+
+    /// Adds this idempotency key, so that the request can safely be sent again.
+    #[must_use]
+    pub(crate) fn with_key(self, key: &str) -> Self {
+        Self { idempotency_key: Some(key.to_owned()), repeat: RetrySafety::Freely, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn answer_within(self, answer_within: Duration) -> Self {
+        Self { answer_within, ..self }
+    }
+}
+
+/// A complete answer.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    /// 2xx, or any status if the answer has one entry for each job of the request.
+    pub(crate) status: StatusCode,
+    /// Null if the body was empty.
+    pub(crate) body: Value,
+}
+
+impl Answer {
+    /// Converts the body to `T`.
+    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        T::deserialize(&self.body).map_err(unexpected_answer)
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+pub(crate) fn unexpected_answer(error: serde_json::Error) -> Failure {
+    Failure::internal(format!("unexpected answer from the node: {error}"))
+        .with_hint("the node may have another version: see `flockwork nodes -o wide`")
+}
+
+/// Why a connection fails with `EADDRNOTAVAIL`.
+const NO_FREE_PORT: &str = "this machine has no free port or no address for the connection";
+
+fn http_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
+    // The proxy settings of the environment are for the web, not for this cluster.
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .tls_info(true)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .user_agent(concat!("flockwork/", env!("CARGO_PKG_VERSION")))
+}
+
+/// Sends requests to one of several nodes.
+#[derive(Debug)]
+pub(crate) struct Client {
+    http: reqwest::Client,
+    tls: rustls::ClientConfig,
+    /// `http://host:port` or `https://host:port`, at least one.
+    bases: Vec<String>,
+    /// The header for requests over HTTPS.
+    authorization: Option<header::HeaderValue>,
+    /// Index of the node that answered last.
+    preferred: AtomicUsize,
+    /// How long to retry if no node answers. It counts only after a node has answered once.
+    retry_timeout: Duration,
+    has_answer: AtomicBool,
+    /// Whether the user has not named the addresses. Then only programs of this user and of root get requests without a
+    /// token.
+    has_guessed_addresses: bool,
+}
+
+/// Why a node gave no answer.
+#[derive(Debug)]
+enum AddressError {
+    /// The request was not sent.
+    Unsent(String),
+    /// The node refused the request and did nothing, but may accept it later.
+    Busy(StatusCode, Option<Refused>),
+    /// The request was sent, and the answer was lost.
+    Lost(String),
+}
+
+#[derive(Debug, Deserialize)]
+struct ErrorBody {
+    error: Refused,
+}
+
+#[derive(Debug, Deserialize)]
+struct Refused {
+    message: String,
+    #[serde(default)]
+    hint: Option<String>,
+}
+
+impl Client {
+    /// Creates a client of the nodes at `addresses`. See [`base_of`] for their format.
+    pub(crate) fn new(addresses: &[String], login: Option<&Login>) -> Result<Self, Failure> {
+        let bases: Vec<String> = addresses.iter().map(|address| base_of(address, login)).collect::<Result<_, _>>()?;
+        if bases.is_empty() {
+            return Err(Failure::usage("--addr is empty").with_hint("write HOST:PORT, for instance 127.0.0.1:7070"));
+        }
+        let internal =
+            |error: &dyn std::fmt::Display| Failure::internal(format!("cannot create the HTTP client: {error}"));
+        // No certificate belongs to the cluster 0. Without a token, no request uses HTTPS.
+        let cluster = login.map_or(KeyId(0), |login| login.token.cluster);
+        let tls = client_config(cluster).map_err(|error| internal(&error))?;
+        let authorization = login.map(|login| {
+            let mut value = header::HeaderValue::from_str(&format!("Bearer {}", login.token.to_header()))?;
+            value.set_sensitive(true);
+            Ok(value)
+        });
+        let authorization = authorization.transpose().map_err(|error: header::InvalidHeaderValue| internal(&error))?;
+        let http = http_builder(tls.clone()).build().map_err(|error| internal(&error))?;
+        Ok(Self {
+            http,
+            tls,
+            bases,
+            authorization,
+            preferred: AtomicUsize::new(0),
+            retry_timeout: Duration::ZERO,
+            has_answer: AtomicBool::new(false),
+            has_guessed_addresses: false,
+        })
+    }
+
+    /// Returns the same client for addresses that the user has not named. Where no node runs, any user of this machine
+    /// can wait for requests, which can contain passwords.
+    pub(crate) fn with_guessed_addresses(self) -> Self {
+        Self { has_guessed_addresses: true, ..self }
+    }
+
+    /// Returns the same client for a long-running command. After the first answer, it retries for
+    /// [`FOLLOW_RETRY_TIMEOUT`] if no node answers.
+    pub(crate) fn persistent(self) -> Self {
+        Self { retry_timeout: FOLLOW_RETRY_TIMEOUT, ..self }
+    }
+
+    /// Sends a request, and returns the complete answer.
+    pub(crate) async fn ask(&self, request: &Request) -> Result<Answer, Failure> {
+        let (status, body) = self.ask_for_bytes(request).await?;
+        let (status, body) = parse_answer(status, &body)?;
+        Ok(Answer { status, body })
+    }
+
+    async fn ask_for_bytes(&self, request: &Request) -> Result<(StatusCode, Vec<u8>), Failure> {
+        self.try_addresses(request, async |base| {
+            let response = self.send(base, request, Some(request.answer_within)).await?;
+            let status = response.status();
+            let body = read_body(response).await?;
+            Ok((status, body))
+        })
+        .await
+    }
+
+    /// Sends a request, and converts the answer to `T`.
+    pub(crate) async fn read<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Failure> {
+        let (status, body) = self.ask_for_bytes(request).await?;
+        if status.is_success()
+            && let Ok(answer) = serde_json::from_slice(&body)
+        {
+            // Long lists are parsed only once.
+            return Ok(answer);
+        }
+        serde_json::from_value(parse_answer(status, &body)?.1).map_err(unexpected_answer)
+    }
+
+    /// Sends a request, and returns the unparsed answer.
+    pub(crate) async fn read_body(&self, request: &Request) -> Result<Vec<u8>, Failure> {
+        let (status, body) = self.ask_for_bytes(request).await?;
+        if !status.is_success() {
+            parse_answer(status, &body)?;
+        }
+        Ok(body)
+    }
+
+    /// Sends a request whose answer is read as a stream, which may never end.
+    pub(crate) async fn open(&self, request: &Request) -> Result<Stream<'_>, Failure> {
+        let (status, outcome) = self
+            .try_addresses(request, async |base| {
+                let sent = self.send(base, request, None);
+                let response = tokio::time::timeout(request.answer_within, sent)
+                    .await
+                    .unwrap_or_else(|_| Err(AddressError::Lost("no answer in time".to_owned())))?;
+                let status = response.status();
+                if status.is_success() {
+                    return Ok((status, Ok((base.to_owned(), response))));
+                }
+                Ok((status, Err(read_body(response).await?)))
+            })
+            .await?;
+        match outcome {
+            Ok((base, response)) => Ok(Stream { client: self, base, response, unread: Vec::new() }),
+            Err(body) => match parse_answer(status, &body) {
+                Err(failure) => Err(failure),
+                Ok((status, _)) => {
+                    Err(Failure::internal(format!("the node answered with status {status} instead of a stream")))
+                }
+            },
+        }
+    }
+
+    /// Makes the address after `base` the preferred one, after the node at `base` stopped answering within a stream.
+    fn prefer_next_after(&self, base: &str) {
+        if let Some(at) = self.bases.iter().position(|known| known == base) {
+            self.preferred.store((at + 1) % self.bases.len(), Ordering::Relaxed);
+        }
+    }
+
+    /// Calls `attempt` for every address, beginning with the preferred one, until one returns an answer. Retries with a
+    /// delay if no address does.
+    async fn try_addresses<T>(
+        &self,
+        request: &Request,
+        attempt: impl AsyncFn(&str) -> Result<T, AddressError>,
+    ) -> Result<T, Failure> {
+        let begun = Instant::now();
+        let mut delay = RETRY_DELAYS.0;
+        let mut is_reported = false;
+        loop {
+            let preferred = self.preferred.load(Ordering::Relaxed);
+            let mut errors = Vec::new();
+            for step in 0..self.bases.len() {
+                let at = (preferred + step) % self.bases.len();
+                let base = &self.bases[at];
+                match attempt(base).await {
+                    Ok(answer) => {
+                        self.preferred.store(at, Ordering::Relaxed);
+                        self.has_answer.store(true, Ordering::Relaxed);
+                        return Ok(answer);
+                    }
+                    Err(AddressError::Lost(why)) if request.repeat == RetrySafety::OnlyIfUnsent => {
+                        let message = format!("{base} received the request, but its answer was lost ({why})");
+                        return Err(Failure::new(Kind::Unreachable, message).with_hint(
+                            "the request may have been carried out: see `flockwork ps` and `flockwork nodes`",
+                        ));
+                    }
+                    Err(error) => errors.push((base.as_str(), error)),
+                }
+            }
+            let a_node_was_reached = errors.iter().any(|(_, error)| !matches!(error, AddressError::Unsent(_)));
+            let retry_timeout =
+                if self.has_answer.load(Ordering::Relaxed) { self.retry_timeout } else { Duration::ZERO };
+            let retry_timeout = if a_node_was_reached { retry_timeout.max(BUSY_RETRY_TIMEOUT) } else { retry_timeout };
+            if begun.elapsed() + delay > retry_timeout {
+                return Err(no_answer_failure(errors));
+            }
+            if !is_reported && begun.elapsed() > STALL_TIMEOUT {
+                note(&format!("{}; trying again for {}", no_answer_failure(errors).message, span(retry_timeout)));
+                is_reported = true;
+            }
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(RETRY_DELAYS.1);
+        }
+    }
+
+    async fn send(
+        &self,
+        base: &str,
+        request: &Request,
+        within: Option<Duration>,
+    ) -> Result<reqwest::Response, AddressError> {
+        let sent = self.send_with(&self.http, base, request, within).await;
+        if matches!(&sent, Err(AddressError::Unsent(why)) if why == NO_FREE_PORT)
+            && let Some((_, address)) = base.split_once("://")
+            && let Ok(Ok(socket)) = tokio::time::timeout(CONNECT_TIMEOUT, reserved_port::connect(address)).await
+            && let Ok(http) = http_builder(self.tls.clone()).unix_socket(socket).build()
+        {
+            return self.send_with(&http, base, request, within).await;
+        }
+        sent
+    }
+
+    async fn send_with(
+        &self,
+        http: &reqwest::Client,
+        base: &str,
+        request: &Request,
+        within: Option<Duration>,
+    ) -> Result<reqwest::Response, AddressError> {
+        if let Some(why) = self.reason_to_avoid(base) {
+            return Err(AddressError::Unsent(why));
+        }
+        let mut builder = http
+            .request(request.method.clone(), format!("{base}{}", request.path))
+            .header(header::ACCEPT, request.accept);
+        if let Some(authorization) = self.authorization.as_ref().filter(|_| base.starts_with("https://")) {
+            builder = builder.header(header::AUTHORIZATION, authorization);
+        }
+        if !request.query.is_empty() {
+            builder = builder.query(&request.query);
+        }
+        if let Some(key) = &request.idempotency_key {
+            builder = builder.header("Idempotency-Key", key);
+        }
+        if let Some((content_type, body)) = &request.body {
+            builder = builder.header(header::CONTENT_TYPE, *content_type).body(body.clone());
+        }
+        if let Some((path, bar)) = &request.file {
+            let opened = tokio::fs::File::open(path).await;
+            let file = opened.map_err(|error| AddressError::Unsent(format!("{}: {error}", path.display())))?;
+            let bar = bar.clone();
+            let parts =
+                ReaderStream::with_capacity(file, FILE_PART_BYTES).inspect_ok(move |part| bar.inc(part.len() as u64));
+            builder = builder.header(header::CONTENT_TYPE, "application/octet-stream").body(Body::wrap_stream(parts));
+        }
+        if request.from_byte > 0 {
+            builder = builder.header(header::RANGE, format!("bytes={}-", request.from_byte));
+        }
+        if let Some(within) = within {
+            builder = builder.timeout(within);
+        }
+        let mut sending = std::pin::pin!(builder.send());
+        // If no other node may be asked, the client waits for this one up to the timeout of the request.
+        let can_switch = self.bases.len() > 1 && request.repeat == RetrySafety::Freely;
+        let sent = loop {
+            match tokio::time::timeout(STALL_TIMEOUT, &mut sending).await {
+                Ok(sent) => break sent,
+                Err(_) if can_switch && !self.is_alive(base).await => {
+                    return Err(AddressError::Lost("it no longer answers".to_owned()));
+                }
+                Err(_) => {}
+            }
+        };
+        let response = sent.map_err(|error| {
+            let why = root_cause(&error);
+            if error.is_connect() || error.is_builder() { AddressError::Unsent(why) } else { AddressError::Lost(why) }
+        })?;
+        let status = response.status();
+        if status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS {
+            let body = read_body(response).await.unwrap_or_default();
+            return Err(AddressError::Busy(
+                status,
+                serde_json::from_slice::<ErrorBody>(&body).ok().map(|body| body.error),
+            ));
+        }
+        Ok(response)
+    }
+
+    /// Returns the certificate of the first node, which uses HTTPS.
+    pub(crate) async fn certificate(&self) -> Result<Vec<u8>, String> {
+        let base = self.bases.first().ok_or("there is no address")?;
+        let asked = self.http.get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send().await;
+        let answer = asked.map_err(|error| root_cause(&error))?;
+        let certificate = answer.extensions().get::<TlsInfo>().and_then(TlsInfo::peer_certificate);
+        certificate.map(<[u8]>::to_vec).ok_or_else(|| "it does not use https".to_owned())
+    }
+
+    /// The addresses to which this client sends requests, with `http://` or `https://`.
+    pub(crate) fn bases(&self) -> Vec<String> {
+        self.bases.iter().filter(|base| self.reason_to_avoid(base).is_none()).cloned().collect()
+    }
+
+    /// Returns why this client must not send requests to `base`: a program of another OS user could get them.
+    fn reason_to_avoid(&self, base: &str) -> Option<String> {
+        let address: SocketAddr = base.strip_prefix("http://").filter(|_| self.has_guessed_addresses)?.parse().ok()?;
+        match user_of_listener(address).ok()? {
+            Some(user) if user == 0 || user == rustix::process::geteuid().as_raw() => None,
+            Some(user) => Some(format!("a program of the OS user {user} answers there: use --addr if you trust it")),
+            // Another user could begin to listen between this check and the connection.
+            None => address.ip().is_loopback().then(|| "Connection refused".to_owned()),
+        }
+    }
+
+    /// Asks a node that has sent nothing whether it is alive. A frozen machine keeps its connections open.
+    async fn is_alive(&self, base: &str) -> bool {
+        let asked = self.http.get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send().await;
+        asked.is_ok_and(|answer| answer.status().is_success())
+    }
+}
+
+/// An answer that is read piece by piece.
+#[derive(Debug)]
+pub(crate) struct Stream<'a> {
+    client: &'a Client,
+    base: String,
+    response: reqwest::Response,
+    /// Received bytes that `next_line` has not returned yet.
+    unread: Vec<u8>,
+}
+
+impl Stream<'_> {
+    /// Returns the next bytes, or `None` at the end of the answer. Fails if the connection breaks or the node stops
+    /// answering.
+    pub(crate) async fn next(&mut self) -> Result<Option<bytes::Bytes>, String> {
+        loop {
+            match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
+                Ok(Ok(chunk)) => return Ok(chunk),
+                Ok(Err(error)) => return Err(root_cause(&error)),
+                Err(_) if !self.client.is_alive(&self.base).await => return Err("it no longer answers".to_owned()),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns the next line without its end, or `None` at the end of the answer. Fails like [`next`](Self::next), and if
+    /// a line is too long.
+    pub(crate) async fn next_line(&mut self) -> Result<Option<Vec<u8>>, String> {
+        loop {
+            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+                let mut line: Vec<u8> = self.unread.drain(..=end).collect();
+                line.pop();
+                return Ok(Some(line));
+            }
+            if self.unread.len() > MAX_LINE_BYTES {
+                return Err(format!("it sent a line of more than {MAX_LINE_BYTES} bytes"));
+            }
+            match self.next().await? {
+                Some(bytes) => self.unread.extend_from_slice(&bytes),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Closes the stream early, makes the next node the preferred one, and returns a message for the user.
+    pub(crate) fn give_up(self, why: &str) -> String {
+        self.client.prefer_next_after(&self.base);
+        format!("the connection to {} was lost: {why}", address_in(&self.base))
+    }
+}
+
+async fn read_body(mut response: reqwest::Response) -> Result<Vec<u8>, AddressError> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| AddressError::Lost(root_cause(&error)))? {
+        if body.len() + chunk.len() > MAX_ANSWER_BYTES {
+            return Err(AddressError::Lost(format!("the answer is longer than {MAX_ANSWER_BYTES} bytes")));
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body)
+}
+
+/// Parses an answer. Converts the error of a node to a [`Failure`].
+fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), Failure> {
+    if status.is_success() {
+        if body.is_empty() {
+            return Ok((status, Value::Null));
+        }
+        let body = serde_json::from_slice(body)
+            .map_err(|_| Failure::internal("the answer is not JSON").with_hint("does --addr name a flockwork node?"))?;
+        return Ok((status, body));
+    }
+    // If all jobs of a request were refused for the same reason, the status is an error, but each job has an entry.
+    if let Ok(answers @ Value::Object(_)) = serde_json::from_slice::<Value>(body)
+        && answers.get("jobs").is_some_and(Value::is_array)
+    {
+        return Ok((status, answers));
+    }
+    let Ok(ErrorBody { error }) = serde_json::from_slice(body) else {
+        return Err(Failure::internal(format!("the node answered {status} without a reason"))
+            .with_hint("does --addr name a flockwork node?"));
+    };
+    let kind = match status {
+        StatusCode::NOT_FOUND => Kind::NotFound,
+        StatusCode::INSUFFICIENT_STORAGE => Kind::Refused,
+        status if status.is_client_error() => Kind::Refused,
+        _ => Kind::Internal,
+    };
+    Err(Failure { kind, message: error.message, hint: error.hint })
+}
+
+/// Returns the failure if no address gave an answer, with the reason for each address.
+fn no_answer_failure(errors: Vec<(&str, AddressError)>) -> Failure {
+    // An overloaded cluster refuses requests. It is not unreachable, so the exit code differs.
+    if errors.iter().all(|(_, t)| matches!(t, AddressError::Busy(StatusCode::TOO_MANY_REQUESTS, _))) {
+        let error = errors.into_iter().find_map(|(_, error)| match error {
+            AddressError::Busy(_, error) => error,
+            AddressError::Unsent(_) | AddressError::Lost(_) => None,
+        });
+        let (message, hint) = error.map_or_else(
+            || ("the node has too many requests".to_owned(), None),
+            |Refused { message, hint }| (message, hint),
+        );
+        return Failure { kind: Kind::Refused, message, hint };
+    }
+    // If all nodes gave a reason, the connections are not the cause.
+    let has_reason = |(_, error): &(&str, AddressError)| matches!(error, AddressError::Busy(_, Some(_)));
+    if let Some((_, AddressError::Busy(_, Some(refused)))) = errors.first().filter(|_| errors.iter().all(has_reason)) {
+        return Failure { kind: Kind::Unreachable, message: refused.message.clone(), hint: refused.hint.clone() };
+    }
+    let mut message = match errors.len() {
+        1 => "no node answers: ".to_owned(),
+        count => format!("none of {count} nodes answers: "),
+    };
+    for (at, (base, error)) in errors.iter().enumerate() {
+        let separator = if at == 0 { "" } else { "; " };
+        let why = match error {
+            AddressError::Unsent(why) | AddressError::Lost(why) => why.as_str(),
+            AddressError::Busy(_, Some(error)) => &error.message,
+            AddressError::Busy(_, None) => "not ready",
+        };
+        // Writing into a String cannot fail.
+        let _ = write!(message, "{separator}{} ({why})", address_in(base));
+    }
+    Failure::new(Kind::Unreachable, message)
+        .with_hint("start a cluster with `flockwork up`, or name a node with --addr HOST:PORT or FLOCKWORK_ADDR")
+}
+
+/// Returns the root cause. "Connection refused" is more useful than "error sending request".
+fn root_cause(error: &reqwest::Error) -> String {
+    if error.is_timeout() {
+        return "no answer in time".to_owned();
+    }
+    let mut cause: &(dyn std::error::Error + 'static) = error;
+    while let Some(deeper) = cause.source() {
+        cause = deeper;
+    }
+    if cause.downcast_ref::<std::io::Error>().is_some_and(|cause| cause.kind() == std::io::ErrorKind::AddrNotAvailable)
+    {
+        return NO_FREE_PORT.to_owned();
+    }
+    let text = cause.to_string();
+    if text.contains("InvalidContentType") {
+        return "it does not use https; for a node with --insecure, write http://HOST:PORT".to_owned();
+    }
+    text.trim_start_matches("unexpected error: ").split(" (os error").next().unwrap_or_default().to_lowercase()
+}
+
+/// Returns a random idempotency key.
+pub(crate) fn random_key() -> String {
+    format!("cli-{:032x}", rand::random::<u128>())
+}
+
+/// Returns `host:port` of a base URL.
+fn address_in(base: &str) -> &str {
+    base.split_once("://").map_or(base, |(_, address)| address)
+}
+
+/// Returns the base URL of a node. Addresses are written as `HOST:PORT` or `HOST`, and can begin with `http://` or
+/// `https://`. By default, a node that gets a token is reached over HTTPS.
+pub(crate) fn base_of(address: &str, login: Option<&Login>) -> Result<String, Failure> {
+    let wrong = |why: &str| {
+        Failure::usage(format!("`{address}` is not the address of a node: {why}"))
+            .with_hint("write HOST:PORT, for instance 127.0.0.1:7070; separate several by commas")
+    };
+    let text = address.trim();
+    let (scheme, text) = text.split_once("://").map_or((None, text), |(scheme, text)| (Some(scheme), text));
+    if scheme.is_some_and(|scheme| scheme != "http" && scheme != "https") {
+        return Err(wrong("only http:// and https:// are supported"));
+    }
+    if scheme == Some("https") && login.is_none() {
+        return Err(Failure::usage(format!("{address} needs a token"))
+            .with_hint("log in with `flockwork login TOKEN`, or set FLOCKWORK_TOKEN"));
+    }
+    let text = text.trim_end_matches('/');
+    if text.is_empty() || text.contains(['/', '?', '#', '@']) || text.contains(char::is_whitespace) {
+        return Err(wrong("it is neither HOST nor HOST:PORT"));
+    }
+    let has_port = match text.strip_prefix('[') {
+        Some(v6) => v6.contains("]:"),
+        None => text.contains(':'),
+    };
+    let with_port =
+        if has_port { text.to_owned() } else { format!("{text}:{}", flockwork::node::options::DEFAULT_HTTP_PORT) };
+    let port = with_port.rsplit(':').next().unwrap_or_default();
+    if port.parse::<u16>().is_err() {
+        return Err(wrong(&format!("{port} is not a port")));
+    }
+    let default = if login.is_some_and(|login| login.applies_to(&with_port)) { "https" } else { "http" };
+    // `localhost` can also mean `::1`, where a program of another user may listen on the port of the node.
+    let host = if with_port.starts_with("localhost:") { format!("127.0.0.1:{port}") } else { with_port.clone() };
+    let base = format!("{}://{host}", scheme.unwrap_or(default));
+    reqwest::Url::parse(&base).map_err(|error| wrong(&error.to_string()))?;
+    Ok(base)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_formats_are_accepted_or_rejected() {
+        assert_eq!(base_of("127.0.0.1:9", None).unwrap(), "http://127.0.0.1:9");
+        assert_eq!(base_of("http://node-a:7070/", None).unwrap(), "http://node-a:7070");
+        assert_eq!(base_of(" node-a ", None).unwrap(), "http://node-a:7070");
+        assert_eq!(base_of("localhost:80", None).unwrap(), "http://127.0.0.1:80");
+        assert_eq!(base_of("[::1]", None).unwrap(), "http://[::1]:7070");
+        assert_eq!(base_of("[::1]:80", None).unwrap(), "http://[::1]:80");
+        for wrong in ["", "https://a", "a:b", "a:70707", "a/b", "a b", "me@a"] {
+            assert_eq!(base_of(wrong, None).unwrap_err().kind, Kind::Usage, "{wrong}");
+        }
+    }
+}

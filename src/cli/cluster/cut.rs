@@ -1,0 +1,149 @@
+//! `flockwork cut` and `flockwork heal` simulate a network partition for tests.
+//!
+//! - Every node drops all messages to and from the nodes on the other side. Clients still reach all nodes.
+//! - Nodes refuse this unless they were started with `--enable-fault-injection`. If one node refuses, no node changes.
+//! - The node that lists the members may be cut off itself and report the others as down. The command therefore
+//!   contacts every member that has not left, and only members that are reported as down may fail to answer.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use futures_util::future::{join_all, try_join_all};
+use serde_json::{Value, json};
+
+use super::nodes::{Node, among, members};
+use crate::cli::Session;
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{OutputForm, printable};
+
+/// The path at which a node reads and changes its simulated faults.
+const FAULTS_PATH: &str = "/debug/faults";
+
+/// `flockwork cut`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct CutArgs {
+    /// IDs or names of the nodes on one side; all other nodes are on the other side
+    #[arg(value_name = "NODE", required = true)]
+    nodes: Vec<String>,
+}
+
+/// `flockwork heal`.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct HealArgs {}
+
+pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
+    let targets = fault_targets(session).await?;
+    let nodes: Vec<Node> = targets.iter().map(|target| target.node.clone()).collect();
+    let named: BTreeSet<&str> =
+        args.nodes.iter().map(|text| Ok(among(&nodes, text)?.id.as_str())).collect::<Result<_, Failure>>()?;
+    let (here, there): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(|node| named.contains(node.id.as_str()));
+    if there.is_empty() {
+        return Err(Failure::usage("these are all nodes: a network partition needs nodes on both sides")
+            .with_hint("name only the nodes of one side"));
+    }
+    let requests = targets.iter().map(|target| {
+        let is_here = named.contains(target.node.id.as_str());
+        target.drop_messages_of(if is_here { &there } else { &here })
+    });
+    try_join_all(requests).await.map_err(partial_failure)?;
+    let printer = session.printer;
+    match printer.form {
+        OutputForm::Table | OutputForm::Wide => printer.message(&format!(
+            "simulated network partition\n\
+             side 1: {}\n\
+             side 2: {}\n\n\
+             To use side 1:  --addr {}\n\
+             To use side 2:  --addr {}\n\
+             To end it:      flockwork heal",
+            names(&here),
+            names(&there),
+            addresses(&here),
+            addresses(&there),
+        ))?,
+        OutputForm::Json | OutputForm::Jsonl => printer.json(&json!({"sides": [brief(&here), brief(&there)]}))?,
+        OutputForm::Id => here.iter().try_for_each(|node| printer.line(&node.id))?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+pub(crate) async fn heal(session: &Session, _: HealArgs) -> Outcome {
+    let targets = fault_targets(session).await?;
+    try_join_all(targets.iter().map(|target| target.drop_messages_of(&[]))).await.map_err(partial_failure)?;
+    let printer = session.printer;
+    let nodes: Vec<&Node> = targets.iter().map(|target| &target.node).collect();
+    match printer.form {
+        OutputForm::Table | OutputForm::Wide => printer.message(&format!(
+            "no simulated network partition is left between {}\n\n\
+             Do the nodes agree?         flockwork debug --watch\n\
+             Which jobs ran twice?       flockwork merges",
+            names(&nodes)
+        ))?,
+        OutputForm::Json | OutputForm::Jsonl => printer.json(&json!({"healed": brief(&nodes)}))?,
+        OutputForm::Id => nodes.iter().try_for_each(|node| printer.line(&node.id))?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// A node that can simulate faults.
+#[derive(Debug)]
+struct FaultTarget {
+    node: Node,
+    /// A client of this node only.
+    client: Client,
+    /// The faults that the node simulates now, as its JSON answer.
+    plan: Value,
+}
+
+impl FaultTarget {
+    /// Reads the faults of `node`. Returns `None` if the node is reported as down and does not answer.
+    async fn find(session: &Session, node: Node) -> Result<Option<Self>, Failure> {
+        let client = session.client_of(std::slice::from_ref(&node.addresses.http))?;
+        match client.ask(&Request::get(FAULTS_PATH)).await {
+            Ok(answer) => Ok(Some(Self { node, client, plan: answer.body })),
+            Err(failure) if failure.kind == Kind::Unreachable && node.state == "down" => Ok(None),
+            Err(failure) => {
+                Err(Failure { message: format!("{}: {}", printable(&node.name), failure.message), ..failure })
+            }
+        }
+    }
+
+    /// Makes the node drop all messages to and from `others`, and from no other node. Its other faults stay as they
+    /// are.
+    async fn drop_messages_of(&self, others: &[&Node]) -> Result<(), Failure> {
+        let others: Vec<&str> = others.iter().map(|node| node.addresses.cluster.as_str()).collect();
+        let mut plan = self.plan.clone();
+        plan["drop_to"] = json!(others);
+        plan["drop_from"] = json!(others);
+        self.client.ask(&Request::post(FAULTS_PATH, RetrySafety::Freely).json(&plan)).await.map(drop)
+    }
+}
+
+/// Returns all nodes that answer, sorted by name. Fails if one of them does not simulate faults.
+async fn fault_targets(session: &Session) -> Result<Vec<FaultTarget>, Failure> {
+    let mut nodes = members(&session.client()?).await?;
+    nodes.retain(|node| node.state != "left");
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    let found = join_all(nodes.into_iter().map(|node| FaultTarget::find(session, node)))
+        .await
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+fn partial_failure(failure: Failure) -> Failure {
+    failure.with_hint("some nodes may have changed: `flockwork heal` resets all of them")
+}
+
+fn names(nodes: &[&Node]) -> String {
+    nodes.iter().map(|node| printable(&node.name)).collect::<Vec<_>>().join(", ")
+}
+
+fn addresses(nodes: &[&Node]) -> String {
+    nodes.iter().map(|node| node.addresses.http.as_str()).collect::<Vec<_>>().join(",")
+}
+
+fn brief(nodes: &[&Node]) -> Value {
+    let one = |node: &&Node| json!({"id": node.id, "name": node.name, "http": node.addresses.http});
+    nodes.iter().map(one).collect()
+}

@@ -1,0 +1,192 @@
+//! `flockwork merges` shows which nodes were away, and which attempts of a job overlapped.
+
+use std::time::Duration;
+
+use clap::Args;
+use flockwork::model::job::JobState;
+use flockwork::model::time::Timestamp;
+use serde::Deserialize;
+
+use crate::cli::Session;
+use crate::cli::client::Request;
+use crate::cli::output::error::{Outcome, exit};
+use crate::cli::output::render::{OutputForm, Printer, Tone, now, printable, shortened, span};
+
+/// `flockwork merges`.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct MergesArgs {}
+
+#[derive(Debug, Deserialize)]
+struct Report {
+    node: Name,
+    #[serde(default)]
+    absences: Vec<DownPeriod>,
+    #[serde(default)]
+    queues: Vec<QueueExcess>,
+    #[serde(default)]
+    jobs: Vec<Job>,
+    #[serde(default)]
+    certain: usize,
+    #[serde(default)]
+    possible: usize,
+    #[serde(default)]
+    more: bool,
+    #[serde(default)]
+    missing: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Name {
+    #[serde(default)]
+    name: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct DownPeriod {
+    #[serde(default)]
+    name: String,
+    from: Timestamp,
+    #[serde(default)]
+    until: Option<Timestamp>,
+    #[serde(default)]
+    reason: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct QueueExcess {
+    queue: String,
+    running: u32,
+    limit: u32,
+    from: Timestamp,
+    #[serde(default)]
+    until: Option<Timestamp>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Job {
+    id: String,
+    #[serde(default)]
+    array: Option<String>,
+    #[serde(default)]
+    number: Option<u32>,
+    #[serde(default)]
+    title: String,
+    state: JobState,
+    #[serde(default)]
+    overlaps: Vec<Pair>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Pair {
+    certain: bool,
+    first: Run,
+    second: Run,
+    #[serde(default)]
+    from: Option<Timestamp>,
+    #[serde(default)]
+    seconds: Option<f64>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Run {
+    number: u32,
+    #[serde(default)]
+    name: String,
+    phase: String,
+}
+
+pub(crate) async fn merges(session: &Session, _: MergesArgs) -> Outcome {
+    let answer = session.client()?.ask(&Request::get("/debug/merges")).await?;
+    let report: Report = answer.read()?;
+    let printer = session.printer;
+    match printer.form {
+        OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
+        OutputForm::Id => {
+            for job in &report.jobs {
+                printer.line(&job.id)?;
+            }
+        }
+        OutputForm::Table | OutputForm::Wide => printer.message(&format_report(printer, &report, now()))?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+fn format_report(printer: Printer, report: &Report, now: Timestamp) -> String {
+    let mut text = format!("as seen by {}\n\n", printable(&report.node.name));
+    if report.absences.is_empty() {
+        text.push_str("no node was away, as far as this node remembers");
+    } else {
+        let rows = report.absences.iter().map(|absence| {
+            let (length, is_back) = match absence.until {
+                Some(until) => (span(until.since(absence.from)), printer.paint("is back", Tone::Good)),
+                None => (span(now.since(absence.from)), printer.paint("is away", Tone::Bad)),
+            };
+            vec![
+                printable(&absence.name).into_owned(),
+                format!("{} ago", span(now.since(absence.from))),
+                length,
+                is_back,
+                shortened(&absence.reason, 60),
+            ]
+        });
+        text.push_str(&printer.format_table(&["NODE", "SINCE", "FOR", "NOW", "REASON"], &["REASON"], rows.collect()));
+    }
+    let pairs = report.jobs.iter().flat_map(|job| job.overlaps.iter().map(move |pair| (job, pair)));
+    let rows: Vec<Vec<String>> = pairs.map(|(job, pair)| row(printer, job, pair, now)).collect();
+    text.push_str("\n\n");
+    if rows.is_empty() {
+        text.push_str("no attempts overlapped");
+    } else {
+        let header = ["JOB", "NAME", "STATE", "ATTEMPT", "OTHER ATTEMPT", "OVERLAP", "SINCE"];
+        text.push_str(&printer.format_table(&header, &["NAME"], rows));
+        text.push_str(&format!(
+            "\n\n{} certainly overlapped, and {} more may have; each job has one state",
+            counted(report.certain, "pair of attempts", "pairs of attempts"),
+            report.possible
+        ));
+    }
+    for QueueExcess { queue, running, limit, from, until } in &report.queues {
+        let (length, ago) = (span(until.unwrap_or(now).since(*from)), span(now.since(*from)));
+        text.push_str(&format!("\n\nqueue {queue}: {running} at once for {length}, {limit} allowed ({ago} ago)"));
+    }
+    if report.more {
+        text.push_str("\nonly the newest are shown");
+    }
+    if !report.missing.is_empty() {
+        text.push_str(&format!("\nthese nodes did not answer, and may know of more: {}", report.missing.join(", ")));
+    }
+    text
+}
+
+fn row(printer: Printer, job: &Job, pair: &Pair, now: Timestamp) -> Vec<String> {
+    let run = |run: &Run| format!("{} on {}: {}", run.number, printable(&run.name), run.phase);
+    let overlap = match (pair.seconds, pair.certain) {
+        (Some(0.0), false) => "none by their clocks".to_owned(),
+        (Some(seconds), true) => seconds_text(seconds),
+        (Some(seconds), false) => format!("possibly, up to {}", seconds_text(seconds)),
+        (None, true) => "ongoing".to_owned(),
+        (None, false) => "possibly".to_owned(),
+    };
+    let digits = |id: &str| id.chars().take(8).collect::<String>();
+    let id = match (&job.array, job.number) {
+        (Some(array), Some(number)) => format!("{}.{number}", digits(array)),
+        _ => digits(&job.id),
+    };
+    vec![
+        id,
+        shortened(&job.title, 30),
+        printer.paint(job.state.as_str(), Tone::of_job(job.state)),
+        run(&pair.first),
+        run(&pair.second),
+        overlap,
+        pair.from.map(|from| format!("{} ago", span(now.since(from)))).unwrap_or_default(),
+    ]
+}
+
+fn seconds_text(seconds: f64) -> String {
+    span(Duration::try_from_secs_f64(seconds).unwrap_or_default())
+}
+
+fn counted(count: usize, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}

@@ -1,0 +1,574 @@
+//! Commands about nodes: `nodes`, `impact`, `drain`, `undrain`, `forget` and `debug`.
+//!
+//! Every node has its own view of the cluster, and the views differ for a moment after every change. `nodes` shows the
+//! view of the node that answers. `debug` shows whether that node agrees with the others.
+
+mod impact;
+mod membership;
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use flockwork::model::resources::Memory;
+use flockwork::model::time::{Timestamp, duration};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cli::Session;
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::list::{Entry, List, state_hash, watch};
+use crate::cli::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened, span};
+
+/// `flockwork nodes`.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct NodesArgs {
+    /// Print the list again after each change, until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+}
+
+/// The arguments of commands about one node.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct NodeNameArgs {
+    /// ID or name of the node
+    #[arg(value_name = "NODE")]
+    node: String,
+}
+
+/// `flockwork drain`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DrainArgs {
+    /// ID or name of the node
+    #[arg(value_name = "NODE", required_unless_present = "itself")]
+    node: Option<String>,
+    /// Drain the node that answers at --addr, for scripts on its machine
+    #[arg(long = "self", conflicts_with = "node")]
+    itself: bool,
+    /// Longest time to wait [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, conflicts_with = "no_wait")]
+    deadline: Option<Duration>,
+    /// Return at once, without waiting for the end
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// How often `drain` reads the progress of the draining node.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// `flockwork debug`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DebugArgs {
+    /// Repeat until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+    /// Time between two updates
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "1s", requires = "watch")]
+    interval: Duration,
+}
+
+/// A node, as its peers see it.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Node {
+    pub(crate) id: String,
+    #[serde(default)]
+    pub(crate) name: String,
+    #[serde(default)]
+    pub(crate) state: String,
+    #[serde(default)]
+    pub(crate) addresses: Addresses,
+    #[serde(default)]
+    status: String,
+    #[serde(default)]
+    pub(crate) slots: Slots,
+    #[serde(default)]
+    backlog: u32,
+    #[serde(default)]
+    pub(crate) load: Load,
+    #[serde(default)]
+    pub(crate) capacity: Resources,
+    #[serde(default)]
+    pub(crate) labels: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(crate) version: String,
+}
+
+impl Node {
+    /// True if the node is in the cluster now. Suspect nodes are.
+    pub(crate) fn is_live(&self) -> bool {
+        !matches!(self.state.as_str(), "down" | "left")
+    }
+
+    /// The named resources of the node, each with the number in use: `license=1/3`.
+    fn named_resources(&self) -> String {
+        let used = |name| self.load.used.resources.get(name).copied().unwrap_or(0);
+        let all = self.capacity.resources.iter().map(|(name, all)| format!("{}={}/{all}", printable(name), used(name)));
+        all.collect::<Vec<_>>().join(",")
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct Addresses {
+    #[serde(default)]
+    pub(crate) cluster: String,
+    #[serde(default)]
+    pub(crate) http: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Slots {
+    pub(crate) total: u32,
+    pub(crate) used: u32,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Load {
+    cpu: f64,
+    pub(crate) used: Resources,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Resources {
+    pub(crate) cpus: f64,
+    pub(crate) memory: Memory,
+    gpus: f64,
+    resources: BTreeMap<String, u32>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct NodeList {
+    pub(crate) nodes: Vec<Value>,
+    #[serde(default)]
+    warnings: Vec<String>,
+}
+
+/// Returns all members as one node sees them, each with the JSON of the answer, and the warnings of that node.
+async fn list(client: &Client) -> Result<(Vec<(Node, Value)>, Vec<String>), Failure> {
+    let list: NodeList = client.read(&Request::get("/v1/nodes")).await?;
+    let read = |raw: Value| Ok((serde_json::from_value(raw.clone())?, raw));
+    let nodes: Result<_, Failure> = list.nodes.into_iter().map(read).collect();
+    Ok((nodes?, list.warnings))
+}
+
+/// Returns all members as one node sees them.
+pub(crate) async fn members(client: &Client) -> Result<Vec<Node>, Failure> {
+    Ok(list(client).await?.0.into_iter().map(|(node, _)| node).collect())
+}
+
+pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
+    let client = session.client()?;
+    let form = session.printer.form;
+    if args.watch {
+        let client = client.persistent();
+        return watch(&client, form, async || Ok(table(Printer::new(form), list(&client).await?.0))).await;
+    }
+    let (nodes, warnings) = list(&client).await?;
+    let printer = session.printer;
+    table(printer, nodes).print(printer)?;
+    if form == OutputForm::Wide {
+        let report: membership::MembersReport = client.read(&Request::get("/debug/members")).await?;
+        printer.line(&format!("\n{}", membership::format_members(printer, &report, now())))?;
+    }
+    if printer.is_for_people() {
+        warnings.iter().for_each(|warning| note(&format!("warning: {}", printable(warning))));
+    }
+    Ok(exit::SUCCESS)
+}
+
+fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
+    // Most clusters have neither GPUs nor named resources.
+    let has_gpus = nodes.iter().any(|(node, _)| node.capacity.gpus > 0.0);
+    let has_named_resources = nodes.iter().any(|(node, _)| !node.capacity.resources.is_empty());
+    let entry = |(node, raw): (Node, Value)| {
+        let labels: Vec<String> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let labels = labels.join(",");
+        let slots = format!("{}/{}", node.slots.used, node.slots.total);
+        let state = format!("{} {} {slots}", node.state, node.status);
+        let gpus = has_gpus.then(|| format!("{}/{}", node.load.used.gpus, node.capacity.gpus));
+        let mut row = vec![
+            printable(&node.name).into_owned(),
+            node.id.clone(),
+            printer.paint(&node.state, Tone::of_node(&node.state)),
+            node.status.clone(),
+            slots,
+            format!("{}/{}", node.load.used.cpus, node.capacity.cpus),
+            format!("{}/{}", node.load.used.memory.rounded(), node.capacity.memory.rounded()),
+        ];
+        row.extend(gpus);
+        row.extend(has_named_resources.then(|| node.named_resources()));
+        row.extend([
+            node.addresses.http.clone(),
+            node.backlog.to_string(),
+            format!("{:.0}%", node.load.cpu * 100.0),
+            if printer.form == OutputForm::Wide { printable(&labels).into_owned() } else { shortened(&labels, 40) },
+            printable(&node.version).into_owned(),
+        ]);
+        Entry { id: node.id, raw, row: row.join("\t"), state: state_hash(&state) }
+    };
+    let entries = nodes.into_iter().map(entry).collect();
+    let mut header = vec!["NAME", "ID", "STATE", "STATUS", "SLOTS", "CPUS", "MEMORY"];
+    header.extend(has_gpus.then_some("GPUS"));
+    header.extend(has_named_resources.then_some("RESOURCES"));
+    header.extend(["HTTP", "BACKLOG", "LOAD", "LABELS", "VERSION"]);
+    List { header, texts: &["NAME"], entries }
+}
+
+/// Prints the version of this program, and that of each node.
+pub(crate) async fn version(session: &Session) -> Outcome {
+    let printer = session.printer;
+    let own = env!("CARGO_PKG_VERSION");
+    let nodes = match session.client() {
+        Ok(client) => members(&client).await,
+        Err(failure) => Err(failure),
+    };
+    if !printer.is_for_people() {
+        let versions =
+            |nodes: Vec<Node>| nodes.into_iter().map(|node| (node.name, Value::String(node.version))).collect();
+        let nodes: serde_json::Map<String, Value> = nodes.map(versions).unwrap_or_default();
+        printer.json(&serde_json::json!({"program": own, "nodes": nodes}))?;
+        return Ok(exit::SUCCESS);
+    }
+    printer.line(&format!("flockwork {own}"))?;
+    match nodes {
+        Ok(nodes) => {
+            let row = |node: Node| vec![printable(&node.name).into_owned(), printable(&node.version).into_owned()];
+            printer.table(&["NODE", "VERSION"], &["NODE"], nodes.into_iter().map(row).collect())?;
+        }
+        Err(failure) => note(&failure.message),
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// The remaining work before a node has drained.
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct DrainProgress {
+    pub(crate) done: bool,
+    running: u64,
+    /// Misplaced copies that the node still hands off.
+    to_hand_over: u64,
+    /// Partitions of which the node is still an active replica.
+    partitions: u64,
+}
+
+impl DrainProgress {
+    fn summary(&self) -> String {
+        let mut left = Vec::new();
+        if self.running > 0 {
+            left.push(format!("{} still running", self.running));
+        }
+        if self.to_hand_over > 0 {
+            left.push(format!("{} records to hand off", self.to_hand_over));
+        }
+        if self.partitions > 0 {
+            left.push(format!("{} partitions that no other node has taken over", self.partitions));
+        }
+        if left.is_empty() { "nothing is left to do".to_owned() } else { left.join(", ") }
+    }
+}
+
+/// Starts to drain a node, and waits until the node reports that it has drained.
+pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
+    let (node, itself) = match &args.node {
+        Some(name) => find(session, name).await?,
+        None => find_local(session).await?,
+    };
+    let path = format!("/v1/nodes/{}/drain", node.id);
+    let answer = itself.ask(&Request::post(path.clone(), RetrySafety::Freely)).await?;
+    let name = printable(&node.name);
+    if !args.no_wait {
+        let until = args.deadline.map(|deadline| tokio::time::Instant::now() + deadline);
+        let mut shown = DrainProgress::default();
+        loop {
+            let now: DrainProgress = itself.read(&Request::get(path.clone())).await?;
+            if now.done {
+                break;
+            }
+            if now != shown {
+                note(&format!("{name} is draining: {}", now.summary()));
+            }
+            if until.is_some_and(|until| until <= tokio::time::Instant::now()) {
+                return Err(Failure::new(Kind::Failed, format!("{name} has not drained in time: {}", now.summary()))
+                    .with_hint("the node continues to drain; `flockwork undrain` stops that"));
+            }
+            shown = now;
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide if args.no_wait => {
+            session.printer.message(&format!("{name} is draining: it finishes its jobs and takes no new ones"))?;
+        }
+        OutputForm::Table | OutputForm::Wide => {
+            session
+                .printer
+                .message(&format!("{name} has drained: no job runs there, and other nodes have its data"))?;
+        }
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => session.printer.line(&node.id)?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
+    let (node, itself) = find(session, &args.node).await?;
+    let answer = itself.ask(&Request::delete(format!("/v1/nodes/{}/drain", node.id), RetrySafety::Freely)).await?;
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide => {
+            session.printer.message(&format!("{} takes jobs again", printable(&node.name)))?;
+        }
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => session.printer.line(&node.id)?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Shows what would happen if the node stopped now.
+pub(crate) async fn impact(session: &Session, args: &NodeNameArgs) -> Outcome {
+    let client = session.client()?;
+    let node = named(&client, &args.node).await?;
+    let answer = client.ask(&Request::get(format!("/v1/nodes/{}/impact", node.id))).await?;
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide => impact::print_impact(session.printer, &answer.read()?)?,
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => session.printer.line(&node.id)?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Removes a member that is down and will not return.
+pub(crate) async fn forget(session: &Session, args: &NodeNameArgs) -> Outcome {
+    let client = session.client()?;
+    // Only a node that is down can be forgotten. If several nodes share the name, that node is meant.
+    let node = preferred(&members(&client).await?, &args.node, |node| !node.is_live()).cloned()?;
+    let answer = client.ask(&Request::delete(format!("/v1/nodes/{}", node.id), RetrySafety::OnlyIfUnsent)).await?;
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide => {
+            let name = printable(&node.name);
+            session.printer.message(&format!("{name} is forgotten; other nodes take its place"))?;
+        }
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => session.printer.line(&node.id)?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Returns the node that `text` names, and a client of that node only, because a node accepts `drain` only for itself.
+async fn find(session: &Session, text: &str) -> Result<(Node, Client), Failure> {
+    let node = named(&session.client()?, text).await?;
+    let itself = session.client_of(std::slice::from_ref(&node.addresses.http))?;
+    Ok((node, itself))
+}
+
+/// Returns the node at the first address of `--addr`, and a client of that node only. The client uses this address, which
+/// may need no token, instead of the one that the node advertises.
+async fn find_local(session: &Session) -> Result<(Node, Client), Failure> {
+    let first = session.addresses.value.iter().take(1).cloned().collect::<Vec<_>>();
+    let itself = session.client_of(&first)?;
+    let id = itself.read::<Convergence>(&convergence_request()).await?.node;
+    Ok((named(&itself, &id).await?, itself))
+}
+
+/// Returns the node that `text` names, as an id or a name.
+async fn named(client: &Client, text: &str) -> Result<Node, Failure> {
+    among(&members(client).await?, text).cloned()
+}
+
+/// Returns the node that `text` names, from `nodes`. Live nodes have precedence over other nodes with the same name.
+pub(crate) fn among<'a>(nodes: &'a [Node], text: &str) -> Result<&'a Node, Failure> {
+    preferred(nodes, text, Node::is_live)
+}
+
+/// Returns the node with the id or name `text`. If several nodes have the name, the preferred one is meant.
+fn preferred<'a>(nodes: &'a [Node], text: &str, is_preferred: impl Fn(&Node) -> bool) -> Result<&'a Node, Failure> {
+    if let Some(node) = nodes.iter().find(|node| node.id == text) {
+        return Ok(node);
+    }
+    let named = nodes.iter().filter(|node| node.name == text);
+    let (preferred, others): (Vec<&Node>, Vec<&Node>) = named.partition(|node| is_preferred(node));
+    match if preferred.is_empty() { others } else { preferred }.as_slice() {
+        [only] => Ok(only),
+        [] => Err(Failure::new(Kind::NotFound, format!("no node has the id or name `{text}`"))
+            .with_hint("`flockwork nodes` lists all nodes")),
+        several => {
+            let ids: Vec<String> = several.iter().map(|node| format!("{} ({})", node.id, node.state)).collect();
+            Err(Failure::usage(format!("several nodes have the name `{text}`: {}", ids.join(", ")))
+                .with_hint("use the id of the node instead"))
+        }
+    }
+}
+
+/// Whether a node agrees with the others, and what is left to copy.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Convergence {
+    pub(crate) converged: bool,
+    #[serde(default)]
+    since: Option<Timestamp>,
+    #[serde(default)]
+    node: String,
+    #[serde(default)]
+    pub(crate) members: BTreeMap<String, MemberView>,
+    #[serde(default)]
+    ring: Ring,
+    #[serde(default)]
+    partitions: Partitions,
+    #[serde(default)]
+    misplaced_copies: u32,
+    #[serde(default)]
+    missing_copies: MissingCopies,
+    #[serde(default)]
+    moving: Option<Moving>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(default)]
+struct MissingCopies {
+    objects: u64,
+    copied_from: Option<Timestamp>,
+}
+
+impl Convergence {
+    /// Returns a sentence that says whether all live nodes agree, and how many jobs have too few copies.
+    fn summary(&self) -> String {
+        let agreement = if self.converged { "all live nodes agree" } else { "the live nodes do not agree yet" };
+        let jobs = match self.missing_copies.objects {
+            0 => return agreement.to_owned(),
+            1 => "1 job has".to_owned(),
+            objects => format!("{objects} jobs have"),
+        };
+        let outlook = match self.missing_copies.copied_from {
+            Some(at) if at <= now() => "and are being copied".to_owned(),
+            Some(at) => format!("until {}, then they are copied", local_time(at)),
+            None => "until a node joins or returns".to_owned(),
+        };
+        format!("{agreement}; {jobs} one copy fewer {outlook}")
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Moving {
+    since: Option<Timestamp>,
+    records_left: u64,
+    records: u64,
+    records_per_second: f64,
+    partitions_left: u32,
+    partitions: u32,
+}
+
+impl Moving {
+    fn summary(&self) -> String {
+        let Self { records_left, records, records_per_second, partitions_left, partitions, .. } = self;
+        let pace = if *records > 0 { format!(", {records_per_second:.0} per second") } else { String::new() };
+        let since = self.since.map(|at| format!(", for {}", span(now().since(at)))).unwrap_or_default();
+        format!("{records_left} of {records} records left{pace}; {partitions_left} of {partitions} partitions{since}")
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct MemberView {
+    name: String,
+    pub(crate) state: String,
+    status: String,
+    since: Option<Timestamp>,
+    generation: u64,
+    incarnation: u64,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Ring {
+    agree: bool,
+    own: String,
+    fingerprints: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Partitions {
+    total: u32,
+    in_sync: u32,
+    behind: Vec<u32>,
+}
+
+/// Returns the request for a [`Convergence`].
+pub(crate) fn convergence_request() -> Request {
+    Request::get("/debug/convergence")
+}
+
+pub(crate) async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
+    let mut client = session.client()?;
+    if args.watch {
+        client = client.persistent();
+    }
+    let on_screen = args.watch && std::io::stdout().is_terminal();
+    loop {
+        let answer = client.ask(&convergence_request()).await?;
+        let convergence: Convergence = answer.read()?;
+        match session.printer.form {
+            OutputForm::Table | OutputForm::Wide => {
+                let text = format_convergence(session, &convergence);
+                // Clears the screen and moves the cursor to the top left corner.
+                let clear = if on_screen { "\x1b[2J\x1b[H" } else { "" };
+                session.printer.line(&format!("{clear}{text}"))?;
+                if args.watch && !on_screen {
+                    session.printer.line("")?;
+                }
+            }
+            OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+            OutputForm::Id => session.printer.line(&convergence.node)?,
+        }
+        if !args.watch {
+            return Ok(if convergence.converged { exit::SUCCESS } else { exit::FAILED });
+        }
+        tokio::time::sleep(args.interval.max(Duration::from_millis(100))).await;
+    }
+}
+
+/// Returns the text of `flockwork debug`.
+fn format_convergence(session: &Session, seen: &Convergence) -> String {
+    let printer = session.printer;
+    let ago = |at: Option<Timestamp>| at.map(|at| span(now().since(at))).unwrap_or_default();
+    let judged = |good: bool, yes: &str, no: &str| {
+        if good { printer.paint(yes, Tone::Good) } else { printer.paint(no, Tone::Bad) }
+    };
+    let observer = seen.members.get(&seen.node).map_or(seen.node.as_str(), |member| member.name.as_str());
+    let behind: Vec<String> = seen.partitions.behind.iter().take(16).map(u32::to_string).collect();
+    let more = if seen.partitions.behind.len() > behind.len() { ", …" } else { "" };
+    let lines = [
+        printer.paint(&seen.summary(), if seen.converged { Tone::Good } else { Tone::Bad }),
+        String::new(),
+        format!("since       {} ago", ago(seen.since)),
+        format!("seen by     {} ({})", printable(observer), seen.node),
+        format!("ring        {} {}", judged(seen.ring.agree, "all agree on", "not all agree with"), seen.ring.own),
+        format!("partitions  {} of {} in sync", seen.partitions.in_sync, seen.partitions.total),
+        format!("behind      {}{more}", if behind.is_empty() { "none".to_owned() } else { behind.join(", ") }),
+        format!("misplaced   {} copies", seen.misplaced_copies),
+        format!("moving      {}", seen.moving.as_ref().map_or_else(|| "nothing".to_owned(), Moving::summary)),
+    ];
+    let rows = seen.members.iter().map(|(id, member)| {
+        let ring = match seen.ring.fingerprints.get(id) {
+            Some(theirs) if *theirs == seen.ring.own => "same".to_owned(),
+            Some(theirs) => printer.paint(theirs, Tone::Bad),
+            None => String::new(),
+        };
+        vec![
+            printable(&member.name).into_owned(),
+            id.clone(),
+            printer.paint(&member.state, Tone::of_node(&member.state)),
+            member.status.clone(),
+            ago(member.since),
+            member.generation.to_string(),
+            member.incarnation.to_string(),
+            ring,
+        ]
+    });
+    let header = ["MEMBER", "ID", "STATE", "STATUS", "FOR", "GENERATION", "INCARNATION", "RING"];
+    format!("{}\n\n{}", lines.join("\n"), printer.format_table(&header, &["MEMBER"], rows.collect()))
+}

@@ -1,0 +1,90 @@
+//! `flockwork impact` shows what would happen if a node stopped now.
+
+use std::io;
+
+use serde::Deserialize;
+
+use crate::cli::output::render::{Printer, Tone, printable};
+
+/// The answer to `GET /v1/nodes/{id}/impact`.
+#[derive(Debug, Deserialize)]
+pub(super) struct ImpactReport {
+    name: String,
+    node: String,
+    #[serde(default)]
+    state: String,
+    safe: bool,
+    jobs: Jobs,
+    partitions: Partitions,
+    records: Records,
+    members: Members,
+}
+
+#[derive(Debug, Deserialize)]
+struct Jobs {
+    running: u64,
+    stuck: u64,
+    #[serde(default)]
+    stuck_jobs: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Partitions {
+    total: u32,
+    owned: u32,
+    kept: u32,
+    unknown: u32,
+}
+
+#[derive(Debug, Deserialize)]
+struct Records {
+    kept: u64,
+    below_majority: u64,
+    only_here: u64,
+}
+
+#[derive(Debug, Deserialize)]
+struct Members {
+    alive: u32,
+    majority: bool,
+}
+
+/// Prints one line for each kind of thing that depends on the node, with what would happen to it.
+pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Result<()> {
+    let (jobs, records, partitions) = (&report.jobs, &report.records, &report.partitions);
+    let bad = |count: u64| if count > 0 { Tone::Bad } else { Tone::Good };
+    let row =
+        |what: &str, count: u64, then: &str, tone| vec![what.to_owned(), count.to_string(), printer.paint(then, tone)];
+    let stuck = if jobs.stuck_jobs.is_empty() {
+        "other nodes can run all of its jobs".to_owned()
+    } else {
+        let named: Vec<String> = jobs.stuck_jobs.iter().map(|id| id.chars().take(8).collect()).collect();
+        format!("no other node can run them: {}", named.join(", "))
+    };
+    let mut rows = vec![
+        row("running jobs", jobs.running, "start again on other nodes", Tone::Plain),
+        row("jobs stuck", jobs.stuck, &stuck, bad(jobs.stuck)),
+        row("partitions owned", u64::from(partitions.owned), "other nodes become the owners", Tone::Plain),
+        row("partitions stored", u64::from(partitions.kept), "other nodes get copies", Tone::Plain),
+        row("job records stored", records.kept, "of which:", Tone::Plain),
+        row("  below majority", records.below_majority, "too few copies on other nodes", bad(records.below_majority)),
+        row("  only there", records.only_here, "no other copy is known", bad(records.only_here)),
+    ];
+    if partitions.unknown > 0 {
+        let then = format!("of {}: their owners did not answer", partitions.total);
+        rows.push(row("partitions unknown", u64::from(partitions.unknown), &then, Tone::Bad));
+    }
+    let left = if report.members.majority {
+        ("a majority of all members", Tone::Good)
+    } else {
+        ("no majority: jobs with --on-partition pause stop", Tone::Bad)
+    };
+    rows.push(row("nodes left alive", u64::from(report.members.alive), left.0, left.1));
+    let verdict = if report.safe {
+        printer.paint("safe to stop: nothing would be lost or wait for it", Tone::Good)
+    } else {
+        printer.paint("not safe to stop: drain it first", Tone::Bad)
+    };
+    printer.message(&format!("{} ({}), {}: {verdict}", printable(&report.name), report.node, report.state))?;
+    printer.table(&["IF IT STOPPED NOW", "COUNT", "RESULT"], &["RESULT"], rows)
+}

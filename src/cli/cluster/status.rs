@@ -1,0 +1,132 @@
+//! `flockwork status` says in a sentence whether all is well, counts the jobs, and lists what needs attention.
+//!
+//! The sentence and the list come from the node, so the web console shows the same words.
+
+use std::time::Duration;
+
+use clap::Args;
+use flockwork::model::job::JobState;
+use serde::Deserialize;
+
+use crate::cli::Session;
+use crate::cli::client::Request;
+use crate::cli::output::error::{Outcome, exit};
+use crate::cli::output::render::{OutputForm, Printer, Tone, printable};
+
+/// A node answers before it has counted many jobs. The command then asks again, at most this often.
+const MAX_REPEATS: u32 = 20;
+
+const REPEAT_DELAY: Duration = Duration::from_millis(250);
+
+/// `flockwork status`.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct StatusArgs {}
+
+#[derive(Debug, Deserialize)]
+struct Summary {
+    condition: String,
+    sentence: String,
+    jobs: JobNumbers,
+    #[serde(default)]
+    attention: Vec<Attention>,
+    #[serde(default)]
+    attention_omitted: usize,
+}
+
+#[derive(Debug, Deserialize)]
+struct JobNumbers {
+    complete: bool,
+    #[serde(default)]
+    counting: bool,
+    #[serde(default)]
+    by_state: std::collections::BTreeMap<JobState, usize>,
+    #[serde(default)]
+    ran_twice: usize,
+}
+
+#[derive(Debug, Deserialize)]
+struct Attention {
+    text: String,
+    command: String,
+}
+
+pub(crate) async fn status(session: &Session, _: StatusArgs) -> Outcome {
+    let client = session.client()?;
+    let request = Request::get("/v1/summary");
+    let mut answer = client.ask(&request).await?;
+    let mut summary: Summary = answer.read()?;
+    for _ in 0..MAX_REPEATS {
+        if !summary.jobs.counting {
+            break;
+        }
+        tokio::time::sleep(REPEAT_DELAY).await;
+        answer = client.ask(&request).await?;
+        summary = answer.read()?;
+    }
+    let printer = session.printer;
+    match printer.form {
+        OutputForm::Json | OutputForm::Jsonl | OutputForm::Id => printer.json(&answer.body)?,
+        OutputForm::Table | OutputForm::Wide => printer.line(&format_summary(printer, &summary))?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+fn format_summary(printer: Printer, summary: &Summary) -> String {
+    let tone = match summary.condition.as_str() {
+        "agreed" | "copying" => Tone::Good,
+        "differing" | "member_suspect" => Tone::Busy,
+        _ => Tone::Bad,
+    };
+    let mut text = printer.paint(&printer.wrapped(&printable(&summary.sentence)), tone);
+    let JobNumbers { complete, by_state, ran_twice, .. } = &summary.jobs;
+    let states =
+        [JobState::Pending, JobState::Running, JobState::Succeeded, JobState::Failed, JobState::Cancelled].into_iter();
+    let mut numbers: Vec<(&str, usize)> =
+        states.map(|state| (state.as_str(), by_state.get(&state).copied().unwrap_or(0))).collect();
+    if *ran_twice > 0 {
+        numbers.push(("ran twice", *ran_twice));
+    }
+    let width = numbers.iter().map(|(_, number)| number.to_string().len()).max().unwrap_or(0);
+    text.push('\n');
+    for (name, number) in numbers {
+        text.push_str(&format!("\n{}", printer.format_field(name, 9, &format!("{number:>width$}"))));
+    }
+    if !complete {
+        text.push_str("\nthere may be more jobs than these");
+    }
+    if !summary.attention.is_empty() {
+        text.push_str(&format!("\n\n{}", printer.paint("needs attention", Tone::Strong)));
+    }
+    for Attention { text: problem, command } in &summary.attention {
+        text.push_str(&format!("\n{}", printer.format_field("-", 1, &printable(problem))));
+        text.push_str(&format!("\n     {}", printer.paint(&printable(command), Tone::Faint)));
+    }
+    if summary.attention_omitted > 0 {
+        text.push_str(&format!("\nand {} more", summary.attention_omitted));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn sentence_comes_first_and_each_problem_has_its_command() {
+        let summary = json!({
+            "condition": "member_down",
+            "sentence": "node-3 has been away for 12 s. Its 3 jobs run elsewhere.",
+            "jobs": {"complete": true, "by_state": {"running": 3, "succeeded": 198}, "ran_twice": 6},
+            "attention": [{"text": "6 jobs ran twice at the same time", "command": "flockwork merges"}],
+            "attention_omitted": 0,
+        });
+        let text =
+            format_summary(Printer::plain(OutputForm::Table), &serde_json::from_value(summary).expect("a summary"));
+        let expected = "node-3 has been away for 12 s. Its 3 jobs run elsewhere.\n\npending      0\nrunning      3\n\
+                        succeeded  198\nfailed       0\ncancelled    0\nran twice    6\n\nneeds attention\n\
+                        -  6 jobs ran twice at the same time\n     flockwork merges";
+        assert_eq!(text, expected);
+    }
+}

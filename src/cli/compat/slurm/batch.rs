@@ -1,0 +1,297 @@
+//! `flockwork slurm batch` runs a script that `sbatch` has submitted, on the node of the job.
+//!
+//! - It opens the output files, sets the variables that scripts of Slurm expect, and returns the exit code of the script.
+//! - The commands of Slurm are the first ones in the script's `PATH`, so scripts can call them.
+//! - The node sends the signals for the end of a job to all of its processes. So this program only waits for the script.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io::Read;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use tokio::process::Command;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::batch_job::BatchJob;
+use super::file_names::FileNameValues;
+use super::install_links;
+use super::numbers::JobNumber;
+use super::values::EarlySignal;
+use crate::cli::output::error::{Failure, Outcome};
+
+/// Signals that end this program by default, although the script may handle them.
+const HANDLED_SIGNALS: [SignalKind; 5] = [
+    SignalKind::hangup(),
+    SignalKind::interrupt(),
+    SignalKind::terminate(),
+    SignalKind::user_defined1(),
+    SignalKind::user_defined2(),
+];
+
+/// Ignores signals as long as it exists. Child processes do not inherit this.
+pub(super) struct IgnoredSignals(#[expect(dead_code, reason = "the values only have to exist")] Vec<Signal>);
+
+impl IgnoredSignals {
+    pub(super) fn new() -> Result<Self, Failure> {
+        let handled = HANDLED_SIGNALS.into_iter().map(signal).collect::<Result<_, _>>();
+        handled.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
+    }
+}
+
+/// The variables that a node sets for its jobs: which job and attempt this is, and where it runs.
+pub(super) struct JobIdentity {
+    /// The number of the job, or of its array.
+    pub(super) number: JobNumber,
+    /// The number of the task in its array.
+    task: Option<String>,
+    node: String,
+    attempt: u32,
+    /// A directory that is emptied after the attempt.
+    dir: PathBuf,
+}
+
+impl JobIdentity {
+    /// Reads the identity from the environment. `None` outside of a job.
+    pub(super) fn of_this_job() -> Option<Self> {
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let array = variable("FLOCKWORK_ARRAY");
+        Some(Self {
+            number: JobNumber::of_id(&array.clone().or_else(|| variable("FLOCKWORK_JOB_ID"))?)?,
+            task: array.and_then(|_| variable("FLOCKWORK_TASK")),
+            node: variable("FLOCKWORK_NODE")?,
+            attempt: variable("FLOCKWORK_ATTEMPT")?.parse().ok()?,
+            dir: variable("FLOCKWORK_TMPDIR")?.into(),
+        })
+    }
+
+    /// Returns `N`, or `N_TASK`, so that two tasks never have the same name.
+    pub(super) fn name(&self) -> String {
+        self.task.as_ref().map_or_else(|| self.number.to_string(), |task| format!("{}_{task}", self.number))
+    }
+
+    /// Returns the values for the names of output files.
+    pub(super) fn file_name_values(&self) -> FileNameValues {
+        let variable = |name: &str| std::env::var(name).unwrap_or_default();
+        FileNameValues {
+            job: self.name(),
+            job_and_step: self.name(),
+            array: self.number.to_string(),
+            // Slurm uses this number for jobs without tasks.
+            task: self.task.clone().unwrap_or_else(|| (u32::MAX - 1).to_string()),
+            job_name: variable("FLOCKWORK_JOB_NAME"),
+            node: self.node.clone(),
+            process: 0,
+            user: variable("SLURM_JOB_USER"),
+        }
+    }
+
+    /// Returns the variables that describe the job and its place.
+    fn variables(&self) -> BTreeMap<&'static str, String> {
+        let one = || "1".to_owned();
+        let zero = || "0".to_owned();
+        let mut variables = BTreeMap::from([
+            ("SLURM_JOB_ID", self.name()),
+            ("SLURM_JOBID", self.name()),
+            ("SLURM_JOB_NODELIST", self.node.clone()),
+            ("SLURM_NODELIST", self.node.clone()),
+            ("SLURMD_NODENAME", self.node.clone()),
+            ("SLURM_JOB_NUM_NODES", one()),
+            ("SLURM_NNODES", one()),
+            ("SLURM_NODEID", zero()),
+            ("SLURM_PROCID", zero()),
+            ("SLURM_LOCALID", zero()),
+            ("SLURM_RESTART_COUNT", self.attempt.saturating_sub(1).to_string()),
+        ]);
+        if let Some(task) = &self.task {
+            variables.insert("SLURM_ARRAY_JOB_ID", self.number.to_string());
+            variables.insert("SLURM_ARRAY_TASK_ID", task.clone());
+        }
+        variables
+    }
+}
+
+/// Runs the batch job on standard input.
+pub(super) async fn run() -> Outcome {
+    let missing = || Failure::usage("this command only works in a job that `sbatch` or `srun` has submitted");
+    let identity = JobIdentity::of_this_job().ok_or_else(missing)?;
+    let mut description = Vec::new();
+    std::io::stdin().read_to_end(&mut description)?;
+    let job: BatchJob = serde_json::from_slice(&description).map_err(|_| missing())?;
+
+    let own_dir = identity.dir.join(".slurm");
+    let links = own_dir.join("bin");
+    // An earlier attempt may have left the directory.
+    let _ = std::fs::remove_dir_all(&own_dir);
+    install_links(&links, &program()?)?;
+    let command = match &job.script {
+        Some(script) => {
+            let file = own_dir.join("slurm_script");
+            write_script(&file, &script.0)
+                .map_err(|error| Failure::internal(format!("cannot write the script {}: {error}", file.display())))?;
+            [vec![file.display().to_string()], job.arguments.clone()].concat()
+        }
+        None => job.arguments.clone(),
+    };
+    let Some((program, arguments)) = command.split_first() else { return Err(missing()) };
+    let inherited = || std::env::var_os("PATH").unwrap_or_default();
+    let path = [links.into_os_string(), job.environment.get("PATH").map_or_else(inherited, Into::into)];
+    let path = std::env::join_paths(path.iter().flat_map(std::env::split_paths));
+    let path = path.map_err(|error| Failure::internal(format!("PATH cannot be extended: {error}")))?;
+
+    let mut command = Command::new(program);
+    command.args(arguments).envs(&job.environment).envs(identity.variables()).env("PATH", &path);
+    match &job.input {
+        Some(input) => {
+            let file = own_dir.join("input");
+            std::fs::write(&file, &input.0)?;
+            command.stdin(File::open(file)?);
+        }
+        None => drop(command.stdin(std::process::Stdio::null())),
+    }
+    let files = identity.file_name_values();
+    if let Some(output) = &job.output {
+        let stdout = open_output(&files.fill(output), &identity.node, job.appends)?;
+        let stderr = match job.error.as_ref().map(|error| files.fill(error)) {
+            Some(error) if error != files.fill(output) => open_output(&error, &identity.node, job.appends)?,
+            Some(_) | None => stdout.try_clone()?,
+        };
+        command.stdout(stdout).stderr(stderr);
+        println!("output: {}", std::path::absolute(files.fill(output))?.display());
+    } else if let Some(error) = &job.error {
+        command.stderr(open_output(&files.fill(error), &identity.node, job.appends)?);
+    }
+    let _ignored = IgnoredSignals::new()?;
+    // `Command` searches a program without a slash in the `PATH` of its child.
+    let mut child = command.spawn().map_err(|error| Failure::internal(format!("cannot start {program}: {error}")))?;
+    let script = child.id();
+    let status = tokio::select! {
+        status = child.wait() => status?,
+        () = send_early_signal(&job, script) => child.wait().await?,
+    };
+    // The directory is emptied after the attempt in any case. What the job itself left there is reported.
+    let _ = std::fs::remove_dir_all(&own_dir);
+    Ok(exit_code(status))
+}
+
+/// Returns the path of this program, as the node knew it at its start. A later upgrade may have replaced the file.
+fn program() -> Result<PathBuf, Failure> {
+    match std::env::var_os("FLOCKWORK_PROGRAM") {
+        Some(program) => Ok(program.into()),
+        None => {
+            std::env::current_exe().map_err(|error| Failure::internal(format!("this program has no path: {error}")))
+        }
+    }
+}
+
+fn write_script(file: &Path, content: &[u8]) -> std::io::Result<()> {
+    let mut script = OpenOptions::new().create_new(true).write(true).mode(0o700).open(file)?;
+    std::io::Write::write_all(&mut script, content)
+}
+
+/// Opens an output file. The message about an error names the node, because the file may exist on others.
+pub(super) fn open_output(path: &str, node: &str, appends: bool) -> Result<File, Failure> {
+    let mut options = OpenOptions::new();
+    options.create(true).append(appends).write(true).truncate(!appends);
+    options.open(path).map_err(|error| {
+        let path = std::path::absolute(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string());
+        Failure::new(
+            crate::cli::output::error::Kind::Failed,
+            format!("cannot write the output file {path} on node {node}: {error}"),
+        )
+    })
+}
+
+/// Returns the exit code as a shell does: 128 plus the number of the signal that ended the process.
+pub(super) fn exit_code(status: ExitStatus) -> u8 {
+    let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}
+
+/// Sends the signal of `--signal` before the time limit. Never returns if there is none.
+async fn send_early_signal(job: &BatchJob, script: Option<u32>) {
+    let (Some(early), Some(limit), Some(script)) = (job.signal, job.time_limit_seconds, script) else {
+        return std::future::pending().await;
+    };
+    let EarlySignal { signal, seconds_before, to_script } = early;
+    tokio::time::sleep(Duration::from_secs(limit.saturating_sub(seconds_before))).await;
+    let receivers = if to_script { vec![script] } else { processes_of_steps(&running_processes()) };
+    println!("sent signal {signal} to {} processes, {seconds_before} s before the time limit", receivers.len());
+    for process in receivers {
+        let process = i32::try_from(process).ok().and_then(rustix::process::Pid::from_raw);
+        if let (Some(process), Some(signal)) = (process, rustix::process::Signal::from_named_raw(signal)) {
+            // The process may have ended.
+            let _ = rustix::process::kill_process(process, signal);
+        }
+    }
+}
+
+/// A process of this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Process {
+    id: u32,
+    parent: u32,
+    group: u32,
+    name: String,
+}
+
+/// Returns the processes in the group of this job.
+fn running_processes() -> Vec<Process> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let processes = entries.filter_map(|entry| {
+        let id: u32 = entry.file_name().to_str()?.parse().ok()?;
+        process_of(id, &std::fs::read_to_string(entry.path().join("stat")).ok()?)
+    });
+    let processes: Vec<Process> = processes.collect();
+    let own_group = processes.iter().find(|process| process.id == std::process::id()).map(|process| process.group);
+    processes.into_iter().filter(|process| Some(process.group) == own_group).collect()
+}
+
+/// Reads `/proc/ID/stat`: the id, the name in parentheses, the state, the parent and the group.
+fn process_of(id: u32, stat: &str) -> Option<Process> {
+    // The name can contain parentheses and spaces.
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+    let mut fields = fields.split_whitespace().skip(1);
+    Some(Process {
+        id,
+        parent: fields.next()?.parse().ok()?,
+        group: fields.next()?.parse().ok()?,
+        name: name.to_owned(),
+    })
+}
+
+/// Returns the processes that `srun` has started, and those that these have started.
+fn processes_of_steps(processes: &[Process]) -> Vec<u32> {
+    let mut found: Vec<u32> = Vec::new();
+    let mut next: Vec<u32> = processes.iter().filter(|process| process.name == "srun").map(|step| step.id).collect();
+    while let Some(parent) = next.pop() {
+        for child in processes.iter().filter(|process| process.parent == parent && process.name != "srun") {
+            found.push(child.id);
+            next.push(child.id);
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn early_signal_reaches_what_srun_has_started() {
+        let process = |stat: &str| process_of(stat.split(' ').next().unwrap().parse().unwrap(), stat).unwrap();
+        let processes = [
+            process("10 (flockwork) S 1 10 10 0"),
+            process("11 (slurm_script) S 10 10 10 0"),
+            process("12 (srun) S 11 10 10 0"),
+            process("13 (a (b) c) S 12 10 10 0"),
+            process("14 (python) R 13 10 10 0"),
+            process("15 (sleep) S 11 10 10 0"),
+        ];
+        assert_eq!(processes[3], Process { id: 13, parent: 12, group: 10, name: "a (b) c".into() });
+        assert_eq!(processes_of_steps(&processes), [13, 14]);
+    }
+}

@@ -1,0 +1,202 @@
+//! Answers to the commands of Slurm, so that programs that submit work through them can use flockwork.
+//!
+//! - `flockwork slurm install DIR` creates links to this program with the names of Slurm's commands. If the program is
+//!   started by such a link, it behaves like that command.
+//! - The commands are HTTP clients, like all others. `sbatch` submits a job whose command is `flockwork slurm batch`, and
+//!   this program then runs the script on the node of the job.
+//! - `options`, `values`, `numbers`, `file_names` and `table` only convert text. The other files act.
+
+mod batch;
+mod batch_job;
+mod cancel;
+mod control;
+mod file_names;
+mod job_rows;
+mod listing;
+mod numbers;
+mod options;
+mod step;
+mod submit;
+mod table;
+mod values;
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use clap::{Subcommand, ValueEnum};
+
+use crate::cli::Session;
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{printable, write_stderr};
+
+/// The name of every cluster, as programs of Slurm see it.
+const CLUSTER_NAME: &str = "flockwork";
+
+/// The partition that has all nodes.
+const DEFAULT_PARTITION: &str = "flockwork";
+
+/// A command of Slurm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum SlurmProgram {
+    Sbatch,
+    Srun,
+    Squeue,
+    Scancel,
+    Sacct,
+    Scontrol,
+    Sinfo,
+    Sacctmgr,
+    Sshare,
+}
+
+impl SlurmProgram {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Sbatch => "sbatch",
+            Self::Srun => "srun",
+            Self::Squeue => "squeue",
+            Self::Scancel => "scancel",
+            Self::Sacct => "sacct",
+            Self::Scontrol => "scontrol",
+            Self::Sinfo => "sinfo",
+            Self::Sacctmgr => "sacctmgr",
+            Self::Sshare => "sshare",
+        }
+    }
+}
+
+/// `flockwork slurm`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum SlurmCommand {
+    /// Create the commands of Slurm in a directory, as links to this program
+    #[command(after_help = crate::cli::help::SLURM)]
+    Install {
+        /// Directory for the links; it is created if it does not exist
+        dir: PathBuf,
+    },
+    /// Run a script on the node of its job; only `sbatch` submits this command
+    #[command(hide = true)]
+    Batch,
+    /// Behave like a command of Slurm; only the links start this command
+    #[command(hide = true)]
+    Call {
+        program: SlurmProgram,
+        #[arg(last = true)]
+        arguments: Vec<String>,
+    },
+}
+
+/// Changes the arguments of this process if it was started by the name of a command of Slurm.
+pub(crate) fn with_program_name(arguments: Vec<String>) -> Vec<String> {
+    let file = arguments.first().and_then(|path| Path::new(path).file_name()).and_then(|name| name.to_str());
+    let program = SlurmProgram::value_variants().iter().find(|program| file == Some(program.name()));
+    let Some(program) = program else { return arguments };
+    let call = ["flockwork", "slurm", "call", program.name(), "--"].into_iter().map(str::to_owned);
+    call.chain(arguments.into_iter().skip(1)).collect()
+}
+
+/// Runs a command of `flockwork slurm`. `session` reads the settings, which a job does not need.
+pub(crate) async fn slurm(command: SlurmCommand, session: impl FnOnce() -> Result<Session, Failure>) -> Outcome {
+    match command {
+        SlurmCommand::Install { dir } => {
+            let program = std::env::current_exe();
+            let program = program.map_err(|error| Failure::internal(format!("this program has no path: {error}")))?;
+            install_links(&dir, &program)?;
+            let dir = std::path::absolute(dir)?;
+            crate::cli::output::render::note(&format!("to use the commands: export PATH={}:$PATH", dir.display()));
+            Ok(exit::SUCCESS)
+        }
+        SlurmCommand::Batch => batch::run().await,
+        SlurmCommand::Call { program, arguments } => {
+            let failure = match call(program, arguments, session).await {
+                Ok(code) => return Ok(code),
+                Err(options::ParseError::Help(text)) => {
+                    print!("{text}");
+                    return Ok(exit::SUCCESS);
+                }
+                Err(options::ParseError::Wrong(failure)) if failure.kind == Kind::OutputClosed => return Err(failure),
+                Err(options::ParseError::Wrong(failure)) => failure,
+            };
+            // Programs look for this form.
+            let mut text = format!("{}: error: {}\n", program.name(), printable(&failure.message));
+            if let Some(hint) = &failure.hint {
+                text.push_str(&format!("{}: {}\n", program.name(), printable(hint)));
+            }
+            write_stderr(&text);
+            Ok(exit::FAILED)
+        }
+    }
+}
+
+async fn call(
+    program: SlurmProgram,
+    arguments: Vec<String>,
+    session: impl FnOnce() -> Result<Session, Failure>,
+) -> Result<u8, options::ParseError> {
+    match program {
+        SlurmProgram::Srun => {
+            let args = options::srun(arguments)?;
+            // Within a job of Slurm, `srun` needs no access to the cluster.
+            match batch::JobIdentity::of_this_job().filter(|_| std::env::var_os("SLURM_JOB_ID").is_some()) {
+                Some(identity) => Ok(step::run(&identity, &args).await?),
+                None => Ok(submit::run_srun(&session()?, args).await?),
+            }
+        }
+        SlurmProgram::Sbatch => submit::run_sbatch(&session()?, arguments).await,
+        SlurmProgram::Squeue => listing::squeue(&session()?, arguments).await,
+        SlurmProgram::Sacct => listing::sacct(&session()?, arguments).await,
+        SlurmProgram::Scancel => cancel::scancel(&session()?, arguments).await,
+        SlurmProgram::Scontrol => control::scontrol(&session()?, arguments).await,
+        SlurmProgram::Sinfo => control::sinfo(&session()?, arguments).await,
+        // There are no accounts. Programs then skip their check of the account.
+        SlurmProgram::Sacctmgr | SlurmProgram::Sshare => Ok(exit::SUCCESS),
+    }
+}
+
+/// Creates the links in `dir`. Earlier links are replaced, and other files are an error.
+fn install_links(dir: &Path, program: &Path) -> Result<(), Failure> {
+    let cannot = |path: &Path, error: std::io::Error| {
+        Failure::new(Kind::Failed, format!("cannot create {}: {error}", path.display()))
+    };
+    fs::create_dir_all(dir).map_err(|error| cannot(dir, error))?;
+    for command in SlurmProgram::value_variants() {
+        let link = dir.join(command.name());
+        match fs::symlink_metadata(&link) {
+            Ok(found) if found.is_symlink() => fs::remove_file(&link).map_err(|error| cannot(&link, error))?,
+            Ok(_) => {
+                let message = format!("{} exists and is no link", link.display());
+                return Err(Failure::new(Kind::Failed, message).with_hint("choose a directory without a Slurm in it"));
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(cannot(&link, error)),
+        }
+        std::os::unix::fs::symlink(program, &link).map_err(|error| cannot(&link, error))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_of_the_link_selects_the_command() {
+        let changed =
+            |words: &[&str]| with_program_name(words.iter().map(|word| (*word).to_owned()).collect()).join(" ");
+        assert_eq!(changed(&["/opt/slurm/sbatch", "-o", "x"]), "flockwork slurm call sbatch -- -o x");
+        assert_eq!(changed(&["/bin/flockwork", "sbatch"]), "/bin/flockwork sbatch");
+    }
+
+    #[test]
+    fn links_are_replaced_and_real_programs_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        for program in ["/old", "/new"] {
+            install_links(dir.path(), Path::new(program)).unwrap();
+        }
+        assert_eq!(fs::read_link(dir.path().join("squeue")).unwrap(), Path::new("/new"));
+        fs::remove_file(dir.path().join("sinfo")).unwrap();
+        fs::write(dir.path().join("sinfo"), "real").unwrap();
+        assert!(install_links(dir.path(), Path::new("/new")).unwrap_err().message.contains("sinfo exists"));
+    }
+}

@@ -1,0 +1,422 @@
+//! `flockwork cancel` and `flockwork retry` change given jobs, or all jobs that match a filter.
+//!
+//! - One request covers up to 1,000 jobs. Only `cancel -o json` adds one for each job, because it prints whole jobs.
+//! - A cancel ends all waiting jobs before the first running one, also if it needs several requests.
+//! - The command first reads the ids of all jobs that match a filter. So users see how many jobs match before any is
+//!   cancelled, and jobs that are submitted meanwhile are not changed.
+
+use std::collections::HashSet;
+use std::io::{BufRead, IsTerminal, Write};
+use std::time::Duration;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, ValueEnum};
+use flockwork::model::job::JobState;
+use futures_util::stream::{self, StreamExt};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::flow_steps;
+use super::{cancel_request, for_each_job, note_missing_jobs};
+use crate::cli::Session;
+use crate::cli::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::json_array::JsonArrayOption;
+use crate::cli::output::render::{OutputForm, Printer, add_bar, note};
+
+/// The maximum number of jobs in one request.
+const MAX_JOBS_PER_REQUEST: usize = 1_000;
+
+/// How many requests for single jobs are open at once.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
+
+/// How long a node may take to answer a request about many jobs.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The idempotency key of retries by `--state` or `--name`. Nodes add the id of each old job to it, so such a retry
+/// creates at most one new job for each old one, however often the command is repeated.
+const SELECTION_KEY: &str = "retry";
+
+/// `flockwork cancel`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct CancelArgs {
+    /// IDs of the jobs, their beginnings, or `last`
+    #[arg(value_name = "ID", required_unless_present_any = ["state", "name"], conflicts_with_all = ["state", "name"])]
+    jobs: Vec<String>,
+    /// Select all jobs in this state, instead of ids [default with --name: both states]
+    #[arg(long, value_enum)]
+    state: Option<OpenState>,
+    /// Select all jobs whose name matches, instead of ids: * is any text, ? is one character
+    #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new())]
+    name: Option<String>,
+    /// Take --name as the exact name: * and ? are no wildcards
+    #[arg(long, requires = "name", conflicts_with = "jobs")]
+    exact: bool,
+    /// Cancel the whole flow of each of these steps
+    #[arg(long, conflicts_with_all = ["state", "name"])]
+    flow: bool,
+    /// Do not ask for confirmation with --state or --name
+    #[arg(short, long)]
+    yes: bool,
+    /// Reason to show with the job
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
+}
+
+/// `flockwork retry`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RetryArgs {
+    /// IDs of the jobs, their beginnings, or `last`
+    #[arg(value_name = "ID", required_unless_present_any = ["state", "name"], conflicts_with_all = ["state", "name"])]
+    jobs: Vec<String>,
+    /// Select all jobs in this state, instead of ids [default with --name: failed]
+    #[arg(long, value_enum)]
+    state: Option<EndedState>,
+    /// Select all jobs whose name matches, instead of ids: * is any text, ? is one character
+    #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new())]
+    name: Option<String>,
+    /// Take --name as the exact name: * and ? are no wildcards
+    #[arg(long, requires = "name", conflicts_with = "jobs")]
+    exact: bool,
+    /// Retry the jobs that failed or were cancelled, of all that a flow or --after connects with these, and the jobs
+    /// after them
+    #[arg(long, conflicts_with_all = ["state", "name"])]
+    flow: bool,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
+}
+
+/// The states of jobs that can be cancelled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum OpenState {
+    Pending,
+    Running,
+}
+
+/// The states of jobs that can be submitted again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum EndedState {
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
+    let client = session.client()?;
+    let mut ids = named(session, &session.with_whole_list(&args.jobs)?)?;
+    if args.flow {
+        ids = flow_steps::flows_of(session, &client, &args.jobs).await?;
+    } else if ids.len() > args.jobs.len() {
+        // The end of an array can start the next one of its list, so the later ones are cancelled first.
+        for array in session.state.last_parts()?.iter().skip(1).rev() {
+            match client.ask(&cancel_request(&array.id.to_string(), args.reason.as_deref())).await {
+                Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
+                // The requests below report a refusal.
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+    if let [id] = ids.as_slice() {
+        let answer = client.ask(&cancel_request(id, args.reason.as_deref())).await?;
+        match session.printer.form {
+            OutputForm::Json | OutputForm::Jsonl => session.print_result(&answer.body)?,
+            OutputForm::Table | OutputForm::Wide | OutputForm::Id => {
+                session.printer.line(&cancelled_text(session.printer, &answer.read()?))?;
+            }
+        }
+        return Ok(exit::SUCCESS);
+    }
+    if ids.is_empty() {
+        let states: &[JobState] = match args.state {
+            Some(OpenState::Pending) => &[JobState::Pending],
+            Some(OpenState::Running) => &[JobState::Running],
+            None => &[JobState::Pending, JobState::Running],
+        };
+        ids = matching(&client, states, args.name.as_deref(), args.exact, args.state.is_none()).await?;
+        if ids.is_empty() {
+            note("no job matches: nothing was cancelled");
+            return Ok(exit::SUCCESS);
+        }
+        if !args.yes && !confirm_cancel(ids.len())? {
+            return Ok(exit::FAILED);
+        }
+    }
+    let mut outcomes = Vec::new();
+    // The jobs that were cancelled before a failure are printed, too.
+    let finished = cancel_waiting_first(&client, &ids, args.reason.as_deref(), &mut outcomes).await;
+    let (mut code, mut cancelled) = (exit::SUCCESS, Vec::new());
+    for outcome in outcomes.into_iter().flatten() {
+        match outcome {
+            CancelOutcome::Cancelled(job) => cancelled.push(job),
+            CancelOutcome::Refused { error } => code = report_refusal(error.into_failure()),
+        }
+    }
+    if matches!(session.printer.form, OutputForm::Json | OutputForm::Jsonl) {
+        finished?;
+        print_whole_jobs(session, &client, &cancelled).await?;
+        return Ok(code);
+    }
+    let line = |job| cancelled_text(session.printer, job);
+    if !cancelled.is_empty() {
+        session.printer.line(&cancelled.iter().map(line).collect::<Vec<_>>().join("\n"))?;
+    }
+    finished.map(|()| code)
+}
+
+/// Reads the jobs with a request for each, and prints all their fields.
+async fn print_whole_jobs(session: &Session, client: &Client, jobs: &[CancelledJob]) -> Result<(), Failure> {
+    let requests = stream::iter(jobs).map(async |job| client.ask(&Request::get(format!("/v1/jobs/{}", job.id))).await);
+    let mut answers = requests.buffered(MAX_CONCURRENT_REQUESTS);
+    while let Some(answer) = answers.next().await {
+        session.print_result(&answer?.body)?;
+    }
+    Ok(())
+}
+
+/// Cancels jobs, and returns why some of them were refused.
+pub(crate) async fn cancel_all(client: &Client, jobs: &[String], reason: &str) -> Result<Vec<Failure>, Failure> {
+    let mut outcomes = Vec::new();
+    cancel_waiting_first(client, jobs, Some(reason), &mut outcomes).await?;
+    let refusal = |outcome| match outcome {
+        CancelOutcome::Refused { error } => Some(error.into_failure()),
+        CancelOutcome::Cancelled(_) => None,
+    };
+    Ok(outcomes.into_iter().flatten().filter_map(refusal).collect())
+}
+
+/// Cancels jobs. `outcomes` gets an entry for each job, which stays `None` if a request fails before its cancel.
+///
+/// The node orders the jobs of one request. With several requests, a first pass leaves out the running jobs.
+async fn cancel_waiting_first(
+    client: &Client,
+    ids: &[String],
+    reason: Option<&str>,
+    outcomes: &mut Vec<Option<CancelOutcome>>,
+) -> Result<(), Failure> {
+    outcomes.resize_with(ids.len(), || None);
+    let is_long = ids.len() > MAX_JOBS_PER_REQUEST;
+    let bar = if is_long { cancel_bar(ids.len()) } else { ProgressBar::hidden() };
+    for skip_running in [true, false].into_iter().filter(|skips| is_long || !skips) {
+        let left: Vec<usize> = (0..ids.len()).filter(|at| outcomes[*at].is_none()).collect();
+        for positions in left.chunks(MAX_JOBS_PER_REQUEST) {
+            let mut body = json!({"jobs": positions.iter().map(|at| &ids[*at]).collect::<Vec<_>>(), "reason": reason});
+            if skip_running {
+                body["skip_running"] = true.into();
+            }
+            let request = Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body);
+            let answers = match ask_for_many(client, request).await {
+                // Nodes of version 0.2.0 do not know the field.
+                Err(failure) if skip_running && failure.kind != Kind::Unreachable => break,
+                answers => answers?,
+            };
+            for (at, raw) in positions.iter().zip(answers) {
+                let outcome = serde_json::from_value(raw)?;
+                let is_running = matches!(&outcome, CancelOutcome::Cancelled(job) if job.state == JobState::Running);
+                if !(skip_running && is_running) {
+                    outcomes[*at] = Some(outcome);
+                    bar.inc(1);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns a progress bar that disappears when it is dropped. It is hidden if standard error is no terminal.
+fn cancel_bar(jobs: usize) -> ProgressBar {
+    if !std::io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} cancelled, {elapsed}")
+        .expect("the template is a valid constant");
+    let bar = add_bar(ProgressBar::new(jobs as u64).with_style(style));
+    bar.enable_steady_tick(Duration::from_millis(200));
+    bar
+}
+
+pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
+    let client = session.client()?;
+    let mut ids = named(session, &args.jobs)?;
+    let is_selection = ids.is_empty();
+    let is_flow = args.flow || matches!(ids.as_slice(), [id] if flow_steps::is_flow(&client, id).await);
+    let mut body = json!({});
+    if is_flow {
+        if flow_steps::knows_flows(&client).await? {
+            body["flow"] = true.into();
+        }
+        ids = flow_steps::to_retry(session, &client, &ids).await?;
+        if ids.is_empty() {
+            note("no job of the flow or of its retries can run again now: nothing was submitted");
+            return Ok(exit::SUCCESS);
+        }
+    }
+    if is_selection {
+        let state = match args.state {
+            Some(EndedState::Succeeded) => JobState::Succeeded,
+            Some(EndedState::Cancelled) => JobState::Cancelled,
+            Some(EndedState::Failed) | None => JobState::Failed,
+        };
+        ids = matching(&client, &[state], args.name.as_deref(), args.exact, false).await?;
+        ids.sort();
+        if ids.is_empty() {
+            note("no job matches: nothing was submitted");
+            return Ok(exit::SUCCESS);
+        }
+    }
+    let mut code = exit::SUCCESS;
+    let (mut newest, mut retried_before) = (None, 0);
+    if let ([id], false, false) = (ids.as_slice(), is_selection, is_flow) {
+        let request = Request::post(format!("/v1/jobs/{id}/retry"), RetrySafety::OnlyIfUnsent).with_random_key();
+        let answer = client.ask(&request).await?;
+        newest = print_retried(session, &answer.read()?, &answer.body)?;
+    } else {
+        // The node connects the new jobs of one request with each other.
+        let chunk = if is_flow { ids.len() } else { MAX_JOBS_PER_REQUEST };
+        for ids in ids.chunks(chunk) {
+            body["jobs"] = ids.into();
+            let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body);
+            let request = if is_selection { request.with_key(SELECTION_KEY) } else { request.with_random_key() };
+            for raw in ask_for_many(&client, request).await? {
+                let submitted: Submitted = serde_json::from_value(raw.clone())?;
+                match submitted.error {
+                    Some(error) => code = report_refusal(error.into_failure()),
+                    None if is_selection && submitted.existed => retried_before += 1,
+                    None => newest = print_retried(session, &submitted, &raw)?.or(newest),
+                }
+            }
+        }
+    }
+    if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
+        && let Ok(flow) = flow_steps::flow_of(session, &client, step).await
+    {
+        note(&format!(
+            "the new flow is {0}: `flockwork wait {0}` waits for it",
+            crate::cli::output::render::short_id(&flow)
+        ));
+    }
+    if retried_before > 0 {
+        note(&format!(
+            "jobs that were retried before and are not retried again: {retried_before} (name their ids to do so)"
+        ));
+    }
+    if let Some(newest) = newest
+        && let Err(error) = session.state.remember_last(&newest)
+    {
+        note(&format!("cannot save the job's id for `last`: {error}"));
+    }
+    Ok(code)
+}
+
+/// The answer for one job of a request to cancel many.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+enum CancelOutcome {
+    Refused { error: RefusedJob },
+    Cancelled(CancelledJob),
+}
+
+#[derive(Debug, Deserialize)]
+struct CancelledJob {
+    id: String,
+    state: JobState,
+    array: Option<String>,
+    number: Option<u32>,
+}
+
+/// Returns the line for a job in the forms other than JSON.
+fn cancelled_text(printer: Printer, job: &CancelledJob) -> String {
+    if !printer.is_for_people() {
+        return job.id.clone();
+    }
+    let state = if job.state.is_terminal() { job.state.as_str() } else { "is being cancelled" };
+    format!("{}  {state}", shown_id_of(&job.id, job.array.as_deref(), job.number))
+}
+
+/// Prints the new job, and returns its id.
+fn print_retried(session: &Session, new: &Submitted, raw: &Value) -> Result<Option<String>, Failure> {
+    let id = new.id.clone().unwrap_or_default();
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide | OutputForm::Id => session.printer.line(&id)?,
+        OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
+    }
+    Ok(Some(id))
+}
+
+/// Prints why a node refused one of many jobs, and returns the exit code for it.
+fn report_refusal(failure: Failure) -> u8 {
+    crate::cli::print_failure(&failure);
+    failure.exit_code()
+}
+
+fn named(session: &Session, jobs: &[String]) -> Result<Vec<String>, Failure> {
+    jobs.iter().map(|text| session.name_in_path(text)).collect()
+}
+
+/// Sends a request about many jobs, and returns one answer for each.
+async fn ask_for_many(client: &Client, request: Request) -> Result<Vec<Value>, Failure> {
+    #[derive(Deserialize)]
+    struct Answers {
+        jobs: Vec<Value>,
+    }
+    Ok(client.read::<Answers>(&request.answer_within(ANSWER_TIMEOUT)).await?.jobs)
+}
+
+/// Returns the ids of all jobs that are in one of the states and whose name matches, the newest first for each
+/// state. A schedule is in a state also between its runs, so it counts only `with_schedules`.
+async fn matching(
+    client: &Client,
+    states: &[JobState],
+    name: Option<&str>,
+    is_exact: bool,
+    with_schedules: bool,
+) -> Result<Vec<String>, Failure> {
+    let (mut ids, mut schedules) = (Vec::new(), 0);
+    for state in states {
+        let mut list = Request::get("/v1/jobs").query("state", state.as_str());
+        if let Some(name) = name {
+            list = list.query("name", name);
+        }
+        if is_exact {
+            list = list.query("exact", true);
+        }
+        let take = |job: Job| match &job.spec {
+            // Nodes of version 0.2.0 list the settings of queues.
+            spec if spec["queue"]["for_all"] == true => {}
+            spec if spec["schedule"].is_object() && !with_schedules => schedules += 1,
+            _ => ids.push(job.id),
+        };
+        note_missing_jobs(&for_each_job(client, list, take).await?);
+    }
+    if schedules > 0 {
+        note(&format!(
+            "left out {schedules} schedule{}: name a schedule by its id",
+            if schedules == 1 { "" } else { "s" }
+        ));
+    }
+    // A job that starts between the two requests is in both lists.
+    let mut seen = HashSet::new();
+    ids.retain(|id| seen.insert(id.clone()));
+    Ok(ids)
+}
+
+/// Asks the user at the terminal for confirmation. Without a terminal, this is a usage error.
+fn confirm_cancel(jobs: usize) -> Result<bool, Failure> {
+    let jobs = if jobs == 1 { "1 job".to_owned() } else { format!("{jobs} jobs") };
+    if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+        return Err(Failure::usage(format!("--state and --name match {jobs}; without a terminal, --yes is needed"))
+            .with_hint("`flockwork ps` with the same options lists them"));
+    }
+    eprint!("Cancel {jobs}? [y/N] ");
+    std::io::stderr().flush()?;
+    let mut answer = String::new();
+    std::io::stdin().lock().read_line(&mut answer)?;
+    let is_yes = matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes");
+    if !is_yes {
+        note("nothing was cancelled");
+    }
+    Ok(is_yes)
+}

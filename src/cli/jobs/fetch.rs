@@ -1,0 +1,377 @@
+//! `flockwork fetch` copies the files that jobs have left into a local directory.
+
+mod destination;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use flockwork::model::file::{
+    Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
+};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use globset::{GlobBuilder, GlobMatcher};
+use indicatif::ProgressBar;
+use serde::Deserialize;
+use tokio::io::AsyncWriteExt;
+
+use super::for_each_job;
+use crate::cli::Session;
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Client, Request};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::json_array::JsonArrayOption;
+use crate::cli::output::render::{note, printable};
+use crate::cli::submit::input_files::{progress_bar, reference_of};
+use destination::Destination;
+
+/// The number of tasks whose notes are shown.
+const MAX_SHOWN_NOTES: usize = 5;
+
+/// The number of files, or of lists of files, that are read at the same time.
+const MAX_PARALLEL_READS: usize = 8;
+
+/// The arguments of `flockwork fetch`.
+#[derive(Debug, Args)]
+pub(crate) struct FetchArgs {
+    /// Job, or array: then the files of all tasks
+    #[arg(value_name = "ID")]
+    job: String,
+    /// Files to copy, such as 'plots/*.png' [default: all but hidden]
+    #[arg(value_name = "PATH")]
+    paths: Vec<String>,
+    /// Directory to copy into
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    to: PathBuf,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
+}
+
+#[derive(Debug, Deserialize)]
+struct Files {
+    files: Vec<File>,
+    #[serde(default)]
+    attributes: Attributes,
+}
+
+#[derive(Debug, Deserialize)]
+struct File {
+    path: String,
+    #[serde(flatten)]
+    file: FileRef,
+}
+
+/// A job whose files are fetched.
+struct Source {
+    id: String,
+    /// The id for messages.
+    shown_id: String,
+    /// The note of its node, which names the files that were not kept.
+    note: Option<String>,
+}
+
+impl Source {
+    fn of(job: &Job) -> Self {
+        let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
+        Self {
+            id: job.id.clone(),
+            shown_id: job.shown_id(),
+            note: remark.map(|remark| format!("warning: {}: {remark}", job.short_id())),
+        }
+    }
+}
+
+pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
+    let client = session.client()?.persistent();
+    let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&args.job)?))).await?;
+    let sources = if job.tasks.is_some() { tasks_of(&client, &job.id).await? } else { vec![Source::of(&job)] };
+    show_notes(&sources);
+    let mut listing = Vec::with_capacity(sources.len());
+    for source in &sources {
+        listing.push(files_of(&client, &source.id));
+    }
+    let mut trees: Vec<Tree> = stream::iter(listing).buffered(MAX_PARALLEL_READS).try_collect().await?;
+    let directory_modes = trees.iter().flat_map(|tree| tree.attributes.directories.clone()).collect();
+    select(&args.paths, &mut trees)?;
+    let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
+    for (Source { id, shown_id, .. }, tree) in sources.iter().zip(&trees) {
+        files.extend(tree.files.keys().filter(|path| !all.files.contains_key(*path)).map(|path| (id, path)));
+        all.merge(tree, &mut contested).map_err(|path| {
+            let other = sources.iter().zip(&trees).find(|(_, tree)| tree.select(&path).is_some());
+            let other = other.map_or(shown_id, |(source, _)| &source.shown_id);
+            Failure::new(Kind::Failed, format!("jobs {other} and {shown_id} have different files `{path}`"))
+                .with_hint("fetch the tasks one by one, with --to DIR")
+        })?;
+    }
+    if let Some(links) = listed(contested.iter().cloned(), contested.len()) {
+        note(&format!("warning: left out links that differ between tasks; fetch one task for them: {links}"));
+    }
+    if all.entries() == 0 {
+        let message = format!("job {} has left no such files", job.shown_id());
+        let hint = "a job keeps the files that match its option --out: `flockwork run --out 'plots/*' -- CMD`";
+        return Err(Failure::new(Kind::NotFound, message).with_hint(hint));
+    }
+    let to = &args.to;
+    // `--in` sends the targets of links, and `--out` may bring them back unchanged.
+    files.retain(|(_, path)| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[*path]));
+    all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
+    let is_there = |path: &str, target: &str| to.join(path).read_link().is_ok_and(|found| found == Path::new(target));
+    let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
+    let bar = progress_bar(all.files.values().map(|file| file.size).sum());
+    // The files of one job follow each other, because a node remembers only the last lists.
+    let mut copying = Vec::with_capacity(files.len());
+    for (job, path) in files {
+        copying.push(copy(&client, job, path, &all, &destination, to, &bar));
+    }
+    stream::iter(copying).buffer_unordered(MAX_PARALLEL_READS).try_collect::<()>().await?;
+    bar.finish_and_clear();
+    for path in all.attributes.directories.keys() {
+        destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
+    }
+    for (path, target) in all.attributes.links.iter().filter(|(path, target)| !is_there(path, target)) {
+        destination.link(Path::new(path), target).map_err(|error| cannot_write(&to.join(path), &error))?;
+    }
+    destination.complete().map_err(|error| cannot_write(to, &error))?;
+    let mut copied: Vec<&String> = all.files.keys().chain(all.attributes.links.keys()).collect();
+    copied.sort();
+    for path in copied {
+        let shown = to.join(path);
+        let shown = shown.strip_prefix(".").unwrap_or(&shown).to_string_lossy();
+        if session.json_array.is_some() {
+            session.print_result(&shown.into())?;
+        } else {
+            session.printer.line(&printable(&shown))?;
+        }
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Whether `path`, or a directory above it, is a link in `dir`.
+fn is_behind_link(dir: &Path, path: &str) -> bool {
+    Path::new(path).ancestors().any(|part| !part.as_os_str().is_empty() && dir.join(part).is_symlink())
+}
+
+fn has_content(path: &Path, file: FileRef) -> bool {
+    path.metadata().is_ok_and(|found| found.is_file() && found.len() == file.size)
+        && reference_of(path).is_ok_and(|found| found.id == file.id)
+}
+
+/// Shows the notes about files that the tasks of an array did not keep. The array has succeeded, so an error is a note too.
+pub(crate) async fn show_notes_of_tasks(client: &Client, array: &str) {
+    match tasks_of(client, array).await {
+        Ok(tasks) => show_notes(&tasks),
+        Err(failure) => note(&format!("cannot tell whether all tasks have left their files: {failure}")),
+    }
+}
+
+fn show_notes(sources: &[Source]) {
+    let mut notes = sources.iter().filter_map(|source| source.note.as_deref());
+    notes.by_ref().take(MAX_SHOWN_NOTES).for_each(note);
+    let more = notes.count();
+    if more > 0 {
+        note(&format!("warning: further tasks with a note: {more}; `flockwork job ID.N` shows one"));
+    }
+}
+
+async fn tasks_of(client: &Client, array: &str) -> Result<Vec<Source>, Failure> {
+    let mut tasks = Vec::new();
+    let list = Request::get("/v1/jobs").query("array", array);
+    if !for_each_job(client, list, |task: Job| tasks.push(Source::of(&task))).await?.is_empty() {
+        return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
+    }
+    Ok(tasks)
+}
+
+/// Lists what a job has left. No path and no link of the result leads out of the directory.
+async fn files_of(client: &Client, job: &str) -> Result<Tree, Failure> {
+    let Files { files, mut attributes } = client.read(&Request::get(format!("/v1/jobs/{job}/files"))).await?;
+    attributes.directories.remove(TOP);
+    let tree = Tree { files: files.into_iter().map(|File { path, file }| (path, file)).collect(), attributes };
+    let valid = paths_of(&tree).try_for_each(|path| check_path("path", path));
+    valid.and_then(|()| tree.attributes.encode()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
+    Ok(tree)
+}
+
+fn paths_of(tree: &Tree) -> impl Iterator<Item = &String> {
+    tree.files.keys().chain(tree.attributes.links.keys()).chain(tree.attributes.directories.keys())
+}
+
+/// Removes what the user does not want, and says what is surprising about the rest.
+fn select(patterns: &[String], trees: &mut [Tree]) -> Result<(), Failure> {
+    let paths: Vec<&Path> = trees.iter().flat_map(paths_of).map(Path::new).collect();
+    let wanted = Selection::new(patterns, &paths)?;
+    for (text, pattern) in patterns.iter().zip(&wanted.patterns) {
+        if patterns.len() > 1 && !paths.iter().any(|path| path.ancestors().any(|part| pattern.is_match(part))) {
+            note(&format!("warning: no file matches `{text}`"));
+        }
+    }
+    let (mut hidden, mut dangling) = (0, Vec::new());
+    for Tree { files, attributes } in trees {
+        let mut is_copied = |path: &str| {
+            let included = wanted.includes(Path::new(path));
+            hidden += usize::from(included == Included::Hidden);
+            included == Included::Yes
+        };
+        let is_wanted = |path: &str| wanted.includes(Path::new(path)) == Included::Yes;
+        attributes.links.retain(|path, _| is_copied(path));
+        let lacks_file = |(path, target): &(&String, &String)| {
+            link_destination(path, target).is_some_and(|file| files.contains_key(&file) && !is_wanted(&file))
+        };
+        dangling.extend(attributes.links.iter().filter(lacks_file).map(|(path, target)| format!("{path} -> {target}")));
+        files.retain(|path, _| is_copied(path));
+        attributes.directories.retain(|path, _| is_wanted(path));
+    }
+    if hidden > 0 {
+        let files = if hidden == 1 { "file" } else { "files" };
+        note(&format!("left out {hidden} hidden {files}: to copy them, name their directory, or `.*`"));
+    }
+    if let Some(links) = listed(dangling.iter().cloned(), dangling.len()) {
+        note(&format!("warning: the targets of these links are not among the copied files: {links}"));
+    }
+    Ok(())
+}
+
+/// The files that the user wants.
+///
+/// As in a shell, a pattern matches names that begin with a dot only if it has a dot there too. A job chooses the names
+/// of its files, and could otherwise replace a `.bashrc` or a `project/.git/config`.
+struct Selection {
+    patterns: Vec<GlobMatcher>,
+    names_hidden: bool,
+}
+
+/// Whether a file is copied.
+#[derive(Debug, PartialEq, Eq)]
+enum Included {
+    Yes,
+    No,
+    /// No, only because its name begins with a dot.
+    Hidden,
+}
+
+impl Selection {
+    /// A text that is one of the `existing` paths, or a directory in one, stands only for itself.
+    fn new(texts: &[String], existing: &[&Path]) -> Result<Self, Failure> {
+        let matcher = |text: &String| {
+            let plain = plain_pattern(text);
+            let is_name = existing.iter().any(|path| path.starts_with(&plain));
+            let pattern = if is_name { quoted_pattern(&plain) } else { plain };
+            let glob = GlobBuilder::new(&pattern).literal_separator(true).build();
+            glob.map(|glob| glob.compile_matcher()).map_err(|error| Failure::usage(error.to_string()))
+        };
+        let is_hidden = |text: &String| plain_path(text) != TOP && has_hidden_part(Path::new(&plain_path(text)));
+        Ok(Self {
+            patterns: texts.iter().map(matcher).collect::<Result<_, _>>()?,
+            names_hidden: texts.iter().any(is_hidden),
+        })
+    }
+
+    /// A pattern that matches a directory includes all files below it.
+    fn includes(&self, path: &Path) -> Included {
+        if self.patterns.is_empty() {
+            return if has_hidden_part(path) { Included::Hidden } else { Included::Yes };
+        }
+        let above = path.ancestors().filter(|part| !part.as_os_str().is_empty());
+        let matching: Vec<&Path> =
+            above.filter(|part| self.patterns.iter().any(|pattern| pattern.is_match(part))).collect();
+        if matching.is_empty() {
+            Included::No
+        } else if self.names_hidden || matching.into_iter().any(|part| !has_hidden_part(part)) {
+            Included::Yes
+        } else {
+            Included::Hidden
+        }
+    }
+}
+
+fn has_hidden_part(path: &Path) -> bool {
+    path.iter().any(|name| name.as_encoded_bytes().starts_with(b"."))
+}
+
+/// Copies one file. It appears under its name only when it is complete.
+async fn copy(
+    client: &Client,
+    job: &str,
+    path: &str,
+    all: &Tree,
+    destination: &Destination<'_>,
+    dir: &Path,
+    bar: &ProgressBar,
+) -> Result<(), Failure> {
+    let (file, cannot_write) = (all.files[path], |error: io::Error| cannot_write(&dir.join(path), &error));
+    let (written, partial) = destination.file(Path::new(path), all.mode_of(path, file)).map_err(cannot_write)?;
+    let mut written = tokio::fs::File::from_std(written);
+    let mut received = 0;
+    // If a node stops answering, another one continues.
+    while received < file.size || file.size == 0 {
+        let request = Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path))).starting_at(received);
+        let mut content = client.open(&request).await?;
+        let broken = loop {
+            match content.next().await {
+                Ok(Some(bytes)) => {
+                    written.write_all(&bytes).await.map_err(cannot_write)?;
+                    received += bytes.len() as u64;
+                    bar.inc(bytes.len() as u64);
+                }
+                Ok(None) => break None,
+                Err(why) => break Some(why),
+            }
+        };
+        match broken {
+            Some(why) => drop(content.give_up(&why)),
+            None => break,
+        }
+    }
+    written.flush().await.map_err(cannot_write)?;
+    partial.complete().map_err(cannot_write)
+}
+
+fn cannot_write(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(Kind::Failed, format!("cannot write {}: {error}", path.display()))
+}
+
+/// Encodes a path as one segment of a URL.
+pub(crate) fn encoded(path: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    path.bytes().map(encode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_of_an_existing_file_is_no_pattern() {
+        let existing = ["song [live].txt", "song l.txt", "a[/b"].map(Path::new);
+        let copied = |text: &str| {
+            let wanted = Selection::new(&[text.to_owned()], &existing).unwrap();
+            existing.map(|path| wanted.includes(path) == Included::Yes)
+        };
+        assert_eq!(copied("./song [live].txt"), [true, false, false]);
+        assert_eq!(copied("song [lm].txt"), [false, true, false]);
+        assert_eq!([copied("a[/"), copied(".")], [[false, false, true], [true; 3]]);
+    }
+
+    #[test]
+    fn hidden_files_are_copied_only_if_they_are_named() {
+        let included = |patterns: &[&str], path: &str| {
+            let patterns: Vec<String> = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
+            Selection::new(&patterns, &[]).unwrap().includes(Path::new(path))
+        };
+        for path in [".bashrc", ".ssh/authorized_keys"] {
+            assert_eq!(included(&[], path), Included::Hidden, "{path}");
+            assert_eq!(included(&["*"], path), Included::Hidden, "{path}");
+            assert_eq!(included(&[".*"], path), Included::Yes, "{path}");
+        }
+        for path in ["a.txt", "out/.cache/a"] {
+            assert_eq!(included(&["*"], path), Included::Yes, "{path}");
+        }
+        assert_eq!([included(&[], "out/a"), included(&[], "out/.git/config")], [Included::Yes, Included::Hidden]);
+        assert_eq!(included(&["out/*.txt"], "out/a.txt"), Included::Yes);
+        assert_eq!(included(&["out/*.txt"], "out/a.png"), Included::No);
+    }
+}

@@ -1,0 +1,256 @@
+//! Reads the steps of a flow and the jobs that `--after` connects, and decides which of them `retry --flow` runs again.
+//!
+//! A retried flow ends as a first run with the same outcomes would:
+//!
+//! - A step that failed or was cancelled runs again, and so does each step after it.
+//! - A step stays as it is if it waits for an outcome that no longer can come, such as the failure of a step that has
+//!   succeeded.
+//! - A step that was retried before is represented by its newest retry. The retry of a single step does not count, because
+//!   the later steps do not get its files.
+//! - A job that waits for a whole flow runs again only when that flow has succeeded, with its retries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flockwork::model::dependency::Condition;
+use flockwork::model::features::FLOWS_LEVEL;
+use flockwork::model::job::JobState;
+use serde_json::Value;
+
+use super::for_each_job;
+use crate::cli::Session;
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Client, Request};
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::output::render::{note, short_id};
+
+/// Returns the jobs for which `job` waits, each with its condition.
+fn dependencies(job: &Job) -> impl Iterator<Item = (&str, Condition)> {
+    job.spec["after"].as_array().into_iter().flatten().filter_map(Value::as_str).map(|after| {
+        let (id, condition) = after.split_once(':').unwrap_or((after, "ok"));
+        (id, condition.parse().unwrap_or(Condition::Succeeded))
+    })
+}
+
+/// Whether `job` was skipped only because of jobs that the caller judges too. Their outcomes then decide whether all went
+/// well: a handler for failures is skipped if nothing failed.
+pub(crate) fn is_skipped_within(job: &Job, judged: &BTreeSet<&str>) -> bool {
+    job.skipped && dependencies(job).all(|(id, _)| judged.contains(id))
+}
+
+/// Whether all members can run a flow as one job. A member that is down may return with its old version.
+pub(crate) async fn knows_flows(client: &Client) -> Result<bool, Failure> {
+    let listed: Value = client.read(&Request::get("/v1/nodes")).await?;
+    let mut members = listed["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] != "left");
+    Ok(members.all(|node| node["feature_level"].as_u64() >= Some(FLOWS_LEVEL.into())))
+}
+
+/// Returns the id of the flow that `text` names, or of which it names a step.
+pub(super) async fn flow_of(session: &Session, client: &Client, text: &str) -> Result<String, Failure> {
+    let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(text)?))).await?;
+    match job.flow {
+        Some(flow) => Ok(flow),
+        None if !job.steps.is_empty() => Ok(job.id),
+        None => Err(Failure::new(Kind::Refused, format!("job {} is no step of a flow", job.short_id()))
+            .with_hint("leave out --flow")),
+    }
+}
+
+/// Returns the flows of these steps, each once.
+pub(super) async fn flows_of(session: &Session, client: &Client, steps: &[String]) -> Result<Vec<String>, Failure> {
+    let mut flows = Vec::new();
+    for step in steps {
+        let flow = flow_of(session, client, step).await?;
+        flows.extend((!flows.contains(&flow)).then_some(flow));
+    }
+    Ok(flows)
+}
+
+/// Whether the job with this id is a flow. If no node can tell, the next request reports that.
+pub(super) async fn is_flow(client: &Client, id: &str) -> bool {
+    client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await.is_ok_and(|job| !job.steps.is_empty())
+}
+
+/// Returns the ids of the steps to run again, of the flows of these jobs. Each follows those for which it waits.
+pub(super) async fn to_retry(session: &Session, client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
+    let flow = read_connected(session, client, jobs).await?;
+    // The record of a flow ends a moment after its steps.
+    if let Some(job) = flow.values().find(|job| !job.state.is_terminal() && job.steps.is_empty()) {
+        let message = format!("job {} of the flow is {}", job.short_id(), job.state.as_str());
+        return Err(Failure::new(Kind::Refused, message).with_hint("wait until it ends, or cancel it first"));
+    }
+    let newest = newest_runs(&flow);
+    let mut left_out = BTreeMap::new();
+    for job in newest.values().filter(|job| job.state != JobState::Succeeded) {
+        let awaited = dependencies(job).filter(|(id, _)| has_flow_succeeded(&flow, &newest, id) == Some(false));
+        left_out.extend(awaited.filter(|(_, condition)| *condition == Condition::Succeeded).map(|(id, _)| (id, job)));
+    }
+    for (awaited, job) in left_out {
+        let (awaited, job) = (short_id(awaited), job.short_id());
+        note(&format!("jobs wait for the whole flow {awaited}: after its success, run `flockwork retry --flow {job}`"));
+    }
+    Ok(choose(&flow).into_iter().map(str::to_owned).collect())
+}
+
+/// Returns all jobs that flows, `--after` and retries connect with these. Only the jobs of the same people count: anybody can
+/// submit a job that connects two unrelated ones.
+async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> Result<BTreeMap<String, Job>, Failure> {
+    let (mut next, mut submitters) = (Vec::new(), Vec::new());
+    for job in jobs {
+        let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(job)?))).await?;
+        submitters.push(job.spec["submitted_by"].clone());
+        next.push(job.id);
+    }
+    let is_of_submitters = |job: &Job| submitters.contains(&job.spec["submitted_by"]);
+    let earlier =
+        |job: &Job| dependencies(job).map(|(id, _)| id.to_owned()).chain(job.retry_of.clone()).collect::<Vec<_>>();
+    let mut dependents: BTreeMap<String, Job> = BTreeMap::new();
+    let mut later: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let missing = for_each_job(client, Request::get("/v1/jobs").query("dependent", "true"), |job: Job| {
+        if is_of_submitters(&job) {
+            earlier(&job).into_iter().for_each(|id| later.entry(id).or_default().push(job.id.clone()));
+            dependents.insert(job.id.clone(), job);
+        }
+    })
+    .await?;
+    if !missing.is_empty() {
+        let message = format!("no node answered for the jobs of {}", missing.join(", "));
+        return Err(Failure::new(Kind::Unreachable, message).with_hint("wait until these nodes are back"));
+    }
+    let (mut seen, mut flow) = (BTreeSet::new(), BTreeMap::new());
+    while let Some(id) = next.pop() {
+        if !seen.insert(id.clone()) {
+            continue;
+        }
+        next.extend(later.remove(&id).into_iter().flatten());
+        // A list has no ids of steps.
+        let job = match dependents.remove(&id).filter(|job| job.spec["steps"].is_null()) {
+            Some(job) => job,
+            None => match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
+                Ok(job) if is_of_submitters(&job) => job,
+                Ok(_) => continue,
+                // The job has expired. The new jobs do not wait for it.
+                Err(failure) if failure.kind == Kind::NotFound => continue,
+                Err(failure) => return Err(failure),
+            },
+        };
+        next.extend(earlier(&job));
+        next.extend(job.flow.iter().chain(job.steps.iter().map(|step| &step.id)).cloned());
+        flow.insert(id, job);
+    }
+    Ok(flow)
+}
+
+/// Returns the newest run of each job, by the ids of all its runs. Flows and retries of single steps are left out.
+fn newest_runs(flow: &BTreeMap<String, Job>) -> BTreeMap<&str, &Job> {
+    let retried = |job: &Job| flow.get(job.retry_of.as_deref()?);
+    let is_alone = |job: &Job| job.flow.is_none() && retried(job).is_some_and(|step| step.flow.is_some());
+    let jobs = || flow.values().filter(|job| job.steps.is_empty() && !is_alone(job));
+    let replaced: BTreeSet<&str> = jobs().filter_map(|job| job.retry_of.as_deref()).collect();
+    let mut newest = BTreeMap::new();
+    for job in jobs().filter(|job| !replaced.contains(&*job.id)) {
+        newest.extend(std::iter::successors(Some(job), |run| retried(run)).take(flow.len()).map(|run| (&*run.id, job)));
+    }
+    newest
+}
+
+/// Whether the flow `id` has succeeded, or the retries of its steps have. Returns `None` if `id` is no flow.
+fn has_flow_succeeded(flow: &BTreeMap<String, Job>, newest: &BTreeMap<&str, &Job>, id: &str) -> Option<bool> {
+    let whole = flow.get(id).filter(|job| !job.steps.is_empty())?;
+    let steps = || whole.steps.iter().filter_map(|step| Some((&step.id, newest.get(&*step.id)?)));
+    let is_repaired = || {
+        steps().any(|(first, run)| *first != run.id)
+            && steps().all(|(_, run)| run.state == JobState::Succeeded || run.skipped)
+    };
+    Some(whole.state == JobState::Succeeded || is_repaired())
+}
+
+/// Returns the steps to run again, of a flow whose steps have all ended. Each follows those for which it waits.
+fn choose(flow: &BTreeMap<String, Job>) -> Vec<&str> {
+    let newest = newest_runs(flow);
+    let has_succeeded: BTreeMap<&str, bool> =
+        flow.keys().filter_map(|id| Some((&**id, has_flow_succeeded(flow, &newest, id)?))).collect();
+    let (mut chosen, mut ordered) = (BTreeSet::new(), Vec::new());
+    for job in in_order(flow).into_iter().filter(|job| newest.get(&*job.id).is_some_and(|run| run.id == job.id)) {
+        let can_hold = |(id, condition): (&str, Condition)| match (flow.get(id).map(|earlier| earlier.state), condition)
+        {
+            _ if chosen.contains(id) => true,
+            _ if has_succeeded.contains_key(id) => has_succeeded[id] && condition != Condition::Failed,
+            (_, Condition::Ended) => true,
+            (Some(state), Condition::Succeeded) => state == JobState::Succeeded,
+            (Some(state), Condition::Failed) => state == JobState::Failed,
+            // The outcome of that job is unknown. A handler for its failure runs again only if it ran before.
+            (None, Condition::Succeeded) => true,
+            (None, Condition::Failed) => !job.skipped,
+        };
+        let is_due = job.state != JobState::Succeeded || dependencies(job).any(|(id, _)| chosen.contains(id));
+        if is_due && dependencies(job).all(can_hold) {
+            chosen.insert(&*job.id);
+            ordered.push(&*job.id);
+        }
+    }
+    ordered
+}
+
+/// Returns the steps, each after those for which it waits.
+fn in_order(flow: &BTreeMap<String, Job>) -> Vec<&Job> {
+    let (mut sorted, mut seen) = (Vec::with_capacity(flow.len()), BTreeSet::new());
+    // Each job is on the stack twice: first to add its dependencies, and then to follow them.
+    let mut stack: Vec<(&Job, bool)> = flow.values().map(|job| (job, false)).collect();
+    while let Some((job, is_ready)) = stack.pop() {
+        if is_ready {
+            sorted.push(job);
+        } else if seen.insert(&job.id) {
+            stack.push((job, true));
+            stack.extend(dependencies(job).filter_map(|(id, _)| Some((flow.get(id)?, false))));
+        }
+    }
+    sorted
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the steps to run again. Each step has a name, a state and its `after`. A name with `'` is a retry.
+    fn retried(steps: &[(&str, &str, &[&str])]) -> Vec<String> {
+        let job = |(id, state, after): &(&str, &str, &[&str])| {
+            let (skipped, retry_of) = (*state == "skipped", id.strip_suffix('\''));
+            let state = if skipped { "cancelled" } else { state };
+            let job =
+                json!({"id": id, "state": state, "skipped": skipped, "retry_of": retry_of, "spec": {"after": after}});
+            ((*id).to_owned(), serde_json::from_value(job).unwrap())
+        };
+        choose(&steps.iter().map(job).collect()).into_iter().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn handler_of_a_step_that_succeeded_stays_skipped_with_its_successors() {
+        let steps: &[(&str, &str, &[&str])] = &[
+            ("deploy", "succeeded", &[]),
+            ("check", "failed", &["deploy"]),
+            ("rollback", "skipped", &["deploy:failed"]),
+            ("announce", "skipped", &["rollback"]),
+        ];
+        assert_eq!(retried(steps), ["check"]);
+    }
+
+    #[test]
+    fn all_steps_after_a_failed_one_run_again() {
+        let steps: &[(&str, &str, &[&str])] = &[
+            ("train", "failed", &[]),
+            ("alarm", "succeeded", &["train:failed"]),
+            ("report", "succeeded", &["train:any"]),
+            ("publish", "skipped", &["train", "report"]),
+        ];
+        assert_eq!(retried(steps), ["train", "report", "publish", "alarm"]);
+    }
+
+    #[test]
+    fn only_the_newest_retry_of_a_step_counts() {
+        let steps: &[(&str, &str, &[&str])] =
+            &[("a", "failed", &[]), ("b", "skipped", &["a"]), ("a'", "succeeded", &[]), ("b'", "failed", &["a'"])];
+        assert_eq!(retried(steps), ["b'"]);
+    }
+}

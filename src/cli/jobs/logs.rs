@@ -1,0 +1,851 @@
+//! `flockwork logs` and `flockwork run` show the output of jobs with this log reader.
+//!
+//! - A node sends output in pieces. Each names its attempt, its stream and its offset.
+//! - The reader remembers how far it has shown each stream. If a node stops answering, another node sends everything
+//!   from the beginning, and the reader skips what it has shown. No output is shown twice or left out.
+//! - Missing output is an error. The reader says on standard error which bytes are missing and why, and the command
+//!   does not exit with 0.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use flockwork::model::job::JobState;
+use flockwork::model::time::{Timestamp, duration};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use super::{for_each_job, note_missing_jobs, wait_once};
+use crate::cli::Session;
+use crate::cli::client::answers::{Job, JobsPage, ListedJob, RefusedJob};
+use crate::cli::client::{Client, Request};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{OutputForm, note, now, printable};
+use crate::cli::submit::show_status;
+
+/// The longest line of the log stream. A piece of output is far smaller.
+const MAX_LINE_BYTES: usize = 16 << 20;
+
+/// How long `follow` waits for the end of the job before it requests the output again.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Shown instead of the time of a line if it is not known. It is as long as a time.
+const UNKNOWN_TIME: &str = "------------------------";
+
+/// The number of tasks that are read at once.
+const TASKS_PER_PAGE: u32 = 1_000;
+
+/// How often the reader requests the rest of the output after the job has ended.
+const MAX_TRIES_AFTER_END: u32 = 4;
+
+/// `flockwork logs`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct LogsArgs {
+    /// IDs of the jobs, their beginnings, or `last`; the output is shown one job after the other
+    #[arg(value_name = "ID", required = true)]
+    jobs: Vec<String>,
+    /// Follow the output until the job has ended
+    #[arg(short, long)]
+    follow: bool,
+    /// Show the attempt with this number, or `all` [default: the successful attempt, or else the running or last one;
+    /// with --follow, also later ones]
+    #[arg(long, value_name = "N|all", value_parser = attempt)]
+    attempt: Option<String>,
+    /// Show only this stream
+    #[arg(long, value_enum)]
+    stream: Option<StreamName>,
+    /// Show only the last N lines, and with --follow what comes after them
+    #[arg(short = 'n', long, value_name = "N")]
+    tail: Option<usize>,
+    /// Show only what was written since then: a time such as 2026-12-24T10:00, or a duration such as 10m
+    #[arg(long, value_name = "TIME|DURATION", value_parser = since)]
+    since: Option<Timestamp>,
+    /// Begin each line with the time at which it was written
+    #[arg(short = 't', long)]
+    timestamps: bool,
+    /// Begin each line with the input of its task, for the output of an array
+    #[arg(long)]
+    tag: bool,
+    /// Exit with 0 even if some of the output is missing
+    #[arg(long)]
+    partial: bool,
+}
+
+/// One of a job's two outputs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum StreamName {
+    Stdout,
+    Stderr,
+}
+
+impl StreamName {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Stdout => "stdout",
+            Self::Stderr => "stderr",
+        }
+    }
+}
+
+pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
+    let client = session.client()?.persistent();
+    let mut code = exit::SUCCESS;
+    for job in &session.with_whole_list(&args.jobs)? {
+        let id = session.resolve(&client, job).await?;
+        let job: Job = client.read(&Request::get(format!("/v1/jobs/{id}"))).await?;
+        if args.jobs.len() > 1 {
+            match session.printer.form {
+                OutputForm::Table | OutputForm::Wide => note(&format!("output of {}", job.shown_id())),
+                // The pieces of output that follow do not contain the id of their job.
+                OutputForm::Json | OutputForm::Jsonl => session.printer.line(&json!({"job": id}).to_string())?,
+                OutputForm::Id => {}
+            }
+        }
+        let shown = match job.tasks {
+            _ if job.spec["schedule"].is_object() => logs_of_runs(session, args, &client, &id).await?,
+            _ if !job.steps.is_empty() => logs_of_steps(session, args, &client, &id, "").await?,
+            Some(_) => logs_of_tasks(session, args, &client, &id, "").await?,
+            None => logs_of(session, args, &client, id, None).await?,
+        };
+        code = match shown {
+            exit::SUCCESS => code,
+            incomplete => incomplete,
+        };
+    }
+    Ok(code)
+}
+
+/// Follows the output of all tasks of an array. Each line begins with the input of its task.
+pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, array: &str) -> Result<(), Failure> {
+    let (jobs, attempt, stream, tail, since) = (Vec::new(), None, None, None, None);
+    let (follow, timestamps, tag, partial) = (true, false, true, true);
+    let args = LogsArgs { jobs, follow, attempt, stream, tail, since, timestamps, tag, partial };
+    logs_of_tasks(session, &args, client, array, "").await.map(|_| ())
+}
+
+/// Shows the output of all tasks of an array, one after the other in the order of their numbers. Each tag begins with
+/// `outer`.
+async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, array: &str, outer: &str) -> Outcome {
+    let mut code = exit::SUCCESS;
+    let (mut cursor, mut shown): (Option<String>, _) = (None, BTreeSet::new());
+    // The page with the last task that was created in its turn. A cancel creates tasks ahead of their turn.
+    let (mut page_of_newest, mut has_ended) = (None, false);
+    loop {
+        // The owner creates tasks while others run. So the last pages are read again until the array has ended.
+        if cursor == page_of_newest {
+            has_ended = client.read::<Job>(&Request::get(format!("/v1/jobs/{array}"))).await?.state.is_terminal();
+        }
+        let mut request = Request::get("/v1/jobs").query("array", array).query("limit", TASKS_PER_PAGE);
+        if let Some(cursor) = &cursor {
+            request = request.query("cursor", cursor);
+        }
+        let page: JobsPage<serde_json::Value> = client.read(&request).await?;
+        for task in page.jobs {
+            let input = task["spec"]["env"]["FLOCKWORK_INPUT"].as_str().map(|input| printable(input).into_owned());
+            let task: Job = serde_json::from_value(task)?;
+            if task.state != JobState::Cancelled || !task.attempts.is_empty() {
+                page_of_newest.clone_from(&cursor);
+            }
+            if shown.insert(task.number) {
+                let input = input.unwrap_or_else(|| task.number.unwrap_or_default().to_string());
+                let tag = args.tag.then(|| format!("{outer}{input}\t"));
+                code = match logs_of(session, args, client, task.id, tag).await? {
+                    exit::SUCCESS => code,
+                    incomplete => incomplete,
+                };
+            }
+        }
+        match page.next_cursor {
+            Some(next) => cursor = Some(next),
+            None if has_ended || !args.follow => return Ok(code),
+            None => {
+                cursor.clone_from(&page_of_newest);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Shows the output of all steps of a flow, in their order. The tag of a step is `outer` and its name.
+async fn logs_of_steps(session: &Session, args: &LogsArgs, client: &Client, flow: &str, outer: &str) -> Outcome {
+    let read = async || client.read::<Job>(&Request::get(format!("/v1/jobs/{flow}"))).await;
+    // The steps of a pending flow do not exist yet.
+    while args.follow && read().await?.state == flockwork::model::job::JobState::Pending {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    let (mut code, mut steps) = (exit::SUCCESS, Vec::new());
+    for_each_job(client, Request::get("/v1/jobs").query("array", flow), |step: Job| steps.push(step)).await?;
+    for step in steps {
+        let tag = format!("{outer}{}\t", printable(&step.title()));
+        code = code.max(match step.spec["array"].is_object() {
+            true => logs_of_tasks(session, args, client, &step.id, &tag).await?,
+            false => logs_of(session, args, client, step.id, args.tag.then_some(tag)).await?,
+        });
+    }
+    Ok(code)
+}
+
+/// Shows the output of all runs of a schedule, the oldest first. The tag of a run is its planned time.
+async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, schedule: &str) -> Outcome {
+    let (mut code, mut shown) = (exit::SUCCESS, BTreeSet::new());
+    let read = async || client.read::<Job>(&Request::get(format!("/v1/jobs/{schedule}"))).await;
+    loop {
+        let (before, mut runs) = (read().await?, Vec::new());
+        let list = Request::get("/v1/jobs").query("array", schedule).query("fields", "row");
+        note_missing_jobs(&for_each_job(client, list, |run: ListedJob| runs.push((run.number, run.id))).await?);
+        runs.sort();
+        for (number, id) in runs.into_iter().filter(|(number, _)| shown.insert(*number)) {
+            let tag = args.tag.then(|| format!("{}\t", Timestamp::from_secs(number.unwrap_or_default().into())));
+            code = code.max(match before.spec["steps"].is_array() {
+                true => logs_of_steps(session, args, client, &id, &tag.unwrap_or_default()).await?,
+                false => logs_of(session, args, client, id, tag).await?,
+            });
+        }
+        if before.state.is_terminal() || !args.follow {
+            return Ok(code);
+        }
+        // The list can be long, so it is read again only after a change.
+        while read().await.map(|now| (now.tasks, now.state) == (before.tasks, before.state))? {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: String, tag: Option<String>) -> Outcome {
+    let mut reader = LogReader::new(client, id.clone(), session.printer.form);
+    reader.tag = tag;
+    reader.stream = args.stream;
+    reader.since = args.since;
+    reader.has_times = args.timestamps;
+    reader.attempts.clone_from(&args.attempt);
+    if args.tail.is_some() && args.follow {
+        // The output so far is read first, because its end decides which lines are shown.
+        (reader.tail, reader.is_followed_later) = (args.tail, true);
+        reader.read_all().await?;
+    }
+    reader.tail = args.tail.filter(|_| !args.follow);
+    let incomplete = match session.printer.form {
+        OutputForm::Id => {
+            session.printer.line(&id)?;
+            None
+        }
+        OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl if args.follow => {
+            let job = tokio::select! {
+                never = show_status(client, &id, None, None) => match never {},
+                job = reader.follow() => job?,
+            };
+            reader.incomplete(job.representative_attempt().map(|attempt| attempt.number))
+        }
+        OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl => {
+            reader.read_all().await?;
+            reader.incomplete(None)
+        }
+    };
+    match incomplete {
+        Some(failure) if !args.partial => {
+            Err(failure.with_hint("with --partial, the exit code is 0 even if output is missing"))
+        }
+        Some(_) | None => Ok(exit::SUCCESS),
+    }
+}
+
+fn attempt(text: &str) -> Result<String, String> {
+    match text.parse::<u32>() {
+        Ok(number) => Ok(number.to_string()),
+        Err(_) if text == "all" => Ok(text.to_owned()),
+        Err(_) => Err("write the number of an attempt, or all".to_owned()),
+    }
+}
+
+/// Reads a time, by default in the time zone of this machine, or the duration since then.
+fn since(text: &str) -> Result<Timestamp, String> {
+    if let Ok(ago) = duration::parse(text) {
+        return Ok(now() - ago);
+    }
+    let local = || text.parse::<jiff::civil::DateTime>().ok()?.to_zoned_datetime(jiff::tz::TimeZone::system()).ok();
+    let time = text.parse::<jiff::Timestamp>().ok().or_else(|| Some(local()?.timestamp()));
+    let time = time.and_then(|time| u64::try_from(time.as_millisecond()).ok());
+    time.map(Timestamp).ok_or_else(|| "write a time such as 2026-12-24T10:00, or a duration such as 10m".to_owned())
+}
+
+/// A line of the log stream.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+enum Line {
+    Missing(Missing),
+    Piece(Piece),
+    /// The node has sent all output.
+    End {
+        #[serde(rename = "end")]
+        _end: bool,
+    },
+    /// The node has not sent all output, and will not continue.
+    Error {
+        error: RefusedJob,
+    },
+    /// A line of a kind that only newer nodes know.
+    Other(IgnoredAny),
+}
+
+/// A piece of output.
+#[derive(Debug, Deserialize)]
+struct Piece {
+    stream: StreamName,
+    attempt: u32,
+    offset: u64,
+    /// When the job wrote it. Absent if it is not known.
+    #[serde(default)]
+    at: Option<Timestamp>,
+    #[serde(default)]
+    text: Option<String>,
+    #[serde(default)]
+    base64: Option<String>,
+}
+
+/// Output that the node cannot send.
+#[derive(Debug, Deserialize)]
+struct Missing {
+    stream: StreamName,
+    attempt: u32,
+    node_name: String,
+    missing: String,
+    /// Offset of the first missing byte. Nodes of version 0.1.0 do not send it.
+    #[serde(default)]
+    offset: Option<u64>,
+    /// Number of missing bytes, if known.
+    #[serde(default)]
+    bytes: Option<u64>,
+    /// True if later bytes follow.
+    #[serde(default)]
+    tail: bool,
+    /// When the later bytes were read. The attempt may have written more since.
+    #[serde(default)]
+    as_of: Option<Timestamp>,
+    /// True if a node that cannot be reached may have the missing output.
+    #[serde(default = "yes")]
+    unreachable: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+/// The next item to print.
+#[derive(Debug)]
+enum Output {
+    /// Output, and when it was written.
+    Bytes(StreamName, Option<Timestamp>, Vec<u8>),
+    /// A note for people, printed to standard error.
+    Note(String),
+}
+
+/// An incomplete line.
+#[derive(Debug, Default)]
+struct OpenLine {
+    /// When its first bytes were written.
+    begun_at: Option<Timestamp>,
+    bytes: Vec<u8>,
+}
+
+/// The missing parts of one stream of one attempt.
+#[derive(Debug, Default)]
+struct MissingParts {
+    /// Number of missing bytes before or between the shown ones.
+    gaps: u64,
+    /// Set if the end cannot be shown: the number of missing bytes, or 0 if it is unknown.
+    rest: Option<u64>,
+    /// When the last bytes were read, if the attempt may have written more since.
+    as_of: Option<Timestamp>,
+    /// True if a node that cannot be reached may have some of the missing bytes.
+    is_unreachable: bool,
+}
+
+impl Piece {
+    fn bytes(&self) -> Result<Vec<u8>, Failure> {
+        match (&self.text, &self.base64) {
+            (Some(text), _) => Ok(text.as_bytes().to_vec()),
+            (None, Some(base64)) => data_encoding::BASE64
+                .decode(base64.as_bytes())
+                .map_err(|error| Failure::internal(format!("the node sent invalid base64: {error}"))),
+            (None, None) => Ok(Vec::new()),
+        }
+    }
+}
+
+/// How one request for output ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LogEnd {
+    /// The node has sent all output; when following, up to the end of the job.
+    Complete,
+    /// The connection was lost, for this reason. The next request goes to another node.
+    Broken(String),
+}
+
+/// Reads and shows the output of one job.
+#[derive(Debug)]
+pub(crate) struct LogReader<'a> {
+    client: &'a Client,
+    job: String,
+    form: OutputForm,
+    /// Show only this stream.
+    pub(crate) stream: Option<StreamName>,
+    /// Leave out what was written before.
+    since: Option<Timestamp>,
+    /// Whether each line begins with its time.
+    has_times: bool,
+    /// Whether the user knows that some output has no time.
+    has_reported_untimed: bool,
+    /// The number of bytes shown so far, for each stream of each attempt.
+    shown_until: BTreeMap<(u32, StreamName), u64>,
+    /// The `attempt` parameter of requests: a number or `all`.
+    pub(crate) attempts: Option<String>,
+    /// The missing parts, which have been reported to the user.
+    missing: BTreeMap<(u32, StreamName), MissingParts>,
+    /// Why no node has sent the output to its end.
+    broken: Option<String>,
+    /// The text before each line. With a tag, also an empty one, only complete lines are printed.
+    pub(crate) tag: Option<String>,
+    /// The incomplete last line of each stream, if lines have tags or times.
+    open_lines: BTreeMap<StreamName, OpenLine>,
+    /// Received items that are not printed yet.
+    queued: Vec<Output>,
+    /// Gets the output, if it is not printed.
+    pub(crate) captured: Option<Vec<(StreamName, Vec<u8>)>>,
+    /// Print only this number of lines, when a node has sent all output.
+    tail: Option<usize>,
+    /// Whether [`follow`](Self::follow) continues after this output, and may complete its last line.
+    is_followed_later: bool,
+    /// The first attempt of which output was shown.
+    first_attempt: Option<u32>,
+    /// The newest attempt of which output was shown.
+    newest_attempt: Option<u32>,
+    /// Hidden from the first output on, until the job reports progress.
+    pub(crate) spinner: Option<indicatif::ProgressBar>,
+}
+
+impl<'a> LogReader<'a> {
+    pub(crate) fn new(client: &'a Client, job: String, form: OutputForm) -> Self {
+        Self {
+            client,
+            job,
+            form,
+            stream: None,
+            since: None,
+            has_times: false,
+            has_reported_untimed: false,
+            shown_until: BTreeMap::new(),
+            attempts: None,
+            missing: BTreeMap::new(),
+            broken: None,
+            tag: None,
+            open_lines: BTreeMap::new(),
+            queued: Vec::new(),
+            captured: None,
+            tail: None,
+            is_followed_later: false,
+            first_attempt: None,
+            newest_attempt: None,
+            spinner: None,
+        }
+    }
+
+    /// Shows all output until the job has ended, and returns the ended job.
+    pub(crate) async fn follow(&mut self) -> Result<Job, Failure> {
+        let mut tries_after_end = 0;
+        loop {
+            let error = match self.read(true).await {
+                Ok(LogEnd::Complete) => None,
+                Ok(LogEnd::Broken(why)) => Some(why),
+                Err(failure) if matches!(failure.kind, Kind::OutputClosed | Kind::OutputFailed) => return Err(failure),
+                // The job may be reachable even if its output is not. Another attempt may follow.
+                Err(failure) => Some(failure.message),
+            };
+            let (job, _) = wait_once(self.client, &self.job, Some(RETRY_DELAY)).await?;
+            if !job.state.is_terminal() {
+                continue;
+            }
+            if let Some(why) = error {
+                tries_after_end += 1;
+                if tries_after_end < MAX_TRIES_AFTER_END {
+                    continue;
+                }
+                self.broken = Some(why);
+            }
+            self.read_survivor(&job).await?;
+            self.clear_spinner();
+            return Ok(job);
+        }
+    }
+
+    /// Shows the rest of the attempt that decided the job, if that attempt outlasted a later one whose output was shown.
+    async fn read_survivor(&mut self, job: &Job) -> Result<(), Failure> {
+        let decisive = job.representative_attempt().map(|attempt| attempt.number);
+        let Some(number) = decisive.filter(|number| Some(*number) < self.newest_attempt && self.broken.is_none())
+        else {
+            return Ok(());
+        };
+        if self.attempts.as_deref().is_some_and(|wanted| wanted != "all") {
+            return Ok(());
+        }
+        // Its node was out of reach for a while, and may now have what was missing then.
+        self.missing.retain(|(of, _), parts| *of != number || parts.gaps > 0);
+        (self.attempts, self.first_attempt) = (Some(number.to_string()), None);
+        self.read_all().await
+    }
+
+    /// Shows the output that the job has written so far.
+    async fn read_all(&mut self) -> Result<(), Failure> {
+        for _ in 1..MAX_TRIES_AFTER_END {
+            if self.read(false).await? == LogEnd::Complete {
+                return Ok(());
+            }
+        }
+        match self.read(false).await? {
+            LogEnd::Complete => Ok(()),
+            LogEnd::Broken(why) => Err(Failure::new(Kind::Unreachable, why)),
+        }
+    }
+
+    /// Shows the output that has not been shown yet. With `follow`, returns when the job has ended.
+    pub(crate) async fn read(&mut self, follow: bool) -> Result<LogEnd, Failure> {
+        let mut request = Request::get(format!("/v1/jobs/{}/logs", self.job)).accept("application/x-ndjson");
+        if follow {
+            request = request.query("follow", true);
+        }
+        if let Some(stream) = self.stream {
+            request = request.query("stream", stream.as_str());
+        }
+        // After an interruption, the node may choose another attempt by default. All attempts are requested, so that
+        // the output continues with the attempt that was shown.
+        match (&self.attempts, self.first_attempt) {
+            (Some(attempts), _) => request = request.query("attempt", attempts),
+            (None, Some(_)) => request = request.query("attempt", "all"),
+            (None, None) => {}
+        }
+        let client = self.client;
+        let mut stream = client.open(&request).await?;
+        let mut pending = Vec::new();
+        loop {
+            let bytes = match stream.next().await {
+                Ok(Some(bytes)) => bytes,
+                Ok(None) => return Ok(LogEnd::Broken(stream.give_up("the output ended early"))),
+                Err(why) => return Ok(LogEnd::Broken(stream.give_up(&why))),
+            };
+            pending.extend_from_slice(&bytes);
+            if let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') {
+                let rest = pending.split_off(end + 1);
+                let complete = std::mem::replace(&mut pending, rest);
+                let lines = complete.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
+                let mut end = None;
+                for line in lines {
+                    match serde_json::from_slice::<Line>(line)? {
+                        Line::Piece(piece) => self.show(&piece, line)?,
+                        Line::Missing(missing) => self.report_missing(&missing),
+                        Line::End { .. } => end = Some(None),
+                        Line::Error { error } => end = Some(Some(error.message)),
+                        Line::Other(_) => {}
+                    }
+                }
+                match self.tail {
+                    Some(lines) => {
+                        if keep_last(&mut self.queued, lines) {
+                            // The user did not ask for earlier output, so it does not count as missing.
+                            self.missing.values_mut().for_each(|parts| parts.gaps = 0);
+                        }
+                    }
+                    None => self.print_queued().await?,
+                }
+                match end {
+                    Some(Some(why)) => return Ok(LogEnd::Broken(stream.give_up(&why))),
+                    Some(None) => {
+                        // With `tail`, the last line is open only after the queued output was printed.
+                        self.print_queued().await?;
+                        if follow || !self.is_followed_later {
+                            self.complete_lines();
+                        }
+                        self.print_queued().await?;
+                        return Ok(LogEnd::Complete);
+                    }
+                    None => {}
+                }
+            }
+            if pending.len() > MAX_LINE_BYTES {
+                return Err(Failure::internal(format!(
+                    "a line of the log stream has more than {MAX_LINE_BYTES} bytes"
+                )));
+            }
+        }
+    }
+
+    fn show(&mut self, piece: &Piece, line: &[u8]) -> Result<(), Failure> {
+        if self.first_attempt.is_some_and(|first| piece.attempt < first) {
+            return Ok(());
+        }
+        let bytes = piece.bytes()?;
+        let key = (piece.attempt, piece.stream);
+        let shown_until = self.shown_until.entry(key).or_insert(0);
+        let seen = usize::try_from(shown_until.saturating_sub(piece.offset)).unwrap_or(usize::MAX);
+        if seen >= bytes.len() {
+            return Ok(());
+        }
+        let gap = piece.offset.saturating_sub(*shown_until);
+        *shown_until = piece.offset.saturating_add(bytes.len() as u64);
+        if let Some(since) = self.since {
+            if piece.at.is_some_and(|at| at < since) {
+                return Ok(());
+            }
+            if piece.at.is_none() && !std::mem::replace(&mut self.has_reported_untimed, true) {
+                let text = "the time of some output is not known, so all of it is shown";
+                self.queued.push(Output::Note(text.to_owned()));
+            }
+        }
+        self.begin_output(piece.attempt);
+        if let Some(parts) = self.missing.get_mut(&key) {
+            // This node has output that the previous one could not send.
+            parts.rest = None;
+        }
+        if gap > 0 {
+            // Nodes of version 0.1.0 send no line about missing output, so the gap is reported here.
+            self.missing.entry(key).or_default().gaps += gap;
+            let why = "a node keeps only the newest part of each output (--log-limit)";
+            self.queued.push(Output::Note(format!("missing here: {} of {}: {why}", bytes_of(gap), name_of(key))));
+        }
+        self.queued.push(if matches!(self.form, OutputForm::Table | OutputForm::Wide) {
+            Output::Bytes(piece.stream, piece.at, bytes[seen..].to_vec())
+        } else {
+            Output::Bytes(StreamName::Stdout, None, [line, b"\n"].concat())
+        });
+        Ok(())
+    }
+
+    /// Prints the queued items. This runs in a blocking thread, because the reader of a pipe may be slow.
+    async fn print_queued(&mut self) -> Result<(), Failure> {
+        if self.queued.is_empty() {
+            return Ok(());
+        }
+        let mut queued = std::mem::take(&mut self.queued);
+        for output in &mut queued {
+            if let Output::Bytes(stream, at, bytes) = output {
+                *bytes = self.with_prefixes(*stream, *at, std::mem::take(bytes));
+            }
+        }
+        if let Some(captured) = &mut self.captured {
+            for output in queued {
+                match output {
+                    Output::Note(text) => note(&text),
+                    Output::Bytes(stream, _, bytes) => captured.push((stream, bytes)),
+                }
+            }
+            return Ok(());
+        }
+        let mut spinner = self.spinner.take();
+        let writing = tokio::task::spawn_blocking(move || {
+            for output in queued {
+                let (stream, bytes) = match output {
+                    Output::Note(text) => {
+                        note(&text);
+                        continue;
+                    }
+                    Output::Bytes(stream, _, bytes) => (stream, bytes),
+                };
+                // The bar is hidden while output is written. It cannot share a line with output, so an incomplete line
+                // removes the bar.
+                match spinner.take_if(|_| !bytes.ends_with(b"\n")) {
+                    Some(bar) => {
+                        bar.suspend(|| write_now(stream, &bytes))?;
+                        // A finished bar with a length is not shown again by `show_status`.
+                        bar.set_length(1);
+                        bar.finish_and_clear();
+                    }
+                    None => match &spinner {
+                        Some(bar) => bar.suspend(|| write_now(stream, &bytes))?,
+                        None => write_now(stream, &bytes)?,
+                    },
+                }
+            }
+            Ok::<_, std::io::Error>(spinner)
+        });
+        self.spinner = writing.await.map_err(|error| Failure::internal(error.to_string()))??;
+        Ok(())
+    }
+
+    /// Returns the lines that `bytes` complete, each after its tag and its time. Keeps the rest for the next call.
+    fn with_prefixes(&mut self, stream: StreamName, at: Option<Timestamp>, bytes: Vec<u8>) -> Vec<u8> {
+        let has_times = self.has_times && matches!(self.form, OutputForm::Table | OutputForm::Wide);
+        if self.tag.is_none() && !has_times {
+            return bytes;
+        }
+        let open = self.open_lines.entry(stream).or_default();
+        let mut complete = Vec::new();
+        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+            if open.bytes.is_empty() {
+                open.begun_at = at;
+            }
+            open.bytes.extend_from_slice(part);
+            if part.ends_with(b"\n") {
+                complete.extend_from_slice(self.tag.as_deref().unwrap_or_default().as_bytes());
+                if has_times {
+                    let time = open.begun_at.map_or_else(|| UNKNOWN_TIME.to_owned(), |at| at.to_string());
+                    complete.extend_from_slice(format!("{time} ").as_bytes());
+                }
+                complete.append(&mut open.bytes);
+            }
+        }
+        complete
+    }
+
+    /// Queues the incomplete last lines, because the output has ended.
+    fn complete_lines(&mut self) {
+        for (stream, line) in std::mem::take(&mut self.open_lines) {
+            if !line.bytes.is_empty() {
+                self.queued.push(Output::Bytes(stream, line.begun_at, [line.bytes, b"\n".to_vec()].concat()));
+            }
+        }
+    }
+
+    /// Returns an error if output is missing. With `attempt`, only that attempt counts: the last output of a lost
+    /// attempt does not matter if the next attempt is complete.
+    pub(crate) fn incomplete(&self, attempt: Option<u32>) -> Option<Failure> {
+        if let Some(why) = &self.broken {
+            return Some(Failure::new(Kind::Unreachable, format!("the output is incomplete: {why}")));
+        }
+        let (mut texts, mut kind) = (Vec::new(), Kind::Failed);
+        for (key, parts) in self.missing.iter().filter(|((number, _), _)| attempt.is_none_or(|only| only == *number)) {
+            let of = name_of(*key);
+            let missing = parts.gaps + parts.rest.unwrap_or_default();
+            let written = self.shown_until.get(key).copied().unwrap_or_default() + parts.rest.unwrap_or_default();
+            if missing > 0 {
+                texts.push(format!("{missing} of {written} bytes of {of} are missing"));
+            }
+            if parts.rest == Some(0) || parts.as_of.is_some() {
+                texts.push(format!("the end of {of} may be missing"));
+            }
+            if parts.is_unreachable {
+                kind = Kind::Unreachable;
+            }
+        }
+        (!texts.is_empty()).then(|| Failure::new(kind, format!("the output is incomplete: {}", texts.join("; "))))
+    }
+
+    /// Queues a note about missing output, once for each missing part.
+    fn report_missing(&mut self, missing: &Missing) {
+        let key = (missing.attempt, missing.stream);
+        let shown_until = self.shown_until.entry(key).or_insert(0);
+        let (of, why) = (format!("{} on {}", name_of(key), missing.node_name), &missing.missing);
+        let parts = self.missing.entry(key).or_default();
+        parts.is_unreachable |= missing.unreachable;
+        if !missing.tail {
+            if parts.rest.replace(missing.bytes.unwrap_or_default()).is_none() {
+                let what = if *shown_until > 0 { "the rest of " } else { "" };
+                self.queued.push(Output::Note(format!("{what}{of} cannot be shown: {why}")));
+            }
+            return;
+        }
+        if missing.offset.is_none() {
+            // A node of version 0.1.0 does not say how many bytes are missing.
+            self.queued.push(Output::Note(format!("some of {of} cannot be shown: {why}")));
+        }
+        let until = missing.offset.unwrap_or_default().saturating_add(missing.bytes.unwrap_or_default());
+        let gap = until.saturating_sub(*shown_until);
+        if gap > 0 {
+            *shown_until = until;
+            parts.gaps += gap;
+            self.queued.push(Output::Note(format!("missing here: {} of {of}: {why}", bytes_of(gap))));
+        }
+        if let Some(at) = missing.as_of
+            && parts.as_of.replace(at).is_none()
+        {
+            self.queued.push(Output::Note(format!("{of} is shown as it was at {at}: {why}")));
+        }
+    }
+
+    /// Hides the spinner, and queues a note if the output of another attempt begins.
+    fn begin_output(&mut self, attempt: u32) {
+        // The first output hides the spinner. A progress bar stays. The hidden spinner is kept, because it becomes a
+        // progress bar if the job reports progress later.
+        if let Some(spinner) = self.spinner.as_ref().filter(|bar| bar.length().is_none() && !bar.is_finished()) {
+            spinner.finish_and_clear();
+        }
+        if self.newest_attempt.is_some_and(|newest| attempt > newest) {
+            self.queued.push(Output::Note(format!("attempt {attempt} of {} starts", self.job)));
+        }
+        self.newest_attempt = self.newest_attempt.max(Some(attempt));
+        self.first_attempt = self.first_attempt.or(Some(attempt));
+    }
+
+    fn clear_spinner(&mut self) {
+        if let Some(spinner) = self.spinner.take() {
+            spinner.finish_and_clear();
+        }
+    }
+}
+
+/// Removes all output before the last `count` lines. Returns whether there was any.
+fn keep_last(queued: &mut Vec<Output>, count: usize) -> bool {
+    let mut left = count;
+    let mut is_last_piece = true;
+    for at in (0..queued.len()).rev() {
+        let Output::Bytes(_, _, bytes) = &mut queued[at] else { continue };
+        // A line break at the very end begins no further line.
+        let mut end = bytes.len() - usize::from(std::mem::take(&mut is_last_piece) && bytes.ends_with(b"\n"));
+        while left > 0 {
+            let Some(line_break) = bytes[..end].iter().rposition(|byte| *byte == b'\n') else { break };
+            left -= 1;
+            end = line_break;
+        }
+        if left == 0 {
+            bytes.drain(..usize::min(end + 1, bytes.len()));
+            queued.drain(..at);
+            return true;
+        }
+    }
+    false
+}
+
+/// Writes to standard output or standard error, and flushes it, so that errors are returned here.
+pub(crate) fn write_now(stream: StreamName, bytes: &[u8]) -> std::io::Result<()> {
+    use std::io::Write;
+    match stream {
+        StreamName::Stdout => {
+            let mut out = std::io::stdout().lock();
+            out.write_all(bytes).and_then(|()| out.flush())
+        }
+        StreamName::Stderr => std::io::stderr().lock().write_all(bytes),
+    }
+}
+
+fn name_of((attempt, stream): (u32, StreamName)) -> String {
+    format!("{} of attempt {attempt}", stream.as_str())
+}
+
+fn bytes_of(count: u64) -> String {
+    if count == 1 { "1 byte".to_owned() } else { format!("{count} bytes") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns what is left of the pieces.
+    fn last(count: usize, pieces: &[&str]) -> String {
+        let mut queued: Vec<Output> =
+            pieces.iter().map(|piece| Output::Bytes(StreamName::Stdout, None, piece.as_bytes().to_vec())).collect();
+        keep_last(&mut queued, count);
+        let text = |output: &Output| match output {
+            Output::Bytes(_, _, bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            Output::Note(text) => text.clone(),
+        };
+        queued.iter().map(text).collect()
+    }
+
+    #[test]
+    fn tail_keeps_the_last_lines() {
+        assert_eq!(last(2, &["a\nb\nc\n"]), "b\nc\n");
+        assert_eq!(last(2, &["a\nb\n", "c"]), "b\nc");
+        assert_eq!(last(2, &["a\nb", "\nc", "\n"]), "b\nc\n");
+        assert_eq!(last(9, &["a\nb\n"]), "a\nb\n");
+        assert_eq!(last(0, &["a\nb\n"]), "");
+    }
+}

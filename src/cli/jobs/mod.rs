@@ -1,0 +1,660 @@
+//! Commands that show jobs or wait for them: `ps`, `job`, `wait`, `where` and `explain`.
+//!
+//! Any node answers for the whole cluster, so these commands need not know where a job is stored.
+
+pub(super) mod backup;
+pub(super) mod cancel_and_retry;
+pub(super) mod events;
+pub(super) mod fetch;
+pub(super) mod flow_steps;
+pub(super) mod logs;
+pub(super) mod queue;
+pub(super) mod services;
+pub(super) mod traces;
+pub(super) mod trigger;
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use flockwork::model::job::JobState;
+use flockwork::model::time::{Timestamp, duration};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use self::flow_steps::{flow_of, flows_of, is_skipped_within};
+use super::Session;
+use super::client::answers::{Attempt, Job, JobsPage, ListedJob};
+use super::client::task_names::with_task_names;
+use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
+use super::client::{Client, Request, RetrySafety, unexpected_answer};
+use super::output::error::{Failure, Kind, Outcome, exit};
+use super::output::json_array::JsonArrayOption;
+use super::output::json_tables;
+use super::output::list::{Entry, List, state_hash, watch};
+use super::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
+use super::submit::show_status;
+
+/// How long one `/wait` request waits for the end of a job before the next one.
+pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How much longer than requested the answer to a long poll may take.
+const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The number of jobs on one page of a list.
+const PAGE_SIZE: u32 = 1_000;
+
+/// The same for pages with only the fields of a table.
+const ROWS_PAGE_SIZE: usize = 5_000;
+
+/// A list reserves space for up to so many jobs, so that it is not copied while it grows. Unused space takes no memory.
+const MAX_RESERVED_ENTRIES: usize = 1 << 18;
+
+/// `flockwork ps`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PsArgs {
+    /// List the tasks of this array, or the steps of this flow: its id, the beginning of it, or `last`
+    #[arg(value_name = "ARRAY")]
+    array: Option<String>,
+    /// Take ARRAY as a step, and list all steps of its flow
+    #[arg(long, requires = "array")]
+    flow: bool,
+    /// List only jobs in this state
+    #[arg(long, value_enum)]
+    state: Option<StateName>,
+    /// List only jobs whose name matches: * is any text, ? is one character
+    #[arg(long, value_name = "PATTERN")]
+    name: Option<String>,
+    /// Take --name as the exact name: * and ? are no wildcards
+    #[arg(long, requires = "name")]
+    exact: bool,
+    /// List the tasks of all arrays and the runs of all schedules, instead of the jobs
+    #[arg(long, conflicts_with = "array")]
+    tasks: bool,
+    /// List only jobs whose last attempt is on this node (ID or name); with --state running also the tasks of arrays
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// List only jobs in this queue
+    #[arg(long, value_name = "QUEUE")]
+    queue: Option<String>,
+    /// List at most this many jobs, newest first
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 50, conflicts_with = "all")]
+    limit: usize,
+    /// List all jobs
+    #[arg(short, long)]
+    all: bool,
+    /// Print only the ids, like -o id
+    #[arg(short, long)]
+    quiet: bool,
+    /// Print the list again after each change, until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+}
+
+/// A job state, as a value of `--state`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum StateName {
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+impl StateName {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Running => "running",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+/// The arguments of commands about one job.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct JobArgs {
+    /// ID of the job, its beginning, or `last`
+    #[arg(value_name = "ID")]
+    pub(crate) job: String,
+}
+
+/// `flockwork wait`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct WaitArgs {
+    /// IDs of the jobs, their beginnings, or `last`
+    #[arg(value_name = "ID", required = true)]
+    jobs: Vec<String>,
+    /// Wait for the whole flow of each of these steps
+    #[arg(long)]
+    flow: bool,
+    /// Stop waiting after this time, with exit code 124; the jobs continue
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    json_array: JsonArrayOption,
+}
+
+pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
+    let client = session.client()?;
+    let array = match &args.array {
+        Some(step) if args.flow => Some(flow_of(session, &client, step).await?),
+        array => array.as_ref().map(|array| session.name_in_path(array)).transpose()?,
+    };
+    let form = if args.quiet { OutputForm::Id } else { session.printer.form };
+    if args.watch {
+        let client = client.persistent();
+        return watch(&client, form, async || Ok(list(&client, args, array.as_deref(), form).await?.0)).await;
+    }
+    let (jobs, missing) = list(&client, args, array.as_deref(), form).await?;
+    jobs.print(Printer::new(form))?;
+    note_missing_jobs(&missing);
+    Ok(exit::SUCCESS)
+}
+
+/// Reads the jobs that `ps` shows. Also returns the nodes for whose jobs no node answered.
+async fn list(
+    client: &Client,
+    args: &PsArgs,
+    array: Option<&str>,
+    form: OutputForm,
+) -> Result<(List, Vec<String>), Failure> {
+    let wanted = if args.all { usize::MAX } else { args.limit };
+    let (entries, mut missing) = match args.tasks {
+        true => read_all_tasks(client, args, wanted, form).await?,
+        false => read_entries(client, args, array, wanted, form).await?,
+    };
+    missing.sort();
+    missing.dedup();
+    let header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME", "JOB"];
+    Ok((List { header, texts: &["NODE", "JOB"], entries }, missing))
+}
+
+/// Reads up to `wanted` tasks that match the options, from one array or schedule after the other, the newest first.
+async fn read_all_tasks(
+    client: &Client,
+    args: &PsArgs,
+    wanted: usize,
+    form: OutputForm,
+) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+    let (mut arrays, mut entries) = (Vec::new(), Vec::new());
+    let jobs = Request::get("/v1/jobs").query("fields", "row");
+    let mut missing = for_each_job(client, jobs, |job: ListedJob| arrays.extend(job.tasks.map(|_| job.id))).await?;
+    for array in arrays {
+        if entries.len() >= wanted {
+            break;
+        }
+        match read_entries(client, args, Some(&array), wanted - entries.len(), form).await {
+            Ok((tasks, without_answer)) => {
+                entries.extend(tasks);
+                missing.extend(without_answer);
+            }
+            // The array has expired meanwhile.
+            Err(failure) if failure.kind == Kind::NotFound => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok((entries, missing))
+}
+
+/// Reads up to `wanted` jobs that match the options, or such tasks of `array`.
+async fn read_entries(
+    client: &Client,
+    args: &PsArgs,
+    array: Option<&str>,
+    wanted: usize,
+    form: OutputForm,
+) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+    let printer = Printer::new(form);
+    // The short form of many jobs is read several times as fast.
+    let is_short = matches!(form, OutputForm::Table | OutputForm::Wide | OutputForm::Id);
+    let has_rows = args.watch || printer.is_for_people();
+    let page_size = if is_short { ROWS_PAGE_SIZE } else { PAGE_SIZE as usize };
+    let request = |cursor: Option<&str>, count: usize| {
+        let mut request = Request::get("/v1/jobs").query("limit", count.min(page_size));
+        for (name, value) in [
+            ("state", args.state.map(StateName::as_str)),
+            ("name", args.name.as_deref()),
+            ("exact", args.exact.then_some("true")),
+            ("node", args.node.as_deref()),
+            ("array", array),
+            ("queue", args.queue.as_deref()),
+            ("fields", is_short.then_some("row")),
+            ("cursor", cursor),
+        ] {
+            if let Some(value) = value {
+                request = request.query(name, value);
+            }
+        }
+        request
+    };
+    let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
+    let mut body = client.read_body(&request(None, wanted)).await?;
+    loop {
+        // The node writes the next page while this one is read.
+        let early_cursor = leading_cursor(&body).filter(|_| wanted - entries.len() >= 2 * page_size);
+        let following = async {
+            let Some(cursor) = early_cursor else { return Ok(None) };
+            client.read_body(&request(Some(&cursor), wanted)).await.map(Some)
+        };
+        let reading = tokio::task::spawn_blocking(move || entries_of(printer, &body, is_short, has_rows));
+        let (page, following) = tokio::join!(reading, following);
+        let page = page.map_err(|error| Failure::internal(error.to_string()))??;
+        entries.extend(page.jobs);
+        missing.extend(page.missing);
+        let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
+        body = match following? {
+            Some(body) => body,
+            None => client.read_body(&request(Some(&cursor), wanted - entries.len())).await?,
+        };
+    }
+    Ok((entries, missing))
+}
+
+/// Returns the cursor of the next page, if a page begins with it.
+fn leading_cursor(body: &[u8]) -> Option<String> {
+    let value = body.strip_prefix(br#"{"next_cursor":"#)?;
+    String::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok()
+}
+
+/// Reads a page, and converts its jobs to entries of the list.
+fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> Result<JobsPage<Entry>, Failure> {
+    let now = now();
+    if is_short && has_rows {
+        return read_page(body, |job| Ok(entry_of(printer, now, job, Value::Null)));
+    }
+    let entry = |raw: Value| {
+        if has_rows {
+            return Ok(entry_of(printer, now, ListedJob::from(Job::deserialize(&raw)?), raw));
+        }
+        let id = raw["id"].as_str().unwrap_or_default().to_owned();
+        Ok(Entry { id, raw, row: String::new(), state: 0 })
+    };
+    read_page(body, entry)
+}
+
+fn read_page<T: DeserializeOwned>(
+    body: &[u8],
+    entry: impl Fn(T) -> Result<Entry, Failure>,
+) -> Result<JobsPage<Entry>, Failure> {
+    // Checking the whole text once is faster than checking each string in it.
+    let page = str::from_utf8(body).map_err(serde::de::Error::custom).and_then(serde_json::from_str);
+    let JobsPage { jobs, next_cursor, missing } = page.map_err(unexpected_answer)?;
+    Ok(JobsPage { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, missing })
+}
+
+/// Returns a job as an entry of the list. `raw` is the answer that describes it.
+fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Entry {
+    let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
+    let place = match (&job.tasks, &job.node, job.next_run) {
+        _ if job.paused => "paused".to_owned(),
+        (_, _, Some(next)) => format!("next in {}", span(next.since(now))),
+        (Some(tasks), _, _) if tasks.failed > 0 => {
+            format!("{}/{} {what}, {} failed", tasks.ended(), tasks.total(), tasks.failed)
+        }
+        (Some(tasks), _, _) => format!("{}/{} {what}", tasks.ended(), tasks.total()),
+        (None, Some(node), _) => match job.silent_node.map(|silent| silent.lost_in_seconds) {
+            Some(Some(left)) => {
+                format!("{} (lost in {})", printable(&node.name), span(Duration::from_secs(left)))
+            }
+            Some(None) => format!("{} (down)", printable(&node.name)),
+            None => printable(&node.name).into_owned(),
+        },
+        (None, None, _) => String::new(),
+    };
+    let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then_some(now));
+    let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
+    let state =
+        state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run, job.silent_node.is_some()));
+    let row = [
+        job.short_id(),
+        printer.paint(job.state.as_str(), Tone::of_job(job.state)),
+        place,
+        job.attempt.map(|number| number.to_string()).unwrap_or_default(),
+        job.submitted_at.map(|at| span(now.since(at))).unwrap_or_default(),
+        span_between(job.started_at, ran_until),
+        if printer.form == OutputForm::Wide { printable(&job.title).into_owned() } else { shortened(&job.title, 48) },
+    ];
+    Entry { id: job.id, raw, row: row.join("\t"), state }
+}
+
+pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
+    let client = session.client()?;
+    let id = session.name_in_path(&args.job)?;
+    let answer = client.ask(&Request::get(format!("/v1/jobs/{id}"))).await?;
+    let job: Job = answer.read()?;
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide => {
+            let reason = with_task_names(&client, &job, job.reason.as_deref().unwrap_or_default()).await;
+            print_job(session, &Job { reason: Some(reason), ..job }, &answer.body)?;
+        }
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => session.printer.line(&job.id)?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Prints all fields of a job as JSON.
+pub(crate) async fn inspect(session: &Session, args: &JobArgs) -> Outcome {
+    let id = session.name_in_path(&args.job)?;
+    let answer = session.client()?.ask(&Request::get(format!("/v1/jobs/{id}"))).await?;
+    Printer::new(OutputForm::Json).json(&answer.body)?;
+    Ok(exit::SUCCESS)
+}
+
+/// Pauses or resumes a schedule.
+pub(crate) async fn pause(session: &Session, args: &JobArgs, is_paused: bool) -> Outcome {
+    let client = session.client()?;
+    let (id, action) = (session.name_in_path(&args.job)?, if is_paused { "pause" } else { "resume" });
+    let answer = client.ask(&Request::post(format!("/v1/jobs/{id}/{action}"), RetrySafety::Freely)).await?;
+    let job: Job = answer.read()?;
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide => {
+            session.printer.line(&format!("{}  {}", job.id, job.reason.unwrap_or_default()))?;
+        }
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => session.printer.line(&job.id)?,
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// The longest result that `job` prints, in characters.
+const MAX_RESULT_CHARS: usize = 200;
+
+/// The width of the longest field name that `job` prints.
+const NAME_WIDTH: usize = 10;
+
+fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
+    let printer = session.printer;
+    let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
+    let mut state = printer.paint(job.state.as_str(), Tone::of_job(job.state));
+    if job.is_final {
+        state.push_str(", final");
+    }
+    let ended = match (job.exit_code, job.signal) {
+        (Some(code), _) => format!("exit code {code}"),
+        (None, Some(signal)) => format!("signal {signal}"),
+        (None, None) => String::new(),
+    };
+    let replicas = job.replicas.map(|r| format!("{} of {} agree", r.agree, r.of)).unwrap_or_default();
+    // The reason of an array contains these numbers already.
+    let progress = job.progress.as_ref().filter(|_| job.tasks.is_none());
+    let progress = progress.map(|progress| progress.text()).unwrap_or_default();
+    // A job of an array may run several tasks.
+    let tasks = job.number.and(job.spec["array"]["range"].as_str());
+    let checkpoint = job
+        .checkpoint
+        .as_ref()
+        .map(|saved| format!("{} bytes, saved by attempt {} at {}", saved.size, saved.attempt, time(saved.saved_at)));
+    let result = match (&job.result, job.result_bytes) {
+        (Some(Value::String(text)), _) => shortened(text.trim_end(), MAX_RESULT_CHARS),
+        (Some(_), Some(bytes)) => format!("{bytes} bytes; -o json shows them"),
+        (None, Some(bytes)) if bytes > flockwork::model::blob::MAX_RESULT_BYTES => {
+            format!("{bytes} bytes; GET /v1/jobs/{}/result reads them", job.short_id())
+        }
+        (None, Some(bytes)) => format!("{bytes} bytes; no node that has them can be reached now"),
+        (_, None) => String::new(),
+    };
+    // The attempt is shown only if the result is not that of the representative attempt.
+    let representative = job.representative_attempt().map(|attempt| attempt.number);
+    let result_of = job.result_attempt.filter(|number| Some(*number) != representative);
+    let pairs = [
+        ("id", job.shown_id()),
+        ("tasks", tasks.unwrap_or_default().to_owned()),
+        ("job", printable(&job.title()).into_owned()),
+        ("state", state),
+        ("reason", printable(job.reason.as_deref().unwrap_or_default()).into_owned()),
+        ("flow", job.flow.clone().unwrap_or_default()),
+        ("retry of", job.retry_of.clone().unwrap_or_default()),
+        ("next runs", job.next_runs.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+        ("submitted", time(job.submitted_at)),
+        ("started", time(job.started_at)),
+        ("ended", time(job.ended_at)),
+        ("ended with", ended),
+        ("progress", printable(&progress).into_owned()),
+        ("checkpoint", checkpoint.unwrap_or_default()),
+        ("result", printable(&result).into_owned()),
+        ("result of", result_of.map(|number| format!("attempt {number}")).unwrap_or_default()),
+        ("replicas", replicas),
+    ];
+    let mut text = String::new();
+    for (name, value) in pairs.iter().filter(|(_, value)| !value.is_empty()) {
+        text.push_str(&(printer.format_field(name, NAME_WIDTH, value) + "\n"));
+    }
+    if let Some(spec) = raw.get("spec") {
+        text.push_str(&printer.format_field("spec", NAME_WIDTH, &printable(&spaced_json(spec)?)));
+    }
+    printer.line(text.trim_end())?;
+    if job.attempts.is_empty() {
+        return Ok(());
+    }
+    for (attempt, usage) in job.attempts.iter().filter_map(|attempt| Some((attempt, attempt.usage.as_ref()?))) {
+        let used = format!("{} by attempt {}", usage.text(), attempt.number);
+        printer.line(&printer.format_field("used", NAME_WIDTH, &used))?;
+    }
+    let rows = job.attempts.iter().map(|attempt| {
+        let until = attempt.ended_at.or_else(|| attempt.phase.is_live().then(now));
+        let mut overlaps: Vec<(u32, String)> = attempt
+            .overlaps
+            .iter()
+            .map(|with| {
+                let other = job.attempts.iter().find(|other| (other.number, &other.node) == (with.number, &with.node));
+                let place = printable(other.map_or(with.node.as_str(), Attempt::node_label));
+                (with.number, format!("{} on {place}{}", with.number, if with.certain { "" } else { " (possibly)" }))
+            })
+            .collect();
+        overlaps.sort();
+        let overlaps: Vec<String> = overlaps.into_iter().map(|(_, text)| text).collect();
+        vec![
+            attempt.number.to_string(),
+            printable(attempt.node_label()).into_owned(),
+            printer.paint(&json_tables::lower_snake(&format!("{:?}", attempt.phase)), Tone::of_phase(attempt.phase)),
+            span_between(attempt.started_at, until),
+            attempt.exit_text(),
+            overlaps.join(", "),
+            printable(attempt.reason.as_deref().unwrap_or_default()).into_owned(),
+        ]
+    });
+    printer.line("")?;
+    printer.table(
+        &["ATTEMPT", "NODE", "PHASE", "TIME", "EXIT", "OVERLAPS", "REASON"],
+        &["NODE", "REASON"],
+        rows.collect(),
+    )?;
+    Ok(())
+}
+
+/// Returns JSON on one line, with a space after each comma and colon so that the line can be wrapped.
+fn spaced_json(value: &Value) -> serde_json::Result<String> {
+    use serde_json::ser::{Formatter, Serializer};
+    use std::io::{Result, Write};
+
+    struct Spaced;
+
+    impl Formatter for Spaced {
+        fn begin_array_value<W: ?Sized + Write>(&mut self, writer: &mut W, first: bool) -> Result<()> {
+            writer.write_all(if first { b"" } else { b", " })
+        }
+
+        fn begin_object_key<W: ?Sized + Write>(&mut self, writer: &mut W, first: bool) -> Result<()> {
+            writer.write_all(if first { b"" } else { b", " })
+        }
+
+        fn begin_object_value<W: ?Sized + Write>(&mut self, writer: &mut W) -> Result<()> {
+            writer.write_all(b": ")
+        }
+    }
+
+    let mut text = Vec::new();
+    serde::Serialize::serialize(value, &mut Serializer::with_formatter(&mut text, Spaced))?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
+}
+
+pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
+    let client = session.client()?.persistent();
+    let mut ids = Vec::new();
+    for text in &session.with_whole_list(&args.jobs)? {
+        ids.push(session.resolve(&client, text).await?);
+    }
+    if args.flow {
+        ids = flows_of(session, &client, &ids).await?;
+    }
+    let jobs = wait_for(&client, &ids, args.timeout).await?;
+    let unfinished = jobs.iter().filter(|(job, _)| !job.state.is_terminal()).count();
+    for (job, raw) in &jobs {
+        match session.printer.form {
+            OutputForm::Table | OutputForm::Wide => {
+                let state = session.printer.paint(job.state.as_str(), Tone::of_job(job.state));
+                let reason = with_task_names(&client, job, job.reason.as_deref().unwrap_or_default()).await;
+                let reason = printable(&reason);
+                session.printer.message(format!("{}  {state}  {reason}", job.shown_id()).trim_end())?;
+            }
+            OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
+            OutputForm::Id => session.printer.line(&job.id)?,
+        }
+    }
+    if unfinished > 0 {
+        note(&format!("timeout: {unfinished} of {} jobs have not ended", jobs.len()));
+        return Ok(exit::TIMED_OUT);
+    }
+    match jobs.as_slice() {
+        [(job, _)] => Ok(job.exit_code_for_shell()),
+        several => {
+            let judged = several.iter().map(|(job, _)| job.id.as_str()).collect();
+            let is_well = |job: &Job| job.state == JobState::Succeeded || is_skipped_within(job, &judged);
+            Ok(if several.iter().all(|(job, _)| is_well(job)) { exit::SUCCESS } else { exit::FAILED })
+        }
+    }
+}
+
+/// Returns the jobs when all have ended, or their present states after `timeout`.
+async fn wait_for(client: &Client, ids: &[String], timeout: Option<Duration>) -> Result<Vec<(Job, Value)>, Failure> {
+    if let [only] = ids {
+        let job: Job = client.read(&Request::get(format!("/v1/jobs/{only}"))).await?;
+        if !job.next_runs.is_empty() {
+            note(&format!("{} is a schedule, which ends when it is cancelled", job.short_id()));
+        }
+        if job.tasks.is_some() {
+            return Ok(vec![wait_for_array(client, only, timeout).await?]);
+        }
+    }
+    let mut events = match ids.len() {
+        0..=MAX_LONG_POLLS => None,
+        _ => Some(EndedJobs::listen(client).await),
+    };
+    let mut jobs: Vec<Option<(Job, Value)>> = ids.iter().map(|_| None).collect();
+    let waited = wait_for_all(client, ids, timeout, Wanted::All, events.as_mut(), |at, job| jobs[at] = job);
+    match ids {
+        [only] => tokio::select! {
+            never = show_status(client, only, None, None) => match never {},
+            waited = waited => waited?,
+        },
+        _ => waited.await?,
+    }
+    Ok(jobs.into_iter().flatten().collect())
+}
+
+/// Returns the job as soon as it has ended, or its present state after `timeout`.
+pub(crate) async fn wait_once(client: &Client, id: &str, timeout: Option<Duration>) -> Result<(Job, Value), Failure> {
+    let begun = Instant::now();
+    loop {
+        let left = timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
+        let poll = left.unwrap_or(LONG_POLL_TIMEOUT).min(LONG_POLL_TIMEOUT);
+        let request = Request::get(format!("/v1/jobs/{id}/wait"))
+            .query("timeout", poll.as_secs_f64())
+            .answer_within(poll + LONG_POLL_EXTRA_TIMEOUT);
+        let answer = client.ask(&request).await?;
+        let job: Job = answer.read()?;
+        let out_of_time = timeout.is_some_and(|timeout| begun.elapsed() >= timeout);
+        if job.state.is_terminal() || out_of_time {
+            return Ok((job, answer.body));
+        }
+    }
+}
+
+/// Reads all pages of a list of jobs, and calls `take` for each job. `list` is the request for the first page. Returns the
+/// nodes for whose jobs no node answered.
+pub(crate) async fn for_each_job<T: DeserializeOwned>(
+    client: &Client,
+    list: Request,
+    mut take: impl FnMut(T),
+) -> Result<Vec<String>, Failure> {
+    let list = list.query("limit", PAGE_SIZE);
+    let (mut missing, mut request) = (Vec::new(), list.clone());
+    loop {
+        let page: JobsPage<T> = client.read(&request).await?;
+        missing.extend(page.missing);
+        page.jobs.into_iter().for_each(&mut take);
+        match page.next_cursor {
+            Some(next) => request = list.clone().query("cursor", next),
+            None => {
+                missing.sort();
+                missing.dedup();
+                return Ok(missing);
+            }
+        }
+    }
+}
+
+/// Prints a note if a list of jobs is incomplete. `missing` are the nodes for whose jobs no node answered.
+pub(crate) fn note_missing_jobs(missing: &[String]) {
+    if !missing.is_empty() {
+        note(&format!("the list is incomplete: no node answered for the jobs of {}", missing.join(", ")));
+    }
+}
+
+/// Returns the request that cancels a job. It can safely be sent twice.
+pub(crate) fn cancel_request(id: &str, reason: Option<&str>) -> Request {
+    let request = Request::delete(format!("/v1/jobs/{id}"), RetrySafety::Freely);
+    match reason {
+        Some(reason) => request.query("reason", reason),
+        None => request,
+    }
+}
+
+pub(crate) async fn locate(session: &Session, args: &JobArgs) -> Outcome {
+    show_answer(session, &args.job, "where").await
+}
+
+pub(crate) async fn explain(session: &Session, args: &JobArgs) -> Outcome {
+    show_answer(session, &args.job, "explain").await
+}
+
+/// Prints the answer of a node to a question about a job.
+async fn show_answer(session: &Session, job: &str, what: &str) -> Outcome {
+    let client = session.client()?;
+    let id = session.name_in_path(job)?;
+    let mut answer = client.ask(&Request::get(format!("/v1/jobs/{id}/{what}"))).await?;
+    match session.printer.form {
+        OutputForm::Table | OutputForm::Wide => {
+            // This release sends some fields under their old name, too.
+            if let Some(fields) = answer.body.as_object_mut() {
+                for (old, new) in
+                    [("home", "preference_list"), ("acting", "active_replicas"), ("gateway", "coordinator")]
+                {
+                    if fields.contains_key(new) {
+                        fields.remove(old);
+                    }
+                }
+            }
+            if let Ok(job) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await
+                && answer.body.is_object()
+            {
+                answer.body["id"] = job.shown_id().into();
+                if let Some(Value::String(reason)) = answer.body.get_mut("reason") {
+                    *reason = with_task_names(&client, &job, reason).await;
+                }
+            }
+            session.printer.line(&json_tables::format_answer(session.printer, &answer.body))?;
+        }
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => {
+            let id = answer.body.get("id").and_then(Value::as_str).unwrap_or(&id);
+            session.printer.line(id)?;
+        }
+    }
+    Ok(exit::SUCCESS)
+}

@@ -1,0 +1,238 @@
+//! `flockwork traces` sends a trace of each ended job to an OpenTelemetry collector.
+//!
+//! - The command is an ordinary client that follows the events of the cluster. So the nodes need no connection to the
+//!   collector, and the command can itself run as a job.
+//! - A trace has a span from the submit of the job to its end, one for the time in which the job waited, and one for
+//!   each attempt, also on nodes that went down.
+//! - The spans have the JSON form of OTLP over HTTP. Their ids are computed ([`flockwork::model::trace`]), so a collector
+//!   can recognize a span that was sent twice.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use clap::Args;
+use flockwork::model::attempt::Phase;
+use flockwork::model::id::ObjectId;
+use flockwork::model::job::JobState;
+use flockwork::model::time::Timestamp;
+use flockwork::model::trace::Span;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::cli::Session;
+use crate::cli::client::answers::{Attempt, Job, JobsPage};
+use crate::cli::client::{Client, Request};
+use crate::cli::output::error::{Failure, Kind, Outcome};
+use crate::cli::output::render::note;
+use crate::cli::submit::job_options::key_value;
+
+/// The number of the newest jobs that are sent when the command starts, and after a gap in the events.
+const NEWEST_JOBS: u32 = 1_000;
+
+/// The number of jobs in one request to the collector.
+const MAX_JOBS_PER_REQUEST: usize = 100;
+
+/// How long the collector may take to answer.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The delay before a request that failed is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The kind of a span that is neither a request nor an answer.
+const INTERNAL: u32 = 1;
+
+/// The status of a span that failed.
+const ERROR: u32 = 2;
+
+/// `flockwork traces`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct TracesArgs {
+    /// Address of the collector for OTLP over HTTP, such as http://localhost:4318
+    #[arg(value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
+    collector: String,
+    /// Headers for the collector, separated by commas
+    #[arg(long, value_name = "NAME=VALUE,...", env = "OTEL_EXPORTER_OTLP_HEADERS", hide_env_values = true,
+          value_delimiter = ',', value_parser = key_value)]
+    headers: Vec<(String, String)>,
+}
+
+/// The used fields of a `job` event.
+#[derive(Debug, Deserialize)]
+struct Changed {
+    id: String,
+    state: JobState,
+}
+
+pub(crate) async fn traces(session: &Session, args: &TracesArgs) -> Outcome {
+    let client = session.client()?.persistent();
+    let collector = Collector::new(args)?;
+    loop {
+        let mut stream = client.open(&Request::get("/v1/events").accept("text/event-stream")).await?;
+        collector.send_newest(&client).await?;
+        let lost = loop {
+            let line = match stream.next_line().await {
+                Ok(Some(line)) => line,
+                Ok(None) => break "the node stopped".to_owned(),
+                Err(why) => break why,
+            };
+            if line.starts_with(b"event: lagged") {
+                collector.send_newest(&client).await?;
+            }
+            let changed = line.strip_prefix(b"data: ").and_then(|data| serde_json::from_slice::<Changed>(data).ok());
+            if let Some(Changed { id, state }) = changed
+                && state.is_terminal()
+            {
+                match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
+                    Ok(job) => collector.send(vec![job]).await?,
+                    Err(failure) => note(&format!("no trace of {id}: {failure}")),
+                }
+            }
+        };
+        note(&stream.give_up(&lost));
+    }
+}
+
+/// The program that receives the traces.
+struct Collector {
+    http: reqwest::Client,
+    url: String,
+    headers: Vec<(String, String)>,
+}
+
+impl Collector {
+    fn new(args: &TracesArgs) -> Result<Self, Failure> {
+        // The receiver could redirect this program to a node, which would trust its OS user.
+        let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(SEND_TIMEOUT).build();
+        let http = http.map_err(|error| Failure::internal(format!("cannot create an HTTP client: {error}")))?;
+        let base = args.collector.trim_end_matches('/');
+        if !base.starts_with("http://") && !base.starts_with("https://") {
+            return Err(Failure::usage(format!("`{base}` is no address of a collector: it must begin with http://")));
+        }
+        Ok(Self { http, url: format!("{base}/v1/traces"), headers: args.headers.clone() })
+    }
+
+    /// Sends the newest jobs that have ended. Some of them may have been sent before.
+    async fn send_newest(&self, client: &Client) -> Result<(), Failure> {
+        let page: JobsPage<Job> = client.read(&Request::get("/v1/jobs").query("limit", NEWEST_JOBS)).await?;
+        self.send(page.jobs.into_iter().filter(|job| job.state.is_terminal()).collect()).await
+    }
+
+    /// Sends the traces of these jobs. Repeats it until the collector has accepted them.
+    async fn send(&self, jobs: Vec<Job>) -> Result<(), Failure> {
+        let mut jobs = VecDeque::from(jobs);
+        while !jobs.is_empty() {
+            let some = jobs.drain(..jobs.len().min(MAX_JOBS_PER_REQUEST));
+            let spans: Vec<Value> = some.flat_map(|job| spans_of(&job)).collect();
+            let scope = json!({"scope": {"name": "flockwork", "version": env!("CARGO_PKG_VERSION")}, "spans": spans});
+            let resource = json!({"attributes": [attribute("service.name", "flockwork")]});
+            let body = json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]});
+            loop {
+                let request = self.headers.iter().fold(self.http.post(&self.url), |request, (name, value)| {
+                    request.header(name.as_str(), value.as_str())
+                });
+                let why = match request.json(&body).send().await {
+                    Ok(answer) if answer.status().is_success() => break,
+                    Ok(answer) if answer.status().is_client_error() && answer.status() != 429 => {
+                        let message = format!("the collector refuses the traces with status {}", answer.status());
+                        return Err(Failure::new(Kind::Refused, message));
+                    }
+                    Ok(answer) => format!("it answers with status {}", answer.status()),
+                    Err(error) => format!("{:#}", anyhow::Error::from(error)),
+                };
+                note(&format!("the collector cannot be used, and is tried again: {why}"));
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn attribute(name: &str, value: &str) -> Value {
+    json!({"key": name, "value": {"stringValue": value}})
+}
+
+/// Returns the spans of a job that has ended. Empty if the answer of the node lacks the times of the job.
+fn spans_of(job: &Job) -> Vec<Value> {
+    let trace: Option<ObjectId> = job.array.as_ref().unwrap_or(&job.id).parse().ok();
+    let (Some(trace), Some(submitted), Some(ended)) = (trace, job.submitted_at, job.ended_at) else {
+        return Vec::new();
+    };
+    let whole = Span::of_job(trace, job.number);
+    let span = |span: Span, parent: Option<Span>, name: String, from: Timestamp, to: Timestamp| {
+        json!({
+            "traceId": trace.to_string(),
+            "spanId": format!("{:016x}", span.id),
+            "parentSpanId": parent.map(|parent| format!("{:016x}", parent.id)).unwrap_or_default(),
+            "name": name,
+            "kind": INTERNAL,
+            "startTimeUnixNano": nanoseconds(from),
+            "endTimeUnixNano": nanoseconds(to.max(from)),
+        })
+    };
+    // The tasks of an array are parts of its span.
+    let parent = job.number.map(|_| Span::of_job(trace, None));
+    let mut root = span(whole, parent, job.title(), submitted, ended);
+    root["attributes"] = json!([attribute("flockwork.job", &job.id), attribute("flockwork.state", job.state.as_str())]);
+    if job.state != JobState::Succeeded {
+        root["status"] = json!({"code": ERROR, "message": job.reason});
+    }
+    let mut spans = vec![root];
+    if let Some(started) = job.started_at {
+        spans.push(span(
+            Span::of_attempt(trace, job.number, 0, "wait"),
+            Some(whole),
+            "wait".into(),
+            submitted,
+            started,
+        ));
+    }
+    for attempt in &job.attempts {
+        let Attempt { number, phase, started_at: Some(started), .. } = attempt else { continue };
+        let node = attempt.node_label();
+        let place = Span::of_attempt(trace, job.number, *number, node);
+        let name = format!("attempt {number} on {node}");
+        let mut span = span(place, Some(whole), name, *started, attempt.ended_at.unwrap_or(ended));
+        span["attributes"] =
+            json!([attribute("flockwork.node", node), attribute("flockwork.outcome", &outcome(*phase))]);
+        if *phase != Phase::Succeeded {
+            span["status"] = json!({"code": ERROR, "message": attempt.reason});
+        }
+        spans.push(span);
+    }
+    spans
+}
+
+fn outcome(phase: Phase) -> String {
+    crate::cli::output::json_tables::lower_snake(&format!("{phase:?}"))
+}
+
+/// Returns nanoseconds since 1970 as text, because JSON numbers are not exact enough.
+fn nanoseconds(at: Timestamp) -> String {
+    format!("{}000000", at.unix_ms())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trace_of_a_job_has_the_attempt_on_a_dead_node_and_its_successor() {
+        let id = "0123456789abcdef0123456789abcdef";
+        let time = |seconds: u64| format!("2026-12-23T10:00:{seconds:02}.000Z");
+        let job = json!({
+            "id": id, "state": "succeeded", "name": "train", "submitted_at": time(0), "started_at": time(1),
+            "ended_at": time(9),
+            "attempts": [
+                {"number": 1, "node": "aa", "node_name": "a", "phase": "lost", "started_at": time(1), "ended_at": time(4)},
+                {"number": 2, "node": "bb", "node_name": "b", "phase": "succeeded", "started_at": time(5), "ended_at": time(9)},
+            ],
+        });
+        let spans = spans_of(&serde_json::from_value(job).unwrap());
+        let names: Vec<&str> = spans.iter().filter_map(|span| span["name"].as_str()).collect();
+        assert_eq!(names, ["train", "wait", "attempt 1 on a", "attempt 2 on b"]);
+        assert!(spans.iter().all(|span| span["traceId"] == id));
+        assert!(spans[1..].iter().all(|span| span["parentSpanId"] == spans[0]["spanId"]));
+        assert_eq!((&spans[2]["status"]["code"], &spans[3]["status"]), (&json!(ERROR), &Value::Null));
+        assert_eq!(spans[3]["endTimeUnixNano"].as_str().unwrap().len(), 19);
+    }
+}

@@ -1,0 +1,24 @@
+//! `flockwork trigger` begins a run of a schedule now.
+
+use super::JobArgs;
+use crate::cli::Session;
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Request, RetrySafety};
+use crate::cli::output::error::{Outcome, exit};
+use crate::cli::output::render::{OutputForm, note};
+
+/// Prints the new run. `last` then means this run.
+pub(crate) async fn trigger(session: &Session, args: &JobArgs) -> Outcome {
+    let path = format!("/v1/jobs/{}/trigger", session.name_in_path(&args.job)?);
+    // A later request would begin a second run.
+    let answer = session.client()?.ask(&Request::post(path, RetrySafety::OnlyIfUnsent)).await?;
+    let run: Job = answer.read()?;
+    if let Err(error) = session.state.remember_last(&run.id) {
+        note(&format!("cannot save the job's id for `last`: {error}"));
+    }
+    match session.printer.form {
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Table | OutputForm::Wide | OutputForm::Id => session.printer.line(&run.id)?,
+    }
+    Ok(exit::SUCCESS)
+}

@@ -1,0 +1,110 @@
+//! `flockwork up --detach` starts the local cluster in the background, and `flockwork down` stops it.
+//!
+//! - `up --detach` starts `up --in-background` as another process, prints what that process reports, and ends.
+//! - The background process has its own session, so it does not end with the terminal.
+//! - Its messages go to a file in the state directory of the user, because the nodes may run for longer than the
+//!   terminal.
+
+use std::process::Stdio;
+
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+
+use super::signals::Interrupts;
+use super::up::{ReadyCluster, UpArgs};
+use crate::cli::Session;
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{note, write_stderr};
+
+/// Starts the background process, and returns when its cluster is ready.
+pub(crate) async fn start(session: &Session, args: &UpArgs) -> Outcome {
+    let mut interrupts = Interrupts::listen()?;
+    let cannot = |error: std::io::Error| Failure::internal(format!("cannot start the background process: {error}"));
+    let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
+    command.args(["up", "--in-background", "--config", "/dev/null", "--output", "json"]);
+    command.args(["--nodes", &args.nodes.to_string()]);
+    if let Some(dir) = &args.dir {
+        command.arg("--dir").arg(dir);
+    }
+    if let Some(slots) = args.slots {
+        command.args(["--slots", &slots.to_string()]);
+    }
+    if let Some(max) = args.max {
+        command.args(["--max", &max.to_string()]);
+    }
+    if let Some(idle) = args.idle {
+        command.arg("--idle").arg(humantime::format_duration(idle).to_string());
+    }
+    if let Some(gpus) = &args.gpus {
+        command.args(["--gpus", &gpus.to_string()]);
+    }
+    for (name, number) in &args.resources {
+        command.args(["--resource", &format!("{name}={number}")]);
+    }
+    if args.enable_fault_injection {
+        command.arg("--enable-fault-injection");
+    }
+    let (messages, file) = session.state.create_cluster_log().map_err(|error| {
+        Failure::internal(format!("cannot create the file for messages of the background process: {error}"))
+    })?;
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(file);
+    let mut child = command.spawn().map_err(cannot)?;
+    let Some(stdout) = child.stdout.take() else {
+        return Err(Failure::internal("the output of the background process is not connected"));
+    };
+    let mut report = String::new();
+    let mut reader = BufReader::new(stdout);
+    tokio::select! {
+        read = reader.read_line(&mut report) => drop(read.map_err(cannot)?),
+        () = interrupts.next() => {
+            if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+                // The process may have ended by itself.
+                let _ = rustix::process::kill_process(pid, Signal::TERM);
+            }
+            child.wait().await.map_err(cannot)?;
+            return Ok(exit::CANCELLED);
+        }
+    };
+    // After an error, the exit code and the report are still correct.
+    write_stderr(&std::fs::read_to_string(&messages).unwrap_or_default());
+    if report.is_empty() {
+        let status = child.wait().await.map_err(cannot)?;
+        let code = status.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code != exit::SUCCESS);
+        return code.ok_or_else(|| Failure::internal(format!("the background process ended with {status}")));
+    }
+    let ready: ReadyCluster = serde_json::from_str(&report)?;
+    ready.print(session.printer, args, Some(&messages))?;
+    Ok(exit::SUCCESS)
+}
+
+/// Moves this process into a session of its own, so that signals of the terminal do not reach it.
+pub(super) fn leave_terminal() -> Result<(), Failure> {
+    let left = rustix::process::setsid();
+    left.map(drop).map_err(|error| Failure::internal(format!("cannot leave the terminal: {error}")))
+}
+
+/// Stops the local cluster, and returns when its last process has ended.
+pub(crate) async fn down(session: &Session) -> Outcome {
+    let Some((cluster, file)) = session.state.open_local_cluster() else {
+        return Err(Failure::new(Kind::Failed, "you have no local cluster that runs")
+            .with_hint("`flockwork up -d` starts one; a node that was started otherwise stops with SIGTERM"));
+    };
+    let pid = Pid::from_raw(cluster.pid).ok_or_else(|| Failure::internal("the local cluster has no process id"))?;
+    match rustix::process::kill_process(pid, Signal::TERM) {
+        // The cluster may have stopped in the meantime.
+        Ok(()) | Err(Errno::SRCH) => {}
+        Err(error) => return Err(Failure::internal(format!("cannot stop process {pid:?}: {error}"))),
+    }
+    // `up` holds the lock until the last node has ended.
+    let ended = tokio::task::spawn_blocking(move || file.lock_shared()).await;
+    let ended = ended.map_err(std::io::Error::other).and_then(|locked| locked);
+    ended.map_err(|error| Failure::internal(format!("cannot wait for the end of the local cluster: {error}")))?;
+    if cluster.dir.exists() {
+        note(&format!("the local cluster has stopped; its data stays in {}", cluster.dir.display()));
+    } else {
+        note("the local cluster has stopped");
+    }
+    Ok(exit::SUCCESS)
+}

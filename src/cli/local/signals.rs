@@ -1,0 +1,58 @@
+//! Receives the signals that ask a command to stop: SIGINT (Ctrl-C), SIGTERM and SIGHUP (closed terminal).
+//!
+//! The end of standard input can count as a signal, so that a node never outlives the program that started it.
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
+
+use crate::cli::output::error::Failure;
+
+/// Receives stop signals from the moment when this value is created.
+#[derive(Debug)]
+pub(crate) struct Interrupts {
+    interrupt: Signal,
+    terminate: Signal,
+    hangup: Signal,
+    stdin_closed: Option<oneshot::Receiver<()>>,
+}
+
+impl Interrupts {
+    /// Starts to receive signals. Until then, they end the program at once.
+    pub(crate) fn listen() -> Result<Self, Failure> {
+        let listen = |kind| signal(kind).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")));
+        Ok(Self {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+            hangup: listen(SignalKind::hangup())?,
+            stdin_closed: None,
+        })
+    }
+
+    /// Counts the end of standard input as a signal, too.
+    pub(crate) fn watch_stdin(&mut self) {
+        let (closed, receiver) = oneshot::channel();
+        // The read needs its own thread, because it cannot be cancelled.
+        std::thread::spawn(move || {
+            let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
+            // The receiver may have been dropped.
+            let _ = closed.send(());
+        });
+        self.stdin_closed = Some(receiver);
+    }
+
+    /// Returns when the next signal arrives.
+    pub(crate) async fn next(&mut self) {
+        let stdin_closed = async {
+            match &mut self.stdin_closed {
+                Some(closed) => drop(closed.await),
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            _ = self.hangup.recv() => {}
+            () = stdin_closed => self.stdin_closed = None,
+        }
+    }
+}

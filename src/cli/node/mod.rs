@@ -1,0 +1,6 @@
+//! `flockwork node` runs a node in this process.
+
+pub(super) mod options;
+pub(super) mod serve;
+pub(super) mod show_config;
+mod systemd;

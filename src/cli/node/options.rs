@@ -1,0 +1,488 @@
+//! Builds the options of `flockwork node` from flags, the environment and the settings file.
+//!
+//! - All settings are checked before the node opens a file or a port.
+//! - Without `--insecure`, other nodes need an invite, and clients on other machines a token.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+use clap::builder::FalseyValueParser;
+use clap::{ArgMatches, Args};
+use flockwork::io::gpus::GpuList;
+use flockwork::io::telemetry::LogFormat;
+use flockwork::model::config::{Config, DEFAULT_RETENTION, Profile};
+use flockwork::model::gpu::Gpu;
+use flockwork::model::invite::Invite;
+use flockwork::model::member::ClusterSettings;
+use flockwork::model::resources::{Cpus, Memory, Resources};
+use flockwork::model::time::duration;
+use flockwork::node::options::{DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, NodeOptions};
+use std::time::Duration;
+
+use crate::cli::access::invites;
+use crate::cli::output::error::Failure;
+use crate::cli::settings::config::{Setting, Sources, timing};
+use crate::cli::settings::state::user_folder;
+use crate::cli::submit::job_options::{key_value, named_resource};
+
+/// `flockwork node`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct NodeArgs {
+    #[command(flatten)]
+    pub(crate) settings: NodeFlags,
+    /// Format of the log on standard error; FLOCKWORK_LOG sets its level
+    #[arg(long, value_enum, value_name = "FORMAT", env = "FLOCKWORK_LOG_FORMAT", default_value = "text")]
+    pub(crate) log_format: LogFormat,
+    /// Leave the cluster when standard input is closed, for programs that start nodes
+    #[arg(long, hide = true)]
+    pub(crate) until_stdin_closes: bool,
+    /// Let clients simulate faults with POST /debug/faults, for tests
+    #[arg(long, hide = true)]
+    pub(crate) enable_fault_injection: bool,
+}
+
+/// The settings of a node, as flags and environment variables.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Node")]
+pub(crate) struct NodeFlags {
+    /// Name of the node, unique in the cluster [default: derived from its id]
+    #[arg(long, value_name = "NAME", env = "FLOCKWORK_NAME")]
+    name: Option<String>,
+    /// Directory for its identity, job records and job logs [default: ~/.local/share/flockwork/node]
+    #[arg(long, value_name = "DIR", env = "FLOCKWORK_DATA_DIR")]
+    data_dir: Option<PathBuf>,
+    /// Address for other nodes, TCP and UDP; port 0 selects a free port [default: 127.0.0.1:7071]
+    #[arg(long, value_name = "HOST:PORT", env = "FLOCKWORK_LISTEN")]
+    listen: Option<String>,
+    /// Address for clients; port 0 selects a free port [default: 127.0.0.1:7070]
+    #[arg(long, value_name = "HOST:PORT", env = "FLOCKWORK_HTTP")]
+    http: Option<String>,
+    /// Host name that other nodes and clients use, if it differs from --listen and --http
+    #[arg(long, value_name = "HOST", env = "FLOCKWORK_ADVERTISE")]
+    advertise: Option<String>,
+    /// Cluster address of any other node. Without it, the node founds a cluster. May be repeated
+    #[arg(long = "seed", value_name = "HOST:PORT", env = "FLOCKWORK_SEED", value_delimiter = ',')]
+    seeds: Option<Vec<String>>,
+    /// Invite of the cluster to join at the first start, as `flockwork invite` prints it; - reads it from standard
+    /// input
+    #[arg(long, value_name = "INVITE", env = invites::JOIN_VARIABLE, hide_env_values = true)]
+    join: Option<String>,
+    /// How many jobs run here at once [default: one per processor]
+    #[arg(long, value_name = "N", env = "FLOCKWORK_SLOTS")]
+    slots: Option<u32>,
+    /// Processors that jobs can reserve [default: all]
+    #[arg(long, value_name = "N", env = "FLOCKWORK_CPUS")]
+    cpus: Option<Cpus>,
+    /// Memory that jobs can reserve [default: all]
+    #[arg(long, value_name = "SIZE", env = "FLOCKWORK_MEMORY")]
+    memory: Option<Memory>,
+    /// Leave the cluster and end when no job has run here for this time, for machines of a batch system or a cloud
+    /// [default: stay]
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_IDLE_EXIT", value_parser = duration::parse)]
+    idle_exit: Option<Duration>,
+    /// GPUs that jobs can reserve, as indexes or UUIDs such as 0,1, or none [default: those in CUDA_VISIBLE_DEVICES, or
+    /// all that nvidia-smi reports]
+    #[arg(long, value_name = "LIST|none")]
+    gpus: Option<GpuList>,
+    /// Another resource that jobs can reserve, such as license=3. May be repeated
+    #[arg(long = "resource", value_name = "NAME=N", value_parser = named_resource)]
+    resources: Option<Vec<(String, u32)>>,
+    /// Label that jobs can select with --require. May be repeated
+    #[arg(long = "label", value_name = "K=V", value_parser = key_value)]
+    labels: Option<Vec<(String, String)>>,
+    /// Set of timings for the network between the nodes: local, lan or wan [default: lan]
+    #[arg(long, value_name = "PROFILE", env = "FLOCKWORK_PROFILE", value_parser = profile)]
+    profile: Option<Profile>,
+    /// How many nodes store each job; must be equal on all nodes [default: 3]
+    #[arg(long, value_name = "R", env = "FLOCKWORK_REPLICAS")]
+    replicas: Option<u32>,
+    /// Number of partitions, a power of two; must be equal on all nodes [default: 1024]
+    #[arg(long, value_name = "Q", env = "FLOCKWORK_PARTITIONS")]
+    partitions: Option<u32>,
+    /// Name of the cluster; nodes of other clusters cannot join [default: flockwork]
+    #[arg(long, value_name = "NAME", env = "FLOCKWORK_CLUSTER")]
+    cluster: Option<String>,
+    /// Time until a node that is down is forgotten; must be equal on all nodes [default: 1day]
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_FORGET_AFTER", value_parser = duration::parse)]
+    forget_after: Option<Duration>,
+    /// How long ended jobs are kept after all replicas agree on their end [default: 7days]
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_RETENTION", value_parser = duration::parse)]
+    retention: Option<Duration>,
+    /// How much of each output stream of an attempt is kept [default: 64MiB]
+    #[arg(long, value_name = "SIZE", env = "FLOCKWORK_LOG_LIMIT")]
+    log_limit: Option<Memory>,
+    /// Docker socket of this machine, for jobs in containers: unix:///PATH, or off
+    /// [default: DOCKER_HOST, or unix:///var/run/docker.sock]
+    #[arg(long, value_name = "WHERE", env = "FLOCKWORK_DOCKER")]
+    docker: Option<String>,
+    /// Additional host name that clients may use for this node. Allowed without it: localhost, IP addresses, and the
+    /// names in --http, --listen and --advertise. May be repeated
+    #[arg(long = "allow-host", value_name = "NAME", env = "FLOCKWORK_ALLOW_HOSTS", value_delimiter = ',')]
+    allow_hosts: Option<Vec<String>>,
+    /// Answer everyone who can reach the node, and encrypt nothing. All nodes of a cluster need the same setting
+    #[arg(long, env = "FLOCKWORK_INSECURE", value_parser = FalseyValueParser::new())]
+    insecure: bool,
+}
+
+/// The settings of a node with their sources. `None` values are filled in from the machine by [`NodePlan::options`].
+#[derive(Debug, Clone)]
+pub(crate) struct NodePlan {
+    pub(crate) name: Setting<Option<String>>,
+    pub(crate) data_dir: Setting<PathBuf>,
+    pub(crate) listen: Setting<SocketAddr>,
+    pub(crate) http: Setting<SocketAddr>,
+    pub(crate) advertise: Setting<Option<String>>,
+    pub(crate) seeds: Setting<Vec<String>>,
+    /// Not shown by `config show`, because it is secret.
+    join: Option<Invite>,
+    pub(crate) slots: Setting<Option<u32>>,
+    pub(crate) cpus: Setting<Option<Cpus>>,
+    pub(crate) memory: Setting<Option<Memory>>,
+    pub(crate) idle_exit: Setting<Option<Duration>>,
+    pub(crate) gpus: Setting<Option<GpuList>>,
+    pub(crate) resources: Setting<BTreeMap<String, u32>>,
+    pub(crate) labels: Setting<BTreeMap<String, String>>,
+    pub(crate) profile: Setting<Profile>,
+    pub(crate) replicas: Setting<u32>,
+    pub(crate) partitions: Setting<u32>,
+    pub(crate) cluster: Setting<String>,
+    pub(crate) forget_after: Setting<Duration>,
+    pub(crate) retention: Setting<Duration>,
+    pub(crate) log_limit: Setting<Memory>,
+    pub(crate) docker: Setting<String>,
+    pub(crate) allow_hosts: Setting<Vec<String>>,
+    pub(crate) insecure: Setting<bool>,
+    /// The hosts in `listen` and `http` as the user wrote them, before they were resolved.
+    own_hosts: [String; 2],
+    timing: flockwork::model::config::Timing,
+}
+
+impl NodePlan {
+    /// Selects the value of every setting, and checks all that can be checked without opening a file or a port.
+    pub(crate) fn settle(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
+        let flags = flags.clone();
+        let file = sources.file.node.clone();
+        let data_dir = user_folder("XDG_DATA_HOME", ".local/share").map(|folder| folder.join("node"));
+        let loopback = |port: u16| format!("127.0.0.1:{port}");
+        let profile = sources.settle("profile", flags.profile, file.profile, Profile::default());
+        // A flag that is off counts as not given, so the settings file can still turn it on.
+        let insecure = flags.insecure.then_some(true);
+        let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
+        let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
+        // A node that joins another machine must be in reach of it.
+        let member = join.as_ref().and_then(|invite| invite.addresses.first());
+        let own_address = member.and_then(|member| invites::own_address_towards(member));
+        let default_address = |port: u16| {
+            own_address.map_or_else(|| loopback(port), |address| SocketAddr::new(address, port).to_string())
+        };
+        let listen = sources.settle("listen", flags.listen, file.listen, default_address(DEFAULT_CLUSTER_PORT));
+        let http = sources.settle("http", flags.http, file.http, default_address(DEFAULT_HTTP_PORT));
+        let was_typed = matches.value_source("insecure") != Some(clap::parser::ValueSource::DefaultValue);
+        let plan = Self {
+            name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
+            data_dir: sources
+                .settle("data_dir", flags.data_dir, file.data_dir, data_dir.unwrap_or_default())
+                .map(crate::cli::settings::config::with_home),
+            own_hosts: [&listen, &http].map(|setting| host_in(&setting.value).to_owned()),
+            listen: address("listen", listen)?,
+            http: address("http", http)?,
+            advertise: sources.settle("advertise", flags.advertise.map(Some), file.advertise.map(Some), None),
+            seeds: sources.settle("seeds", flags.seeds, file.seeds, Vec::new()),
+            join,
+            slots: sources.settle("slots", flags.slots.map(Some), file.slots.map(Some), None),
+            cpus: sources.settle("cpus", flags.cpus.map(Some), file.cpus.map(Some), None),
+            memory: sources.settle("memory", flags.memory.map(Some), file.memory.map(Some), None),
+            idle_exit: sources.settle("idle_exit", flags.idle_exit.map(Some), file.idle_exit.map(Some), None),
+            gpus: sources.settle("gpus", flags.gpus.map(Some), file.gpus.map(Some), None),
+            resources: sources.settle(
+                "resources",
+                flags.resources.map(|resources| resources.into_iter().collect()),
+                file.resources,
+                BTreeMap::new(),
+            ),
+            labels: sources.settle(
+                "labels",
+                flags.labels.map(|labels| labels.into_iter().collect()),
+                file.labels,
+                BTreeMap::new(),
+            ),
+            timing: timing(profile.value, &file.timing)?,
+            profile,
+            replicas: sources.settle("replicas", flags.replicas, file.replicas, 3),
+            partitions: sources.settle("partitions", flags.partitions, file.partitions, 1_024),
+            cluster: sources.settle("cluster", flags.cluster, file.cluster, "flockwork".to_owned()),
+            retention: sources.settle("retention", flags.retention, file.retention, DEFAULT_RETENTION),
+            forget_after: sources.settle(
+                "forget_after",
+                flags.forget_after,
+                file.forget_after,
+                Duration::from_secs(24 * 3_600),
+            ),
+            log_limit: sources.settle(
+                "log_limit",
+                flags.log_limit,
+                file.log_limit,
+                Memory { bytes: DEFAULT_LOG_LIMIT_BYTES },
+            ),
+            docker: sources.settle("docker", flags.docker, file.docker, default_docker()),
+            allow_hosts: sources.settle("allow_hosts", flags.allow_hosts, file.allow_hosts, Vec::new()),
+            insecure: sources.settle("insecure", insecure.filter(|_| was_typed), file.insecure, false),
+        };
+        plan.check()?;
+        crate::cli::submit::warnings::of_memory("memory", plan.memory.value.unwrap_or_default());
+        crate::cli::submit::warnings::of_memory("log_limit", plan.log_limit.value);
+        crate::cli::submit::warnings::of_duration("retention", plan.retention.value);
+        crate::cli::submit::warnings::of_duration("forget_after", plan.forget_after.value);
+        Ok(plan)
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        if !self.data_dir.value.is_absolute() && self.data_dir.value.as_os_str().is_empty() {
+            return Err(Failure::usage("no data directory: neither HOME nor XDG_DATA_HOME is set")
+                .with_hint("set one with --data-dir"));
+        }
+        if let Some(wrong) = self.allow_hosts.value.iter().find(|name| name.contains([':', '/', '*', ' '])) {
+            return Err(Failure::usage(format!(
+                "--allow-host {wrong}: write a host name alone, for instance build.example"
+            )));
+        }
+        // The capacity is a placeholder. All other options are final, so errors are found before a port is opened.
+        let machine = Resources { cpus: Cpus::whole(1), slots: 1, ..Resources::default() };
+        self.options(machine, None, self.http.value)?.validate().map_err(|invalid| Failure::usage(invalid.to_string()))
+    }
+
+    /// Returns all host names from the settings that clients may use for this node.
+    pub(crate) fn host_names(&self) -> Vec<String> {
+        self.allow_hosts.value.iter().chain(&self.own_hosts).chain(&self.advertise.value).cloned().collect()
+    }
+
+    /// Returns the options to start the node. `machine` is the capacity of the machine, `gpus` are the GPUs that the node
+    /// offers, and `http_addr` is the address on which the HTTP server listens.
+    pub(crate) fn options(
+        &self,
+        machine: Resources,
+        gpus: Option<Vec<Gpu>>,
+        http_addr: SocketAddr,
+    ) -> Result<NodeOptions, Failure> {
+        let capacity = Resources {
+            cpus: self.cpus.value.unwrap_or(machine.cpus),
+            memory: self.memory.value.unwrap_or(machine.memory),
+            slots: self.slots.value.unwrap_or(machine.slots),
+            named: self.resources.value.clone(),
+            ..machine
+        };
+        let advertise = self.advertise.value.clone();
+        Ok(NodeOptions {
+            name: self.name.value.clone(),
+            data_dir: self.data_dir.value.clone(),
+            listen: self.listen.value,
+            http_addr: advertised(http_addr, advertise.as_deref())?,
+            advertise,
+            seeds: self.seeds.value.iter().chain(self.join.iter().flat_map(|join| &join.addresses)).cloned().collect(),
+            invite: self.join.clone(),
+            config: Config {
+                retention: self.retention.value,
+                cluster: ClusterSettings {
+                    name: self.cluster.value.clone(),
+                    partitions: self.partitions.value,
+                    replicas: self.replicas.value,
+                    forget_after: self.forget_after.value,
+                },
+                timing: self.timing.clone(),
+                labels: self.labels.value.clone(),
+                leaves_when_idle: self.idle_exit.value.is_some(),
+                gpus,
+                ..Config::new(self.profile.value, capacity)
+            },
+            insecure: self.insecure.value,
+            log_limit_bytes: self.log_limit.value.bytes,
+            docker: docker_socket(&self.docker)?,
+            faults: flockwork::io::faults::Faults::disarmed(),
+        })
+    }
+
+    /// Returns every setting with its name in the settings file, its value and its source.
+    pub(crate) fn entries(
+        &self,
+    ) -> Vec<(&'static str, Option<serde_json::Value>, crate::cli::settings::config::Source)> {
+        fn entry<T: serde::Serialize>(
+            name: &'static str,
+            setting: &Setting<T>,
+        ) -> (&'static str, Option<serde_json::Value>, crate::cli::settings::config::Source) {
+            let value = serde_json::to_value(&setting.value).ok().filter(|value| !value.is_null());
+            (name, value, setting.source.clone())
+        }
+        let time_text = |time: &Duration| humantime::format_duration(*time).to_string();
+        vec![
+            entry("name", &self.name),
+            entry("data_dir", &self.data_dir),
+            entry("listen", &self.listen),
+            entry("http", &self.http),
+            entry("advertise", &self.advertise),
+            entry("seeds", &self.seeds),
+            entry("slots", &self.slots),
+            entry("cpus", &self.cpus),
+            entry("memory", &self.memory),
+            entry("idle_exit", &self.idle_exit.clone().map(|time| time.as_ref().map(time_text))),
+            entry("gpus", &self.gpus),
+            entry("resources", &self.resources),
+            entry("labels", &self.labels),
+            entry("profile", &self.profile),
+            entry("replicas", &self.replicas),
+            entry("partitions", &self.partitions),
+            entry("cluster", &self.cluster),
+            entry("retention", &self.retention.clone().map(|time| time_text(&time))),
+            entry("forget_after", &self.forget_after.clone().map(|time| time_text(&time))),
+            entry("log_limit", &self.log_limit),
+            entry("docker", &self.docker),
+            entry("allow_hosts", &self.allow_hosts),
+            entry("insecure", &self.insecure),
+        ]
+    }
+}
+
+/// Returns the default socket of the Docker command line.
+fn default_docker() -> String {
+    std::env::var("DOCKER_HOST")
+        .ok()
+        .filter(|host| !host.is_empty())
+        .unwrap_or_else(|| "unix:///var/run/docker.sock".to_owned())
+}
+
+/// Returns the path of the Docker socket, or `None` if the node does not run containers.
+pub(super) fn docker_socket(setting: &Setting<String>) -> Result<Option<PathBuf>, Failure> {
+    let text = setting.value.as_str();
+    match text.strip_prefix("unix://") {
+        _ if text == "off" => Ok(None),
+        Some(path) if path.starts_with('/') && !path.contains(char::is_control) => Ok(Some(path.into())),
+        // DOCKER_HOST names a daemon on another machine, which cannot run the pods of this node.
+        _ if setting.source == crate::cli::settings::config::Source::Default => Ok(None),
+        _ => Err(Failure::usage(format!("--docker {text}: write unix:///PATH, or off"))
+            .with_hint("Docker must run on this machine: containers share its network and directories")),
+    }
+}
+
+/// Returns the address for others: the bound one, with the host of `--advertise` if it is set.
+fn advertised(bound: SocketAddr, host: Option<&str>) -> Result<SocketAddr, Failure> {
+    match host {
+        None => Ok(bound),
+        Some(host) => resolve("advertise", host.trim_matches(['[', ']']), bound.port()),
+    }
+}
+
+/// Returns the host of `HOST:PORT`.
+fn host_in(text: &str) -> &str {
+    text.rsplit_once(':').map_or(text, |(host, _)| host)
+}
+
+fn address(name: &str, setting: Setting<String>) -> Result<Setting<SocketAddr>, Failure> {
+    let text = setting.value.clone();
+    let wrong = || Failure::usage(format!("--{name} {text}: write HOST:PORT, for instance 127.0.0.1:7071"));
+    let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
+    let port: u16 = port.parse().map_err(|_| wrong())?;
+    let addr = resolve(name, host.trim_matches(['[', ']']), port)?;
+    Ok(setting.map(|_| addr))
+}
+
+fn resolve(name: &str, host: &str, port: u16) -> Result<SocketAddr, Failure> {
+    let wrong = |why: String| Failure::usage(format!("--{name} {host}: {why}"));
+    let mut found = (host, port).to_socket_addrs().map_err(|error| wrong(error.to_string()))?;
+    found.next().ok_or_else(|| wrong("the name has no address".to_owned()))
+}
+
+fn profile(text: &str) -> Result<Profile, String> {
+    match text {
+        "local" => Ok(Profile::Local),
+        "lan" => Ok(Profile::Lan),
+        "wan" => Ok(Profile::Wan),
+        _ => Err("it must be local, lan or wan".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, FromArgMatches};
+
+    use super::*;
+    use crate::cli::output::error::Kind;
+
+    fn plan(arguments: &[&str]) -> Result<NodePlan, Failure> {
+        let all = ["flockwork", "node", "--config", "/dev/null", "--data-dir", "/tmp/x"].iter().chain(arguments);
+        let matches = crate::cli::Cli::command().try_get_matches_from(all).unwrap();
+        let matches = matches.subcommand_matches("node").unwrap();
+        let flags = NodeFlags::from_arg_matches(matches).unwrap();
+        let sources = Sources::read(matches, Some("/dev/null".as_ref())).unwrap();
+        NodePlan::settle(&flags, matches, &sources)
+    }
+
+    #[test]
+    fn addresses_are_on_loopback_unless_others_are_given() {
+        let default = plan(&[]).unwrap();
+        assert!(default.listen.value.ip().is_loopback() && default.http.value.ip().is_loopback());
+        assert!(plan(&["--listen", "10.0.0.1:7071", "--http", "10.0.0.1:7070"]).is_ok());
+        let open = plan(&["--listen", "0.0.0.0:7071", "--advertise", "10.0.0.1"]).unwrap();
+        let options = open.options(Resources { slots: 4, ..Resources::default() }, None, open.http.value).unwrap();
+        assert_eq!(options.http_addr, "10.0.0.1:7070".parse().unwrap());
+        assert!(plan(&["--listen", "0.0.0.0:7071"]).unwrap_err().message.contains("advertise"));
+    }
+
+    #[test]
+    fn invite_names_the_members_to_call_and_the_address_to_listen_on() {
+        let invite = flockwork::io::keys::found_cluster(vec!["127.0.0.1:9".to_owned()]);
+        let joining = plan(&["--join", &invite.to_string(), "--seed", "127.0.0.1:8"]).unwrap();
+        assert_eq!(joining.listen.value, "127.0.0.1:7071".parse().unwrap());
+        let options =
+            joining.options(Resources { slots: 4, ..Resources::default() }, None, joining.http.value).unwrap();
+        assert_eq!(
+            (options.seeds, options.invite),
+            (vec!["127.0.0.1:8".to_owned(), "127.0.0.1:9".to_owned()], Some(invite))
+        );
+        let damaged = plan(&["--join", "fwi_abc@127.0.0.1:9"]).unwrap_err();
+        assert!(damaged.kind == Kind::Usage && damaged.message.contains("damaged"), "{}", damaged.message);
+    }
+
+    #[test]
+    fn host_names_come_from_all_address_options() {
+        // `localhost` is an example of a name that this machine can resolve.
+        let plan =
+            plan(&["--listen", "localhost:7071", "--advertise", "localhost", "--allow-host", "build,ci"]).unwrap();
+        assert_eq!(plan.host_names(), ["build", "ci", "localhost", "127.0.0.1", "localhost"]);
+    }
+
+    #[test]
+    fn missing_resources_are_taken_from_the_machine() {
+        let machine =
+            Resources { cpus: Cpus::whole(96), memory: Memory { bytes: 1 << 30 }, slots: 96, ..Resources::default() };
+        let options = |arguments: &[&str]| {
+            plan(arguments).unwrap().options(machine.clone(), None, "127.0.0.1:1".parse().unwrap()).unwrap()
+        };
+        let config = options(&["--slots", "3", "--label", "disk=ssd", "--resource", "license=3"]).config;
+        assert_eq!(
+            (config.capacity.slots, config.capacity.memory.bytes, config.weight),
+            (3, 1 << 30, flockwork::model::config::MAX_WEIGHT)
+        );
+        assert_eq!((config.labels["disk"].as_str(), config.capacity.named["license"]), ("ssd", 3));
+        let half = options(&["--cpus", "0.5"]).config;
+        assert_eq!(half.weight, 1);
+    }
+
+    #[test]
+    fn invalid_settings_are_usage_errors_with_their_name() {
+        for (arguments, named) in [
+            (&["--partitions", "1000"][..], "partitions"),
+            (&["--replicas", "0"], "replicas"),
+            (&["--slots", "0"], "slots"),
+            (&["--resource", "License=1"], "License"),
+            (&["--name", ""], "name"),
+            (&["--listen", "7071"], "--listen"),
+            (&["--allow-host", "build:7070"], "--allow-host"),
+            (&["--docker", "tcp://10.0.0.1:2375"], "--docker"),
+            (&["--listen", "127.0.0.1:99999"], "--listen"),
+        ] {
+            let failure = plan(arguments).unwrap_err();
+            assert_eq!(failure.kind, Kind::Usage);
+            assert!(failure.message.contains(named), "{arguments:?}: {}", failure.message);
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Prints the results and errors of all commands.
+
+pub(super) mod error;
+pub(super) mod json_array;
+pub(super) mod json_tables;
+pub(super) mod list;
+pub(super) mod render;

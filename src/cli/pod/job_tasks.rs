@@ -1,0 +1,251 @@
+//! `flockwork pod run-tasks` runs the tasks of a job that has several, one after the other.
+//!
+//! The node starts this program instead of the job's command, with the spec of the job as standard input. The tasks share
+//! the job's directory, output and limits.
+//!
+//! The program regularly saves a checkpoint with the tasks that have ended. After a loss of the node, the next attempt runs
+//! only the others. After a failure, a retry runs only those that have failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use flockwork::model::array::{numbers_of, range_text, task_spec};
+use flockwork::model::spec::Spec;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use signal_hook::consts::SIGTERM;
+use tokio_util::sync::CancellationToken;
+
+use super::PodApi;
+use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::output::render::note;
+
+/// How often the progress and the checkpoint are sent, if tasks have ended. Jobs that are shorter send none.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The checkpoints take at most this part of the run time.
+const MAX_SHARE_OF_REPORTS: u32 = 20;
+
+/// The exit code of a program that was not found, as in shells.
+const NOT_FOUND: u8 = 127;
+/// The exit code of a program that cannot be executed.
+const NOT_EXECUTABLE: u8 = 126;
+/// After the end by a signal, the exit code is this number plus that of the signal, as in shells.
+const SIGNAL_CODE: i32 = 128;
+
+/// The variables for checkpoints and results. A job has only one of each, and its tasks would replace them.
+const VARIABLES_OF_THE_JOB: [&str; 4] =
+    ["FLOCKWORK_POD_URL", "FLOCKWORK_POD_TOKEN", "FLOCKWORK_CHECKPOINT_FILE", "FLOCKWORK_RESULT_FILE"];
+
+/// The content of a checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Checkpoint {
+    /// The numbers of the tasks that have succeeded, as a range.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    succeeded: Option<String>,
+    /// The exit codes of the tasks that have failed, by number.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    failed: BTreeMap<u32, u8>,
+}
+
+/// The tasks that have ended.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct EndedTasks {
+    succeeded: BTreeSet<u32>,
+    /// The exit codes, by number.
+    failed: BTreeMap<u32, u8>,
+}
+
+impl EndedTasks {
+    /// Reads the checkpoint of an earlier attempt. Without one, no task has ended.
+    fn read() -> Result<Self, Failure> {
+        let Some(file) = std::env::var_os("FLOCKWORK_CHECKPOINT_FILE") else { return Ok(Self::default()) };
+        let wrong = |why: String| Failure::internal(format!("cannot read the checkpoint of the tasks: {why}"));
+        let text = match std::fs::read(file) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            Err(error) => return Err(wrong(error.to_string())),
+        };
+        let Checkpoint { succeeded, failed } =
+            serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
+        let succeeded = succeeded.as_deref().map(numbers_of).transpose().map_err(|invalid| wrong(invalid.message))?;
+        Ok(Self { succeeded: succeeded.unwrap_or_default().into_iter().collect(), failed })
+    }
+
+    fn has(&self, number: u32) -> bool {
+        self.succeeded.contains(&number) || self.failed.contains_key(&number)
+    }
+
+    fn count(&self) -> usize {
+        self.succeeded.len() + self.failed.len()
+    }
+
+    fn add(&mut self, number: u32, code: u8) {
+        if code == exit::SUCCESS {
+            self.succeeded.insert(number);
+        } else {
+            self.failed.insert(number, code);
+        }
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        let succeeded: Vec<u32> = self.succeeded.iter().copied().collect();
+        Checkpoint {
+            succeeded: Some(range_text(&succeeded)).filter(|range| !range.is_empty()),
+            failed: self.failed.clone(),
+        }
+    }
+}
+
+/// Sends reports to the node while the tasks run.
+#[derive(Debug)]
+struct Reporter {
+    api: PodApi,
+    total: usize,
+    ended: Mutex<EndedTasks>,
+    /// Cancelled when no further task will run.
+    finished: CancellationToken,
+}
+
+impl Reporter {
+    fn ended(&self) -> MutexGuard<'_, EndedTasks> {
+        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends reports until the tasks have ended. Returns how many ended tasks are in the last checkpoint.
+    async fn run(&self) -> usize {
+        let (mut pause, mut sent) = (REPORT_INTERVAL, self.ended().count());
+        while self.finished.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+            let began = Instant::now();
+            if self.ended().count() > sent {
+                sent = self.send().await;
+            }
+            pause = REPORT_INTERVAL.max(began.elapsed() * MAX_SHARE_OF_REPORTS);
+        }
+        sent
+    }
+
+    /// Sends the progress and the checkpoint. Returns the number of ended tasks in them.
+    async fn send(&self) -> usize {
+        let ended = self.ended().clone();
+        let (count, failed) = (ended.count(), ended.failed.len());
+        let mut message = format!("{count} of {} tasks have ended", self.total);
+        if failed > 0 {
+            message.push_str(&format!(", {failed} failed"));
+        }
+        let progress = json!({"fraction": count as f64 / self.total as f64, "message": message});
+        // A later report replaces one that was lost.
+        let _ = self.api.send("progress", progress.to_string().into_bytes()).await;
+        let _ = self.save(&ended.checkpoint()).await;
+        count
+    }
+
+    async fn save(&self, checkpoint: &Checkpoint) -> Result<(), Failure> {
+        self.api.send("checkpoint", serde_json::to_vec(checkpoint)?).await.map(drop)
+    }
+}
+
+/// Runs the tasks of this job. Returns the exit code of the first task that has failed.
+pub(crate) fn run(api: PodApi) -> Outcome {
+    let mut spec: Spec = serde_json::from_reader(io::stdin().lock())
+        .map_err(|error| Failure::usage(format!("standard input is not the spec of a job: {error}")))?;
+    let array = spec.array.take().unwrap_or_default();
+    let tasks = array.tasks().map_err(|invalid| Failure::usage(invalid.message))?;
+    let cannot = |error| Failure::internal(format!("cannot run the tasks: {error}"));
+    // The node sends this signal to the running task, too. The handler has run before the end of the task is known here.
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(SIGTERM, Arc::clone(&is_stopped)).map_err(cannot)?;
+    let is_stopped = || is_stopped.load(Ordering::Relaxed);
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().map_err(cannot)?;
+    let ended = Mutex::new(EndedTasks::read()?);
+    let reporter = Arc::new(Reporter { api, total: tasks.len(), ended, finished: CancellationToken::new() });
+    let reporting = Arc::clone(&reporter);
+    let reporting = runtime.spawn(async move { reporting.run().await });
+    for (number, input) in tasks {
+        if is_stopped() {
+            break;
+        }
+        if reporter.ended().has(number) {
+            continue;
+        }
+        let code = match run_task(&spec, number, &input) {
+            // The next attempt repeats this task.
+            Ok(status) if !status.success() && is_stopped() => break,
+            Ok(status) => {
+                if !status.success() {
+                    note(&format!("task {number} failed: {status}"));
+                }
+                code_of(status)
+            }
+            Err(error) => {
+                let program = spec.command.first().map_or("", String::as_str);
+                note(&format!("task {number}: `{program}` cannot be started: {error}"));
+                if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE }
+            }
+        };
+        reporter.ended().add(number, code);
+    }
+    reporter.finished.cancel();
+    let mut ended = reporter.ended().clone();
+    let failed = ended.failed.values().next().copied();
+    if is_stopped() || failed.is_some() && spec.retries > 0 {
+        if !is_stopped() {
+            // A retry repeats these tasks.
+            ended.failed.clear();
+        }
+        let saving = async {
+            // The node accepts only one checkpoint at a time.
+            let saved = reporting.await.unwrap_or_default();
+            if saved < ended.count() || !is_stopped() { reporter.save(&ended.checkpoint()).await } else { Ok(()) }
+        };
+        if let Err(failure) = runtime.block_on(saving) {
+            note(&format!("the next attempt may repeat tasks that have ended: {}", failure.message));
+        }
+    }
+    runtime.shutdown_background();
+    Ok(if is_stopped() { (SIGNAL_CODE + SIGTERM) as u8 } else { failed.unwrap_or(exit::SUCCESS) })
+}
+
+/// Runs one task until its end.
+///
+/// # Errors
+/// The program cannot be started.
+fn run_task(template: &Spec, number: u32, input: &str) -> io::Result<ExitStatus> {
+    let task = task_spec(template, number, input);
+    // The spec was checked, so there is a command.
+    let (program, arguments) = task.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null());
+    // This program has inherited the variables without placeholders. The node may have replaced some of them.
+    command.envs(task.env.iter().filter(|(name, value)| template.env.get(*name) != Some(*value)));
+    for name in VARIABLES_OF_THE_JOB {
+        command.env_remove(name);
+    }
+    command.status()
+}
+
+/// The exit code of a task as shells write it.
+fn code_of(status: ExitStatus) -> u8 {
+    let code = status.code().or_else(|| Some(SIGNAL_CODE + status.signal()?)).unwrap_or(SIGNAL_CODE);
+    u8::try_from(code).unwrap_or(u8::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_has_the_ended_tasks() {
+        let mut ended = EndedTasks::default();
+        [(1, 0), (2, 0), (3, 7), (4, 0)].into_iter().for_each(|(number, code)| ended.add(number, code));
+        let text = serde_json::to_string(&ended.checkpoint()).unwrap();
+        assert_eq!(text, r#"{"succeeded":"1-2,4","failed":{"3":7}}"#);
+        assert_eq!(serde_json::from_str::<Checkpoint>(&text).unwrap(), ended.checkpoint());
+        assert_eq!(serde_json::from_str::<Checkpoint>("{}").unwrap(), EndedTasks::default().checkpoint());
+    }
+}

@@ -1,0 +1,260 @@
+//! Reads settings for all commands: from a flag, else an environment variable, else the settings file, else the
+//! default.
+//!
+//! The file is TOML, `~/.config/flockwork/config.toml` unless `--config` or FLOCKWORK_CONFIG names another:
+//!
+//! ```toml
+//! addr = ["10.0.0.5:7070", "10.0.0.6:7070"]   # nodes that commands talk to
+//! output = "table"
+//!
+//! [node]                                      # settings of `flockwork node`
+//! data_dir = "/var/lib/flockwork"
+//! seeds = ["10.0.0.6:7071"]
+//! labels = { disk = "ssd" }
+//!
+//! [node.timing]                               # rarely needed: the profile sets all of them
+//! probe_interval = "1s"
+//! ```
+//!
+//! - An unknown setting is an error, because it is most likely misspelt.
+//! - Every value has its source, which `flockwork config show` prints.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use flockwork::io::gpus::GpuList;
+use flockwork::model::config::{Profile, Timing};
+use flockwork::model::resources::{Cpus, Memory};
+use flockwork::model::time::duration;
+use flockwork::node::options::DEFAULT_HTTP_PORT;
+use serde::{Deserialize, Serialize};
+
+use super::state::{StateFolder, user_folder};
+use super::text::{self, one_line};
+use crate::cli::access::login::Login;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::{OutputForm, note};
+
+/// The settings file.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct SettingsFile {
+    pub(crate) addr: Option<OneOrMany>,
+    pub(crate) output: Option<OutputForm>,
+    pub(crate) node: NodeSettings,
+}
+
+/// The `[node]` table of the settings file: settings of `flockwork node`.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct NodeSettings {
+    pub(crate) name: Option<String>,
+    pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) listen: Option<String>,
+    pub(crate) http: Option<String>,
+    pub(crate) advertise: Option<String>,
+    pub(crate) seeds: Option<Vec<String>>,
+    pub(crate) slots: Option<u32>,
+    pub(crate) cpus: Option<Cpus>,
+    pub(crate) memory: Option<Memory>,
+    #[serde(with = "duration::option")]
+    pub(crate) idle_exit: Option<Duration>,
+    pub(crate) gpus: Option<GpuList>,
+    pub(crate) resources: Option<BTreeMap<String, u32>>,
+    pub(crate) labels: Option<BTreeMap<String, String>>,
+    pub(crate) profile: Option<Profile>,
+    pub(crate) replicas: Option<u32>,
+    pub(crate) partitions: Option<u32>,
+    pub(crate) cluster: Option<String>,
+    #[serde(with = "duration::option")]
+    pub(crate) forget_after: Option<Duration>,
+    #[serde(with = "duration::option")]
+    pub(crate) retention: Option<Duration>,
+    pub(crate) log_limit: Option<Memory>,
+    pub(crate) docker: Option<String>,
+    pub(crate) allow_hosts: Option<Vec<String>>,
+    pub(crate) insecure: Option<bool>,
+    /// Timings that replace those of the profile.
+    pub(crate) timing: toml::Table,
+}
+
+/// `addr = "a,b"` or `addr = ["a", "b"]`.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(untagged, expecting = "an address, or a list of addresses")]
+pub(crate) enum OneOrMany {
+    One(String),
+    Many(Vec<String>),
+}
+
+impl OneOrMany {
+    fn into_list(self) -> Vec<String> {
+        match self {
+            Self::One(text) => text.split(',').map(|part| part.trim().to_owned()).collect(),
+            Self::Many(list) => list,
+        }
+    }
+}
+
+/// The source of a value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Source {
+    Flag,
+    Environment,
+    File,
+    Default,
+    /// The cluster that `flockwork up` runs now.
+    LocalCluster,
+    /// The token, which contains addresses.
+    Login,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Flag => "flag",
+            Self::Environment => "environment",
+            Self::File => "file",
+            Self::Default => "default",
+            Self::LocalCluster => "running local cluster",
+            Self::Login => "login",
+        })
+    }
+}
+
+/// A value and its source.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Setting<T> {
+    pub(crate) value: T,
+    pub(crate) source: Source,
+}
+
+impl<T> Setting<T> {
+    /// Changes the value, and keeps the source.
+    pub(crate) fn map<U>(self, change: impl FnOnce(T) -> U) -> Setting<U> {
+        Setting { value: change(self.value), source: self.source }
+    }
+}
+
+/// The command line and the settings file, from which settings are read.
+#[derive(Debug)]
+pub(crate) struct Sources<'a> {
+    /// The arguments of the current command.
+    matches: &'a ArgMatches,
+    /// Content of the settings file. Empty if there is no file.
+    pub(crate) file: SettingsFile,
+    /// Path of the settings file.
+    pub(crate) path: Option<PathBuf>,
+}
+
+impl<'a> Sources<'a> {
+    /// Reads the settings file `named`, or else the user's settings file if it exists.
+    pub(crate) fn read(matches: &'a ArgMatches, named: Option<&Path>) -> Result<Self, Failure> {
+        let path = match named {
+            Some(named) => Some(named.to_owned()),
+            None => user_folder("XDG_CONFIG_HOME", ".config").map(|f| f.join("config.toml")).filter(|p| p.exists()),
+        };
+        let file = path.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        Ok(Self { matches, file, path })
+    }
+
+    /// Selects the value of one setting. `id` is the name of its argument in `clap`, and `given` the value from the
+    /// command line or the environment.
+    pub(crate) fn settle<T>(&self, id: &str, given: Option<T>, file: Option<T>, default: T) -> Setting<T> {
+        match (given, file) {
+            (Some(value), _) => {
+                let from_environment = self.matches.value_source(id) == Some(ValueSource::EnvVariable);
+                Setting { value, source: if from_environment { Source::Environment } else { Source::Flag } }
+            }
+            (None, Some(value)) => Setting { value, source: Source::File },
+            (None, None) => Setting { value: default, source: Source::Default },
+        }
+    }
+
+    /// Returns the addresses of the nodes to talk to. The default is those of the token. Without a token, it is this
+    /// machine's default port, followed by the nodes of the local cluster that this user runs now. The first node that
+    /// answers is used.
+    pub(crate) fn addresses(
+        &self,
+        given: Option<Vec<String>>,
+        login: Option<&Login>,
+        state: &StateFolder,
+    ) -> Setting<Vec<String>> {
+        let default = vec![format!("127.0.0.1:{DEFAULT_HTTP_PORT}")];
+        let mut addresses = self.settle("addr", given, self.file.addr.clone().map(OneOrMany::into_list), default);
+        let known = login.map(|login| &login.token.addresses).filter(|known| !known.is_empty());
+        if let Some(known) = known.filter(|_| addresses.source == Source::Default) {
+            return Setting { value: known.clone(), source: Source::Login };
+        }
+        if addresses.source == Source::Default
+            && let Some(local) = state.local_cluster()
+        {
+            addresses.value.extend(local.addresses);
+            addresses.source = Source::LocalCluster;
+        }
+        addresses
+    }
+}
+
+fn read_file(path: &Path) -> Result<SettingsFile, Failure> {
+    let wrong = |why: String| Failure::usage(format!("cannot use the settings file {}: {why}", path.display()));
+    let file = std::fs::File::open(path).map_err(|error| wrong(error.to_string()))?;
+    let text = text::read_from(&path.to_string_lossy(), file, text::SMALL)?.text()?;
+    toml::from_str(&text).map_err(|error| wrong(one_line(&error.to_string())))
+}
+
+/// Replaces `~` at the beginning of a path by the home directory. No shell does this in a file, or after `=`.
+///
+/// Version 0.2.0 created a directory with the name `~`. If the path exists in this sense, it stays.
+pub(crate) fn with_home(path: PathBuf) -> PathBuf {
+    let (Ok(rest), Some(home)) = (path.strip_prefix("~"), std::env::home_dir()) else { return path };
+    if path.exists() {
+        note(&format!("warning: {} is used below the current directory, because it exists there", path.display()));
+        return path;
+    }
+    home.join(rest)
+}
+
+/// Returns the timings of `profile`, changed by those of the settings file.
+pub(crate) fn timing(profile: Profile, changes: &toml::Table) -> Result<Timing, Failure> {
+    let wrong = |error: &dyn fmt::Display| Failure::usage(format!("[node.timing]: {}", one_line(&error.to_string())));
+    let mut table = toml::Table::try_from(Timing::of(profile)).map_err(|error| wrong(&error))?;
+    table.extend(changes.clone());
+    table.try_into().map_err(|error| wrong(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_setting_is_an_error_with_its_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("config.toml");
+        std::fs::write(&path, "[node]\nslotz = 3\n").unwrap();
+        let failure = read_file(&path).unwrap_err();
+        assert!(failure.message.contains("slotz") && failure.message.contains("line 2"), "{}", failure.message);
+        assert!(!failure.message.contains('\n'));
+        assert!(read_file(&folder.path().join("absent")).is_err(), "a named file must exist");
+    }
+
+    #[test]
+    fn single_timing_keeps_the_rest_of_the_profile() {
+        let changes = "probe_interval = \"3s\"".parse::<toml::Table>().unwrap();
+        let timing = timing(Profile::Local, &changes).unwrap();
+        assert_eq!(timing, Timing { probe_interval: Duration::from_secs(3), ..Timing::of(Profile::Local) });
+        let misspelt = "prob_interval = \"3s\"".parse::<toml::Table>().unwrap();
+        assert!(super::timing(Profile::Local, &misspelt).unwrap_err().message.contains("prob_interval"));
+    }
+
+    #[test]
+    fn addresses_can_be_a_list_or_a_string() {
+        let read = |text: &str| toml::from_str::<SettingsFile>(text).unwrap().addr.unwrap().into_list();
+        assert_eq!(read("addr = \"a:1, b:2\""), ["a:1", "b:2"]);
+        assert_eq!(read("addr = [\"a:1\", \"b:2\"]"), ["a:1", "b:2"]);
+    }
+}

@@ -1,0 +1,226 @@
+//! Stores small files for the user between commands.
+//!
+//! - They contain the newest job (`last`), the running local cluster, the invite that all nodes of the user on this
+//!   machine share, and the token of `flockwork login`.
+//! - The files are in `$XDG_STATE_HOME/flockwork`, by default `~/.local/state/flockwork`.
+//! - Most commands work without them. Without a home directory, or with a full disk, `last`, the automatic address of a
+//!   local cluster, `up -d` and `down` are missing.
+//! - Each file is written under a temporary name and then renamed, so readers never see an incomplete file.
+//! - `flockwork up` locks the file of its cluster while it runs. Without that lock, the file is out of date. A process
+//!   id alone could belong to another program by now.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use flockwork::io::keys::found_cluster;
+use flockwork::io::private::{self, Access};
+use flockwork::model::id::ObjectId;
+use flockwork::model::invite::{Invite, Token};
+use serde::{Deserialize, Serialize};
+
+use crate::cli::output::error::{Failure, Kind};
+
+const LAST_JOB: &str = "last";
+const LAST_LIST: &str = "last-list.json";
+const LOCAL_CLUSTER: &str = "local-cluster.json";
+const CLUSTER_LOG: &str = "local-cluster.log";
+const INVITE: &str = "invite";
+const LOGIN: &str = "login";
+
+/// The running local cluster, as `flockwork up` stores it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LocalCluster {
+    /// Process id of `flockwork up`.
+    pub(crate) pid: i32,
+    /// HTTP addresses of the nodes.
+    pub(crate) addresses: Vec<String>,
+    /// Directory with the data of the nodes.
+    pub(crate) dir: PathBuf,
+}
+
+/// One of the arrays that together hold a long list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListPart {
+    pub(crate) id: ObjectId,
+    /// The number of its first task.
+    pub(crate) first_task: u32,
+}
+
+/// The state directory of the user. `None` if neither XDG_STATE_HOME nor HOME is set.
+#[derive(Debug, Clone)]
+pub(crate) struct StateFolder(Option<PathBuf>);
+
+impl StateFolder {
+    /// Returns the state directory that the environment defines.
+    pub(crate) fn of_user() -> Self {
+        Self(user_folder("XDG_STATE_HOME", ".local/state"))
+    }
+
+    /// Stores the id of the newest submitted job. After an error, only `last` does not work.
+    pub(crate) fn remember_last(&self, job: &str) -> io::Result<()> {
+        self.write(LAST_JOB, job.as_bytes())
+    }
+
+    /// Returns the newest submitted job.
+    pub(crate) fn last(&self) -> Result<ObjectId, Failure> {
+        let text = self.path(LAST_JOB).and_then(|path| std::fs::read_to_string(path).ok());
+        text.and_then(|text| text.trim().parse().ok()).ok_or_else(|| {
+            Failure::new(Kind::NotFound, "`last` is unknown: no job was submitted from here yet")
+                .with_hint("`flockwork ps` lists all jobs")
+        })
+    }
+
+    /// Stores the arrays of a long list. They count while the last of them is the newest job.
+    pub(crate) fn remember_list(&self, parts: &[ListPart]) -> io::Result<()> {
+        self.write(LAST_LIST, &serde_json::to_vec(parts)?)
+    }
+
+    /// Returns the arrays of the newest submit if it was a long list, and else only the newest job.
+    pub(crate) fn last_parts(&self) -> Result<Vec<ListPart>, Failure> {
+        let id = self.last()?;
+        let stored = self.path(LAST_LIST).and_then(|path| std::fs::read(path).ok());
+        let parts = stored.and_then(|json| serde_json::from_slice::<Vec<ListPart>>(&json).ok());
+        let parts = parts.filter(|parts| parts.last().is_some_and(|part| part.id == id));
+        Ok(parts.unwrap_or_else(|| vec![ListPart { id, first_task: 0 }]))
+    }
+
+    /// Returns the invite with which nodes of this user found clusters on this machine. Creates it if there is none. So
+    /// these nodes admit each other, and those of other users do not. `None` without a state directory.
+    pub(crate) fn local_invite(&self) -> io::Result<Option<Invite>> {
+        let Some(folder) = &self.0 else { return Ok(None) };
+        let path = folder.join(INVITE);
+        if !path.exists() {
+            let temporary = self.write_temporary(INVITE, found_cluster(Vec::new()).to_string().as_bytes())?;
+            // If another node has created the file in the meantime, its invite counts.
+            let linked = std::fs::hard_link(&temporary, &path);
+            std::fs::remove_file(&temporary)?;
+            if let Err(error) = linked
+                && error.kind() != io::ErrorKind::AlreadyExists
+            {
+                return Err(error);
+            }
+        }
+        let invite = std::fs::read_to_string(&path)?.parse();
+        invite.map(Some).map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+    }
+
+    /// Returns the token that `flockwork login` has stored, with the addresses of nodes. A damaged file counts as none.
+    pub(crate) fn login(&self) -> Option<Token> {
+        std::fs::read_to_string(self.path(LOGIN)?).ok()?.parse().ok()
+    }
+
+    /// Stores a token with the addresses of nodes.
+    pub(crate) fn write_login(&self, token: &Token) -> io::Result<()> {
+        self.write(LOGIN, token.to_string().as_bytes())
+    }
+
+    /// Removes the stored token. It is no error if there is none.
+    pub(crate) fn remove_login(&self) -> io::Result<()> {
+        match self.path(LOGIN).map(std::fs::remove_file) {
+            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Stores the running local cluster for other commands. It counts as running until the returned file is closed.
+    pub(crate) fn write_local_cluster(&self, cluster: &LocalCluster) -> io::Result<File> {
+        let temporary = self.write_temporary(LOCAL_CLUSTER, &serde_json::to_vec_pretty(cluster)?)?;
+        let lock = File::options().read(true).write(true).open(&temporary)?;
+        lock.lock()?;
+        std::fs::rename(&temporary, temporary.with_file_name(LOCAL_CLUSTER))?;
+        Ok(lock)
+    }
+
+    /// Returns the local cluster that runs now.
+    pub(crate) fn local_cluster(&self) -> Option<LocalCluster> {
+        self.open_local_cluster().map(|(cluster, _)| cluster)
+    }
+
+    /// Returns the local cluster that runs now, and its file. Another process can lock the file when `up` has ended.
+    pub(crate) fn open_local_cluster(&self) -> Option<(LocalCluster, File)> {
+        let file = File::open(self.path(LOCAL_CLUSTER)?).ok()?;
+        let cluster = serde_json::from_reader(&file).ok()?;
+        matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some((cluster, file))
+    }
+
+    /// Creates an empty file for messages of a local cluster in the background, and returns its path.
+    pub(crate) fn create_cluster_log(&self) -> io::Result<(PathBuf, File)> {
+        let path = self.create()?.join(CLUSTER_LOG);
+        let file = private::file_options().create(true).write(true).truncate(true).open(&path)?;
+        Ok((path, file))
+    }
+
+    fn path(&self, name: &str) -> Option<PathBuf> {
+        self.0.as_ref().map(|folder| folder.join(name))
+    }
+
+    fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let temporary = self.write_temporary(name, content)?;
+        std::fs::rename(&temporary, temporary.with_file_name(name))
+    }
+
+    /// Writes a file beside the file `name`, and returns its path.
+    fn write_temporary(&self, name: &str, content: &[u8]) -> io::Result<PathBuf> {
+        let temporary = self.create()?.join(format!("{name}.{}", std::process::id()));
+        private::write(&temporary, content)?;
+        Ok(temporary)
+    }
+
+    /// Creates the state directory if it does not exist.
+    fn create(&self) -> io::Result<&Path> {
+        let Some(folder) = &self.0 else {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "neither XDG_STATE_HOME nor HOME is set"));
+        };
+        private::create_dir(folder, Access::Owner)?;
+        Ok(folder)
+    }
+}
+
+/// Returns `$variable/flockwork`, or `~/fallback/flockwork`. Relative paths are ignored, as XDG demands.
+pub(crate) fn user_folder(variable: &str, fallback: &str) -> Option<PathBuf> {
+    let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = absolute(variable).or_else(|| absolute("HOME").map(|home| home.join(fallback)))?;
+    Some(base.join(Path::new("flockwork")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_cluster_runs_while_its_file_is_locked() {
+        let folder = tempfile::tempdir().unwrap();
+        let state = StateFolder(Some(folder.path().join("deeper")));
+        assert_eq!(state.local_cluster(), None);
+        let cluster =
+            LocalCluster { pid: std::process::id() as i32, addresses: vec!["127.0.0.1:1".into()], dir: "/tmp".into() };
+        let lock = state.write_local_cluster(&cluster).unwrap();
+        assert_eq!(state.local_cluster(), Some(cluster.clone()));
+        drop(lock);
+        assert_eq!(state.local_cluster(), None);
+        let _lock = state.write_local_cluster(&cluster).unwrap();
+        assert_eq!(state.local_cluster(), Some(cluster), "the next cluster replaces the file");
+    }
+
+    #[test]
+    fn all_nodes_of_a_user_get_one_invite() {
+        let folder = tempfile::tempdir().unwrap();
+        let state = StateFolder(Some(folder.path().join("deeper")));
+        let first = state.local_invite().unwrap().unwrap();
+        assert_eq!(state.local_invite().unwrap(), Some(first));
+        std::fs::write(folder.path().join("deeper/invite"), "fwi_a").unwrap();
+        assert!(state.local_invite().is_err());
+        assert_eq!(StateFolder(None).local_invite().unwrap(), None);
+    }
+
+    #[test]
+    fn last_returns_the_stored_job() {
+        let folder = tempfile::tempdir().unwrap();
+        let state = StateFolder(Some(folder.path().to_owned()));
+        assert_eq!(state.last().unwrap_err().kind, Kind::NotFound);
+        state.remember_last(&ObjectId(7).to_string()).unwrap();
+        assert_eq!(state.last().unwrap(), ObjectId(7));
+        assert_eq!(StateFolder(None).last().unwrap_err().kind, Kind::NotFound);
+    }
+}

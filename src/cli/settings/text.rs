@@ -1,0 +1,193 @@
+//! Reads the text files of users for all commands: lists, specs, flows, settings, secrets and scripts.
+//!
+//! - Text is UTF-8, or UTF-16 with a byte order mark. The mark is no part of the text.
+//! - Lines may end as on Unix, on Windows or on the old Mac OS.
+//! - A line that is too long is refused as soon as it passes its limit. The rest of the file is not read.
+
+use std::io::{self, Read};
+
+use flockwork::model::resources::Memory;
+use flockwork::model::spec::MAX_SPEC_BYTES;
+
+use crate::cli::output::error::Failure;
+
+/// The size of the parts in which a file is read.
+const PART_BYTES: u64 = 64 << 10;
+
+/// How much of a file is read.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SizeLimit {
+    /// Any number of lines with at most this many bytes.
+    Line(usize),
+    /// Any number of values with at most this many bytes, each ended by NUL.
+    Value(usize),
+    /// At most this many bytes in all.
+    File(usize),
+}
+
+/// The limit for a list of inputs. Each line must fit into a spec.
+pub(crate) const LIST: SizeLimit = SizeLimit::Line(MAX_SPEC_BYTES);
+
+/// The limit for a file that describes one thing, such as a script or the settings.
+pub(crate) const SMALL: SizeLimit = SizeLimit::File(MAX_SPEC_BYTES);
+
+/// The content of a file without its byte order mark, as UTF-8 if it was UTF-16.
+#[derive(Debug)]
+pub(crate) struct Content {
+    name: String,
+    bytes: Vec<u8>,
+}
+
+/// Reads a file, or standard input for `-`.
+pub(crate) fn read(file: &str, limit: SizeLimit) -> Result<Content, Failure> {
+    if file == "-" {
+        return read_from(name_of(file), io::stdin().lock(), limit);
+    }
+    let opened = std::fs::File::open(file).map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))?;
+    read_from(file, opened, limit)
+}
+
+/// The name of a file in messages.
+pub(crate) fn name_of(file: &str) -> &str {
+    if file == "-" { "standard input" } else { file }
+}
+
+pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> Result<Content, Failure> {
+    let unreadable = |error: &dyn std::fmt::Display| Failure::usage(format!("cannot read {name}: {error}"));
+    let (most, ends): (usize, &[u8]) = match limit {
+        SizeLimit::Line(most) => (most, b"\r\n"),
+        SizeLimit::Value(most) => (most, b"\0"),
+        SizeLimit::File(most) => (most, b""),
+    };
+    let (mut bytes, mut line_start) = (Vec::new(), 0);
+    loop {
+        let known = bytes.len();
+        bytes.try_reserve(PART_BYTES as usize).map_err(|_| unreadable(&"it does not fit into memory"))?;
+        if source.by_ref().take(PART_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(&error))? == 0 {
+            return Ok(Content { name: name.to_owned(), bytes: without_mark(name, bytes)? });
+        }
+        if let Some(end) = bytes[known..].iter().rposition(|byte| ends.contains(byte)) {
+            line_start = known + end + 1;
+        }
+        let is_utf16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+        if bytes.len() - line_start > if is_utf16 { 2 * most } else { most } {
+            let most = Memory { bytes: most as u64 };
+            return Err(Failure::usage(match limit {
+                SizeLimit::Line(_) => {
+                    format!("{name}, line {}: it has more than {most}", line_at(&bytes[..line_start]))
+                }
+                SizeLimit::Value(_) => format!("{name}: a value has more than {most}"),
+                SizeLimit::File(_) => format!("{name}: it has more than {most}"),
+            }));
+        }
+    }
+}
+
+fn without_mark(name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    let unit_of: fn([u8; 2]) -> u16 = match bytes[..] {
+        [0xef, 0xbb, 0xbf, ..] => return Ok(bytes.split_off(3)),
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => return Err(wrong_encoding(name, &[], "is UTF-32")),
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return Ok(bytes),
+    };
+    let ((units, rest), mut text) = (bytes[2..].as_chunks::<2>(), String::new());
+    // Half a unit at the end counts as half a surrogate pair.
+    for character in char::decode_utf16(units.iter().copied().map(unit_of).chain(rest.iter().map(|_| 0xd800))) {
+        text.push(character.map_err(|_| wrong_encoding(name, text.as_bytes(), "is damaged UTF-16"))?);
+    }
+    Ok(text.into_bytes())
+}
+
+impl Content {
+    /// The text, with `\n` at the end of each line.
+    pub(crate) fn text(self) -> Result<String, Failure> {
+        if let Some(at) = self.bytes.iter().position(|byte| *byte == 0) {
+            return Err(wrong_encoding(
+                &self.name,
+                &self.bytes[..at],
+                "has a NUL character, as UTF-16 without a mark has",
+            ));
+        }
+        let text = self.exact_text()?;
+        Ok(if text.contains('\n') { text.replace("\r\n", "\n") } else { text.replace('\r', "\n") })
+    }
+
+    /// The text with unchanged line ends, for values of which they can be a part.
+    pub(crate) fn exact_text(self) -> Result<String, Failure> {
+        String::from_utf8(self.bytes).map_err(|error| {
+            wrong_encoding(&self.name, &error.as_bytes()[..error.utf8_error().valid_up_to()], "is not UTF-8")
+        })
+    }
+
+    /// The bytes of a script. Its interpreter may read any encoding, and data may follow the commands. So line ends change
+    /// only if the first line has that of Windows.
+    pub(crate) fn script(self) -> Vec<u8> {
+        let lines = || self.bytes.split_inclusive(|byte| *byte == b'\n');
+        if !lines().next().is_some_and(|first| first.ends_with(b"\r\n")) {
+            return self.bytes;
+        }
+        let parts = lines().flat_map(|line| line.strip_suffix(b"\r\n").map_or([line, b""], |line| [line, b"\n"]));
+        parts.flatten().copied().collect()
+    }
+}
+
+/// The number of the line that continues after these bytes.
+fn line_at(before: &[u8]) -> usize {
+    1 + before.iter().filter(|byte| **byte == b'\n').count()
+}
+
+fn wrong_encoding(name: &str, before: &[u8], what: &str) -> Failure {
+    Failure::usage(format!("{name}, line {}: it {what}", line_at(before)))
+        .with_hint("save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 FILE")
+}
+
+/// Shortens an error of the TOML parser to one line. The parser shows the source text on several lines.
+pub(crate) fn one_line(text: &str) -> String {
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    match (lines.first(), lines.last()) {
+        (Some(first), Some(last)) if lines.len() > 1 => format!("{}: {last}", first.trim_start_matches("TOML parse ")),
+        _ => lines.concat(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(bytes: &[u8]) -> Result<String, String> {
+        read_from("f", bytes, LIST).and_then(Content::text).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn marks_and_line_ends_change_nothing() {
+        let units = || "\u{feff}a\r\nü😀\r\n".encode_utf16();
+        let (little, big) =
+            (units().flat_map(u16::to_le_bytes).collect(), units().flat_map(u16::to_be_bytes).collect());
+        for saved in ["\u{feff}a\r\nü😀\r\n".into(), "a\rü😀\r".into(), little, big] as [Vec<u8>; 4] {
+            assert_eq!(text(&saved).as_deref(), Ok("a\nü😀\n"), "{saved:?}");
+        }
+    }
+
+    #[test]
+    fn other_encodings_are_refused_with_their_line() {
+        assert_eq!(text(b"a\nM\xfcller\n").unwrap_err(), "f, line 2: it is not UTF-8");
+        assert_eq!(text(b"\xff\xfea\0\n\0b").unwrap_err(), "f, line 2: it is damaged UTF-16");
+        assert!(text(b"a\0\n\0").unwrap_err().starts_with("f, line 1: it has a NUL"));
+    }
+
+    #[test]
+    fn endless_line_is_refused_at_the_limit() {
+        let endless = || (&b"short\n"[..]).chain(io::repeat(b'x'));
+        assert_eq!(read_from("f", endless(), LIST).unwrap_err().message, "f, line 2: it has more than 1MiB");
+        assert_eq!(read_from("f", endless(), SMALL).unwrap_err().message, "f: it has more than 1MiB");
+        assert!(text(&b"123456789\n".repeat(200_000)).is_ok());
+    }
+
+    #[test]
+    fn script_keeps_its_data() {
+        let script = |bytes: &[u8]| read_from("f", bytes, SMALL).unwrap().script();
+        assert_eq!(script(b"\xef\xbb\xbf#!/bin/sh\r\necho \xfc\r\nend"), b"#!/bin/sh\necho \xfc\nend");
+        assert_eq!(script(b"#!/bin/sh\nexit\n\r\n\0"), b"#!/bin/sh\nexit\n\r\n\0");
+    }
+}

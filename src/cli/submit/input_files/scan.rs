@@ -1,0 +1,238 @@
+//! Lists the local files, links and directories that one stored directory of `--in` will have.
+//!
+//! - A link that stays within the sent directory stays a link. Any other link is followed, unless it leads to nothing
+//!   or to a directory above it.
+//! - All limits are checked here, before the first byte is sent.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use flockwork::model::file::{
+    FileContent, MAX_DIRECTORY_FILES, MAX_DIRECTORY_PATH_BYTES, MAX_FILE_BYTES, MAX_INPUT_FILES, TOP, Tree, check_path,
+    count_with_directories, link_destination,
+};
+
+use crate::cli::output::error::Failure;
+
+/// A local file that will be sent.
+#[derive(Debug)]
+pub(super) struct Upload {
+    pub(super) path: PathBuf,
+    pub(super) size: u64,
+    pub(super) mode: u32,
+    /// Whether the way to it has a link that leaves the sent directory.
+    pub(super) is_behind_link: bool,
+}
+
+/// The local entries of one stored directory, by their paths in it.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    pub(super) files: BTreeMap<String, Upload>,
+    links: BTreeMap<String, String>,
+    pub(super) directories: BTreeMap<String, u32>,
+    /// Pipes, sockets and devices in directories.
+    pub(super) left_out: Vec<PathBuf>,
+    /// Links that leave the directory, and are replaced by their targets.
+    pub(super) followed: Vec<PathBuf>,
+    /// Links that leave the directory, and cannot be followed.
+    pub(super) unfollowed: Vec<PathBuf>,
+    /// The number of followed links on the way to the entry that is being read.
+    links_above: usize,
+}
+
+impl Listing {
+    /// Adds the file or directory `path` under `name`. If `path` is a link, it is followed.
+    pub(super) fn add(&mut self, name: &str, path: &Path) -> Result<(), Failure> {
+        let found = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
+        self.add_found(name, path, &found, "", &mut Vec::new())
+    }
+
+    /// `within` is the path below the directory that links must not leave. `above` identifies the directories that are
+    /// being read.
+    fn add_found(
+        &mut self,
+        name: &str,
+        path: &Path,
+        found: &Metadata,
+        within: &str,
+        above: &mut Vec<(u64, u64)>,
+    ) -> Result<(), Failure> {
+        if name != TOP || !found.is_dir() {
+            check_path("--in", name).map_err(|invalid| Failure::usage(format!("--in: {}", invalid.message)))?;
+        }
+        // With `{}`, one line can name a link that is also in the directory of another line.
+        self.links.remove(name);
+        if !found.is_dir() {
+            if found.len() > MAX_FILE_BYTES {
+                let (size, most) = (found.len(), MAX_FILE_BYTES >> 30);
+                let message = format!("--in: {} has {size} bytes: a file may have {most} GiB", path.display());
+                return Err(
+                    Failure::usage(message).with_hint("split the file, or let the job read it from a shared disk")
+                );
+            }
+            if found.is_file() {
+                fs::File::open(path).map_err(|error| unreadable(path, &error))?;
+            }
+            // The mode of a pipe says nothing about its content.
+            let mode = if found.is_file() { found.mode() } else { 0o644 };
+            let upload =
+                Upload { path: path.to_owned(), size: found.len(), mode, is_behind_link: self.links_above > 0 };
+            self.files.insert(name.to_owned(), upload);
+            return self.check_count(path);
+        }
+        if above.contains(&identity(found)) {
+            return Err(Failure::usage(format!("--in: a link leads to {}, which contains itself", path.display())));
+        }
+        self.directories.insert(name.to_owned(), found.mode());
+        above.push(identity(found));
+        // The directory is closed before the next one is opened.
+        let entries = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
+        let entries: Vec<_> = entries.map_err(|error| unreadable(path, &error))?;
+        for entry in entries {
+            let path = path.join(&entry);
+            let entry =
+                entry.to_str().ok_or_else(|| Failure::usage(format!("--in: the name of {path:?} is not UTF-8")))?;
+            self.add_entry(&joined(name, entry), &path, &joined(within, entry), above)?;
+        }
+        above.pop();
+        self.check_count(path)
+    }
+
+    fn add_entry(&mut self, name: &str, path: &Path, within: &str, above: &mut Vec<(u64, u64)>) -> Result<(), Failure> {
+        let found = fs::symlink_metadata(path).map_err(|error| unreadable(path, &error))?;
+        if found.is_file() || found.is_dir() {
+            return self.add_found(name, path, &found, within, above);
+        }
+        if !found.is_symlink() {
+            self.left_out.push(path.to_owned());
+            return Ok(());
+        }
+        let target = fs::read_link(path).map_err(|error| unreadable(path, &error))?;
+        if let Some(target) = target.to_str().filter(|target| link_destination(within, target).is_some()) {
+            if !self.files.contains_key(name) && !self.directories.contains_key(name) {
+                self.links.insert(name.to_owned(), target.to_owned());
+            }
+            return self.check_count(path);
+        }
+        self.follow(name, path, above)
+    }
+
+    /// Adds the target of a link that leaves its directory.
+    fn follow(&mut self, name: &str, link: &Path, above: &mut Vec<(u64, u64)>) -> Result<(), Failure> {
+        let contains_link = || Some(fs::canonicalize(link.parent()?).ok()?.starts_with(fs::canonicalize(link).ok()?));
+        match fs::metadata(link) {
+            Ok(found) if !found.is_file() && !found.is_dir() => self.left_out.push(link.to_owned()),
+            Ok(found) if contains_link() == Some(false) && !above.contains(&identity(&found)) => {
+                self.followed.push(link.to_owned());
+                self.links_above += 1;
+                self.add_found(name, link, &found, "", above)?;
+                self.links_above -= 1;
+            }
+            Ok(_) | Err(_) => self.unfollowed.push(link.to_owned()),
+        }
+        Ok(())
+    }
+
+    fn check_count(&self, at: &Path) -> Result<(), Failure> {
+        let too_many = match (self.files.len() + self.links.len(), self.directories.len()) {
+            (files, _) if files > MAX_DIRECTORY_FILES => format!("{MAX_DIRECTORY_FILES} files"),
+            (_, directories) if directories > MAX_INPUT_FILES => format!("{MAX_INPUT_FILES} directories"),
+            _ => return Ok(()),
+        };
+        Err(too_large(&format!("one --in has more than {too_many}, at {}", at.display())))
+    }
+
+    /// Checks the limits of a node for the whole directory.
+    pub(super) fn check_size(&self) -> Result<(), Failure> {
+        if self.files.keys().map(String::len).sum::<usize>() > MAX_DIRECTORY_PATH_BYTES {
+            return Err(too_large(&format!(
+                "the paths of one --in have more than {} MiB",
+                MAX_DIRECTORY_PATH_BYTES >> 20
+            )));
+        }
+        let encoded = self.outline().attributes.encode();
+        encoded
+            .map(drop)
+            .map_err(|invalid| Failure::usage(format!("--in: links, directories and modes: {}", invalid.message)))
+    }
+
+    /// Returns the directory with its paths and modes, but with no contents.
+    pub(super) fn outline(&self) -> Tree {
+        let (mut tree, no_content) = (Tree::default(), FileContent::Pieces(Vec::new()).reference());
+        for (name, upload) in &self.files {
+            tree.add_file(name.clone(), no_content, upload.mode);
+        }
+        tree.attributes.links = self.links.clone();
+        tree.add_directories(self.directories.clone());
+        tree
+    }
+
+    /// The number of files, links and directories.
+    pub(super) fn count(&self) -> usize {
+        let paths = self.files.keys().chain(self.links.keys()).chain(self.directories.keys());
+        count_with_directories(paths.map(String::as_str).filter(|path| *path != TOP))
+    }
+}
+
+/// The device and inode, which are equal for all paths of one file.
+pub(super) fn identity(found: &Metadata) -> (u64, u64) {
+    (found.dev(), found.ino())
+}
+
+fn joined(dir: &str, name: &str) -> String {
+    if dir.is_empty() || dir == TOP { name.to_owned() } else { format!("{dir}/{name}") }
+}
+
+pub(super) fn too_large(message: &str) -> Failure {
+    Failure::usage(message).with_hint("send an archive, and unpack it in the job")
+}
+
+pub(super) fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
+    Failure::usage(format!("--in: cannot read {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn list(path: &Path) -> Result<Listing, String> {
+        let mut listing = Listing::default();
+        listing.add(TOP, path).map(|()| listing).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn links_that_leave_the_directory_are_followed_or_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        fs::create_dir_all(at("sent/empty")).and_then(|()| fs::create_dir(at("store"))).unwrap();
+        fs::write(at("store/a"), "data").unwrap();
+        for (target, link) in [("../store", "sent/all"), ("all/a", "sent/inner"), ("../store/a", "store/again")] {
+            symlink(target, at(link)).unwrap();
+        }
+        let tree = list(&at("sent")).unwrap().outline();
+        assert_eq!(tree.files.keys().collect::<Vec<_>>(), ["all/a", "all/again"]);
+        assert_eq!(tree.attributes.links, [("inner".to_owned(), "all/a".to_owned())].into());
+        assert!(tree.attributes.directories.contains_key("empty"));
+        for target in ["../none", ".."] {
+            symlink(target, at("sent/wrong")).unwrap();
+            let listing = list(&at("sent")).unwrap();
+            assert_eq!((listing.outline(), listing.unfollowed), (tree.clone(), vec![at("sent/wrong")]));
+            fs::remove_file(at("sent/wrong")).unwrap();
+        }
+    }
+
+    #[test]
+    fn limits_are_checked_while_files_are_listed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut listing = Listing::default();
+        file.as_file().set_len(MAX_FILE_BYTES + 1).unwrap();
+        assert!(listing.add("large", file.path()).unwrap_err().message.contains("may have 64 GiB"));
+        file.as_file().set_len(MAX_FILE_BYTES).unwrap();
+        (0..MAX_DIRECTORY_FILES).for_each(|number| listing.add(&number.to_string(), file.path()).unwrap());
+        assert!(listing.add("more", file.path()).unwrap_err().message.contains("more than 10000 files"));
+    }
+}

@@ -1,0 +1,483 @@
+//! Builds a job's spec from the options of `run` and `submit`.
+//!
+//! The spec is the one that the HTTP interface accepts. `--dry-run` prints exactly what would be sent, so its output
+//! can be saved in a file and submitted with `--file`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use flockwork::model::dependency::Dependency;
+use flockwork::model::file::{plain_path, plain_pattern};
+use flockwork::model::id::ObjectId;
+use flockwork::model::queue::Queue;
+use flockwork::model::resources::{Cpus, Gpus, Memory};
+use flockwork::model::service::{Check, Service, parse_name};
+use flockwork::model::spec::{
+    Backoff, Driver, Durability, InvalidField, Limit, MAX_SPEC_BYTES, OnPartition, Pull, Spec, Stdin,
+};
+use flockwork::model::time::duration;
+use serde_json::Value;
+
+use super::context::SubmitContext;
+use super::earlier_specs::EarlierField;
+use super::input_files::{self, InputFile, Task};
+use crate::cli::Session;
+use crate::cli::client::Client;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::shortened;
+
+/// The options that describe a job.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Job")]
+pub(crate) struct JobOptions {
+    /// A name for people; it need not be unique
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// Set an environment variable; K alone copies it from this shell. May be repeated
+    #[arg(short, long, value_name = "K=V", value_parser = environment_variable)]
+    env: Vec<(String, String)>,
+    /// Directory to run in; the node must have it [default: the current directory, if the node has it]
+    #[arg(short = 'w', long, value_name = "DIR")]
+    pub(crate) cwd: Option<String>,
+    /// Start the job in a new directory of its own, and not in the current directory
+    #[arg(long, conflicts_with_all = ["cwd", "image"])]
+    own_dir: bool,
+    /// User to run as, if the node runs as root; isolated gives each attempt a user of its own [default: the user of the
+    /// node, or that of the token]
+    #[arg(long, value_name = "NAME|UID[:GID]|isolated")]
+    user: Option<String>,
+    /// Set an environment variable to a secret of the cluster (`flockwork secret`). May be repeated
+    #[arg(long = "secret", value_name = "NAME")]
+    secrets: Vec<String>,
+    /// Let the job use flockwork until it ends: read jobs, or also submit some. A job that runs as the user of the node can
+    /// do so in any case
+    #[arg(long, value_name = "ROLE", value_parser = PossibleValuesParser::new(["read", "submit"]))]
+    api: Option<String>,
+    /// Permissions that new files do not get, in octal, such as 027 [default: as for the node]
+    #[arg(long, value_name = "OCTAL")]
+    umask: Option<String>,
+    /// Limit for each process: address_space, core_size, file_size (sizes, such as 512MiB), cpu_time (seconds),
+    /// open_files, or processes (of its user, in total). May be repeated
+    #[arg(long, value_name = "NAME=N", value_parser = limit)]
+    limit: Vec<(Limit, u64)>,
+    /// File with the job's standard input, at most 1 MiB; - passes this command's standard input [default: empty]
+    #[arg(long, value_name = "FILE|-")]
+    pub(crate) stdin: Option<String>,
+    /// Pass this command's standard input to the job, at most 1 MiB; the same as --stdin -
+    #[arg(short = 'i', conflicts_with = "stdin")]
+    pass_input: bool,
+    /// Send a file or directory to the job, which then starts in a directory of its own. NAME is its path there. With
+    /// --arg-file or --array, {} stands for the file or directory of each task. May be repeated
+    #[arg(long = "in", value_name = "[NAME=]PATH")]
+    inputs: Vec<InputFile>,
+    #[arg(skip)]
+    stored: input_files::Stored,
+    /// Send the files that another job left (--out) to this job, in the directory NAME. The job starts after the other one
+    /// has succeeded. May be repeated
+    #[arg(long, value_name = "NAME=ID", value_parser = key_value)]
+    files_from: Vec<(String, String)>,
+    /// Keep the files that match this pattern, such as 'plots/*.png'; `flockwork fetch` copies them. May be repeated
+    #[arg(long = "out", value_name = "PATTERN")]
+    files_out: Vec<String>,
+    /// How much of each output outlives the node that ran the job: a size such as 10MiB, or all [default: 1MiB]
+    #[arg(long, value_name = "SIZE")]
+    keep_output: Option<String>,
+    /// Processors to reserve, such as 0.5; also the limit on nodes with the label limits=enforced
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    cpus: Option<Cpus>,
+    /// Memory to reserve, such as 512MiB; also the limit on nodes with the label limits=enforced
+    #[arg(long, visible_alias = "memory", value_name = "SIZE", allow_negative_numbers = true)]
+    mem: Option<Memory>,
+    /// Slots to reserve; `flockwork node --slots` sets how many a node has
+    #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
+    slots: u32,
+    /// GPUs to reserve: whole ones, or a part of one such as 0.5, which the job then shares with others
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    gpus: Option<Gpus>,
+    /// Another resource to reserve, such as license=1; `flockwork node --resource` sets what a node has. May be repeated
+    #[arg(long = "resource", value_name = "NAME=N", value_parser = named_resource)]
+    resources: Vec<(String, u32)>,
+    /// Run only on nodes with this label. May be repeated
+    #[arg(long, value_name = "K=V", value_parser = key_value)]
+    require: Vec<(String, String)>,
+    /// Time limit for each attempt, such as 90 or 1m30s. Then the attempt gets SIGTERM, and SIGKILL if it has not ended
+    /// after 5 seconds
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    timeout: Option<Duration>,
+    /// Time limit between two reports of an attempt (`flockwork pod heartbeat`, `progress`, `checkpoint` or `result`).
+    /// Then the attempt is stopped and counts as failed
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    heartbeat_timeout: Option<Duration>,
+    /// Time limit for the wait before the first attempt. Then the job fails
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    queue_timeout: Option<Duration>,
+    /// Time limit for the whole job, from submit to end. Then the job fails
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    total_timeout: Option<Duration>,
+    /// How often a failed job is tried again
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    retries: u32,
+    /// Delay before a retry: the first delay, the factor for each further one, and the longest delay. Each delay is
+    /// shortened at random by up to 25%, so that jobs that failed together are not retried together
+    #[arg(long, value_name = "TIME[,FACTOR,MAX]", allow_hyphen_values = true, value_parser = backoff, default_value = "1s,2,1m")]
+    backoff: Backoff,
+    /// Exit codes after which the job is not retried, such as 2,64
+    #[arg(long, value_name = "CODES", value_delimiter = ',', value_parser = exit_code)]
+    no_retry_on: Vec<i32>,
+    /// How many attempts may be lost because their node went down
+    #[arg(long, value_name = "N", default_value_t = 5, allow_negative_numbers = true)]
+    lost_limit: u32,
+    /// How long a node may be silent before its attempt counts as lost [default: a tenth of the attempt's unsaved time,
+    /// at most 10m]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    lost_after: Option<Duration>,
+    /// Idempotency key: repeated submits with the same key and spec create one job [default: a random key]
+    #[arg(long, value_name = "KEY")]
+    pub(crate) key: Option<String>,
+    /// Delay before the first attempt
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    delay: Option<Duration>,
+    /// How long the job is kept after its end: at least 10m, accurate to an hour [default: --retention of the nodes]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    ttl: Option<Duration>,
+    /// Start the job after this one has succeeded; with :failed or :any, after it has failed or ended in any way. If it
+    /// ends otherwise, this job is cancelled. May be repeated
+    #[arg(long, value_name = "ID[:failed|:any]")]
+    after: Vec<String>,
+    /// Start the job only while fewer than N jobs of this queue run in the whole cluster. Without N, its jobs run one
+    /// after the other
+    #[arg(long, value_name = "QUEUE[=N]")]
+    queue: Option<Queue>,
+    /// List this network service while the job runs, for `flockwork services`. The job listens on the TCP port on all
+    /// addresses of its node. May be repeated
+    #[arg(long, value_name = "NAME=PORT", value_parser = service)]
+    serve: Vec<(String, u16)>,
+    /// How the node finds out whether the services are healthy: tcp connects to the port, http:/PATH sends a request
+    /// [default: tcp]
+    #[arg(long, value_name = "tcp|http:/PATH", requires = "serve")]
+    check: Option<Check>,
+    /// Start the job earlier: each step counts like one minute of waiting
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    priority: i32,
+    /// How many replicas must have stored the job before the submit is acknowledged
+    #[arg(long, value_name = "HOW", default_value = "majority",
+          value_parser = PossibleValuesParser::new(["one", "majority", "all"]))]
+    durability: String,
+    /// If a node cannot reach a majority of the nodes: keep running the job, or stop it and wait
+    #[arg(long, value_name = "HOW", default_value = "run", value_parser = PossibleValuesParser::new(["run", "pause"]))]
+    on_partition: String,
+    /// Run the job as a process, or as a Docker container [default: process, or container if --image is given]
+    #[arg(long, value_name = "DRIVER",
+          value_parser = PossibleValuesParser::new(["process", "container"]))]
+    driver: Option<String>,
+    /// Container image. The container shares the network of its node
+    #[arg(long, value_name = "IMAGE")]
+    image: Option<String>,
+    /// When to fetch the image: if the node does not have it, before every attempt, or never
+    #[arg(long, value_name = "WHEN", default_value = "missing",
+          value_parser = PossibleValuesParser::new(["missing", "always", "never"]))]
+    pull: String,
+}
+
+impl JobOptions {
+    /// Replaces the names of jobs in `--after` and `--files-from` by their full ids. Asks a node if only the beginning of
+    /// an id is given. A job that uses the files of another one starts after it.
+    pub(crate) async fn resolve_dependencies(&mut self, session: &Session) -> Result<(), Failure> {
+        for text in std::mem::take(&mut self.after) {
+            let (job, condition) = text.split_once(':').unwrap_or((&text, "ok"));
+            let jobs = session.with_whole_list(&[job.to_owned()])?;
+            if jobs.len() > 1 && condition == "failed" {
+                return Err(Failure::usage(format!("--after {text}: `last` is a list in {} arrays", jobs.len()))
+                    .with_hint("name the id of one array, or use last:any"));
+            }
+            for job in jobs {
+                self.after.push(format!("{}:{condition}", session.resolve(&session.client()?, &job).await?));
+            }
+        }
+        let mut sources = BTreeMap::new();
+        for (name, job) in &mut self.files_from {
+            (*name, *job) = (plain_path(name), session.resolve(&session.client()?, job).await?);
+            if sources.insert(name.clone(), job.clone()).is_some_and(|other| other != *job) {
+                return Err(Failure::usage(format!("--files-from: two jobs have the NAME `{name}`")));
+            }
+            if !self.after.iter().any(|after| after.starts_with(&*job)) {
+                self.after.push(format!("{job}:ok"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a value of `--in` has `{}` or `{#}`.
+    pub(crate) fn has_inputs_for_tasks(&self) -> bool {
+        self.inputs.iter().any(InputFile::is_for_each_task)
+    }
+
+    /// Stores the files of `--in`, or only computes their ids for a dry run. `tasks` are those of an array.
+    pub(crate) async fn store_inputs(
+        &mut self,
+        session: &Session,
+        is_dry_run: bool,
+        command: &[String],
+        tasks: &[Task],
+    ) -> Result<(), Failure> {
+        if !self.inputs.is_empty() {
+            let client = if is_dry_run { None } else { Some(session.client()?) };
+            let program = command.first().map(String::as_str);
+            self.stored =
+                input_files::store(client.as_ref(), std::path::Path::new(""), &self.inputs, program, tasks).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives the specs the inputs that version 0.2.0 wrote, if it has created their jobs with `--key`.
+    pub(crate) async fn restore_earlier_inputs(
+        &self,
+        client: &Client,
+        specs: impl IntoIterator<Item = &mut serde_json::Value>,
+    ) -> Result<(), Failure> {
+        let (current, earlier) = (&self.stored.files_in, &self.stored.without_attributes);
+        let (current, earlier) = (serde_json::to_value(current)?, serde_json::to_value(earlier)?);
+        EarlierField { name: "files_in", current, earlier }.restore(client, specs).await;
+        Ok(())
+    }
+
+    /// Returns the file with the job's standard input. `-` is the standard input of this command.
+    pub(crate) fn input(&self) -> Option<&str> {
+        if self.pass_input { Some("-") } else { self.stdin.as_deref() }
+    }
+
+    fn service(&self, name: &str, port: u16) -> Service {
+        Service { name: name.to_owned(), port, check: self.check.clone().unwrap_or_default() }
+    }
+
+    /// Returns the spec of a job that runs `command`. Call [`check`] before sending it.
+    pub(crate) fn spec(&self, command: Vec<String>) -> Result<Spec, Failure> {
+        let durability = match self.durability.as_str() {
+            "one" => Durability::One,
+            "all" => Durability::All,
+            _ => Durability::Majority,
+        };
+        let driver = match self.driver.as_deref() {
+            Some("container") => Driver::Container,
+            None if self.image.is_some() => Driver::Container,
+            _ => Driver::Process,
+        };
+        let wrong = |text: &String, error: String| Failure::usage(format!("--after {text}: {error}"));
+        let after = self.after.iter().map(|text| text.parse().map_err(|error| wrong(text, error)));
+        let source = |(name, job): &(String, String)| match job.parse::<ObjectId>() {
+            Ok(id) => Ok((name.clone(), id)),
+            Err(error) => Err(Failure::usage(format!("--files-from {name}={job}: {error}"))),
+        };
+        let env = self.env.iter().cloned().collect();
+        let mut context = SubmitContext::read(driver, self.cwd.as_deref(), &env)?;
+        if self.own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
+            (context.cwd, context.cwd_optional) = (None, false);
+        }
+        let SubmitContext { cwd, cwd_optional, submitter_env } = context;
+        Ok(Spec {
+            command,
+            name: self.name.clone(),
+            env,
+            cwd,
+            cwd_optional,
+            submitter_env,
+            user: self.user.clone(),
+            secrets: self.secrets.iter().cloned().collect(),
+            api: self.api.as_ref().and_then(|role| role.parse().ok()),
+            umask: self.umask.clone(),
+            limits: self.limit.iter().copied().collect(),
+            stdin: self.input().map(read_stdin).transpose()?,
+            cpus: self.cpus.unwrap_or_default(),
+            memory: self.mem.unwrap_or_default(),
+            slots: self.slots,
+            gpus: self.gpus.unwrap_or_default(),
+            resources: self.resources.iter().cloned().collect(),
+            require: self.require.iter().cloned().collect::<BTreeMap<_, _>>(),
+            timeout: self.timeout,
+            heartbeat_timeout: self.heartbeat_timeout,
+            queue_timeout: self.queue_timeout,
+            total_timeout: self.total_timeout,
+            retries: self.retries,
+            backoff: self.backoff,
+            no_retry_on: self.no_retry_on.iter().copied().collect::<BTreeSet<_>>(),
+            lost_limit: self.lost_limit,
+            lost_after: self.lost_after,
+            key: self.key.clone(),
+            delay: self.delay,
+            ttl: self.ttl,
+            priority: self.priority,
+            after: after.collect::<Result<Vec<Dependency>, Failure>>()?,
+            queue: self.queue.clone(),
+            durability,
+            on_partition: if self.on_partition == "pause" { OnPartition::Pause } else { OnPartition::Run },
+            driver,
+            image: self.image.clone(),
+            pull: match self.pull.as_str() {
+                "always" => Pull::Always,
+                "never" => Pull::Never,
+                _ => Pull::Missing,
+            },
+            handler: None,
+            payload: None,
+            files_from: self.files_from.iter().map(source).collect::<Result<_, _>>()?,
+            files_in: self.stored.files_in.clone(),
+            files_out: self.files_out.iter().map(|pattern| plain_pattern(pattern)).collect(),
+            keep_output: self.keep_output.clone(),
+            serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
+            ..Spec::default()
+        })
+    }
+}
+
+/// Reads `NAME=PORT`.
+fn service(text: &str) -> Result<(String, u16), String> {
+    let (name, port) = text.split_once('=').ok_or("write NAME=PORT, such as web=8080")?;
+    let port = port.parse().ok().filter(|port| *port > 0);
+    Ok((parse_name(name)?, port.ok_or("the port must be a number from 1 to 65535")?))
+}
+
+/// Validates a spec like a node does. An invalid option is thus a usage error, and no request is sent.
+pub(crate) fn check(spec: &Spec) -> Result<(), Failure> {
+    let Err(InvalidField { field, message }) = spec.validate() else { return Ok(()) };
+    let option = match field.strip_prefix("schedule.").unwrap_or(&field).split('.').next().unwrap_or_default() {
+        "array" if field == "array.tasks_per_job" => "--tasks-per-job".to_owned(),
+        "command" => "CMD".to_owned(),
+        "memory" => "--mem".to_owned(),
+        "files_in" => "--in".to_owned(),
+        "files_out" => "--out".to_owned(),
+        "limits" => "--limit".to_owned(),
+        "resources" => "--resource".to_owned(),
+        field => format!("--{}", field.replace('_', "-")),
+    };
+    let value = match serde_json::to_value(spec)?.get(&field) {
+        Some(Value::String(text)) => format!(" `{}`", shortened(text, 60)),
+        Some(Value::Number(number)) => format!(" {number}"),
+        Some(_) | None => String::new(),
+    };
+    Err(Failure::usage(format!("{option}{value}: {message}")))
+}
+
+/// Reads a job's standard input from a file, or from this command's standard input if `from` is `-`.
+pub(crate) fn read_stdin(from: &str) -> Result<Stdin, Failure> {
+    let unreadable = |error: std::io::Error| Failure::usage(format!("cannot read --stdin {from}: {error}"));
+    let mut content = Vec::new();
+    let limit = MAX_SPEC_BYTES as u64 + 1;
+    let read = if from == "-" {
+        std::io::stdin().lock().take(limit).read_to_end(&mut content)
+    } else {
+        std::fs::File::open(from).and_then(|file| file.take(limit).read_to_end(&mut content))
+    };
+    read.map_err(unreadable)?;
+    let length = content.len();
+    let input = Stdin(content);
+    // Line ends and binary data take more space in the JSON of the spec than in the file.
+    if length > MAX_SPEC_BYTES || serde_json::to_vec(&input)?.len() > MAX_SPEC_BYTES {
+        let name = if from == "-" { "standard input" } else { from };
+        let more = if length > MAX_SPEC_BYTES { "" } else { ", and line ends and binary data take more space there" };
+        let limit = MAX_SPEC_BYTES >> 20;
+        let message = format!("{name} is too large: a spec with its input has at most {limit} MiB{more}");
+        return Err(Failure::usage(message)
+            .with_hint("put the input where every node can read it, and pass its path to the job"));
+    }
+    Ok(input)
+}
+
+/// Reads `NAME=N`. A node and [`check`] test the name.
+pub(crate) fn named_resource(text: &str) -> Result<(String, u32), String> {
+    let wrong = || format!("`{text}` is not NAME=N, such as license=1");
+    let (name, number) = text.split_once('=').ok_or_else(wrong)?;
+    Ok((name.to_owned(), number.parse().map_err(|_| wrong())?))
+}
+
+/// Reads `K=V`.
+pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err("write NAME=VALUE".to_owned()),
+    }
+}
+
+fn exit_code(text: &str) -> Result<i32, String> {
+    let code = text.trim().parse().ok().filter(|code| (0..=255).contains(code));
+    code.ok_or_else(|| format!("`{text}` is not an exit code: write a number from 0 to 255"))
+}
+
+/// Reads `LIMIT=N`, where N may be a size.
+fn limit(text: &str) -> Result<(Limit, u64), String> {
+    let (name, value) = key_value(text)?;
+    let known = || Limit::ALL.map(Limit::as_str).join(", ");
+    let limit = Limit::ALL.into_iter().find(|limit| limit.as_str() == name.replace('-', "_"));
+    let limit = limit.ok_or_else(|| format!("unknown limit `{name}`: write one of {}", known()))?;
+    let is_size = matches!(limit, Limit::AddressSpace | Limit::CoreSize | Limit::FileSize);
+    let number = match value.parse() {
+        Ok(number) => Some(number),
+        Err(_) if is_size => value.parse::<Memory>().ok().map(|size| size.bytes),
+        Err(_) => None,
+    };
+    let form = if is_size { "a size, such as 512MiB" } else { "a number" };
+    number.map(|number| (limit, number)).ok_or_else(|| format!("`{value}` is not {form}"))
+}
+
+/// Reads `K=V`, or `K` for the variable with that name in this environment.
+pub(crate) fn environment_variable(text: &str) -> Result<(String, String), String> {
+    if text.contains('=') {
+        return key_value(text);
+    }
+    match std::env::var(text) {
+        Ok(value) => Ok((text.to_owned(), value)),
+        Err(std::env::VarError::NotPresent) => Err(format!("{text} is not set here: write {text}=VALUE")),
+        Err(std::env::VarError::NotUnicode(_)) => Err(format!("the value of {text} is not UTF-8")),
+    }
+}
+
+/// Reads `INITIAL`, `INITIAL,FACTOR` or `INITIAL,FACTOR,MAX`.
+fn backoff(text: &str) -> Result<Backoff, String> {
+    let mut parts = text.split(',').map(str::trim);
+    let mut backoff = Backoff { initial: duration::parse(parts.next().unwrap_or_default())?, ..Backoff::default() };
+    if let Some(factor) = parts.next() {
+        backoff.factor = factor.parse().map_err(|_| format!("`{factor}` is not a factor, such as 2 or 1.5"))?;
+    }
+    backoff.max = match parts.next() {
+        Some(max) => duration::parse(max)?,
+        None => backoff.max.max(backoff.initial),
+    };
+    if parts.next().is_some() {
+        return Err("write INITIAL, or INITIAL,FACTOR,MAX, for instance 1s,2,1m".to_owned());
+    }
+    Ok(backoff)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_accepts_one_or_three_parts() {
+        assert_eq!(backoff("1s,2,1m"), Ok(Backoff::default()));
+        let long = backoff("5m").unwrap();
+        assert_eq!((long.initial, long.max), (Duration::from_secs(300), Duration::from_secs(300)));
+        for wrong in ["", "soon", "1s,x", "1s,2,", "1s,2,1m,4"] {
+            assert!(backoff(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn limits_are_numbers_or_sizes() {
+        assert_eq!(limit("file_size=1MiB"), Ok((Limit::FileSize, 1 << 20)));
+        assert_eq!(limit("open-files=64"), Ok((Limit::OpenFiles, 64)));
+        for wrong in ["open_files=1MiB", "processes=", "processes", "memory=1", "cpu_time=-1"] {
+            assert!(limit(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn text_without_name_or_value_is_an_error() {
+        assert_eq!(key_value("a=b=c"), Ok(("a".into(), "b=c".into())));
+        assert!(key_value("=b").is_err());
+        assert!(key_value("a").is_err());
+        assert!(environment_variable("FLOCKWORK_TEST_SURELY_UNSET").unwrap_err().contains("not set"));
+    }
+}

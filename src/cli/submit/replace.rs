@@ -1,0 +1,114 @@
+//! `flockwork submit --replace ID` submits a job in place of another one, usually a changed schedule.
+//!
+//! The idempotency key of the new job names the old one, and one key belongs to one spec. So of several users who
+//! replace a job at the same time, only one succeeds. The others get an error, and can look at the new job first.
+//!
+//! A new schedule waits for the end of the old one, which ends after its runs. So no runs of both overlap, and the old
+//! schedule continues if this command is interrupted.
+
+use flockwork::model::dependency::{Condition, Dependency};
+use flockwork::model::features::SCHEDULE_ACTIONS_LEVEL;
+use flockwork::model::schedule::Overlap;
+use flockwork::model::spec::Spec;
+use serde_json::Value;
+
+use crate::cli::Session;
+use crate::cli::client::answers::{Job, JobsPage};
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::jobs::cancel_request;
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::output::render::{note, short_id};
+
+/// A job that another one replaces.
+#[derive(Debug)]
+pub(crate) struct Replaced {
+    id: String,
+    is_schedule: bool,
+    is_paused: bool,
+    /// The old schedule, and those for which it still waits. Empty if a node is too old to let a schedule wait.
+    predecessors: Vec<Dependency>,
+}
+
+impl Replaced {
+    /// Reads the job that `text` names. Fails if the job has ended.
+    pub(crate) async fn find(session: &Session, text: &str) -> Result<Self, Failure> {
+        let name = session.name_in_path(text)?;
+        let answer = session.client()?.ask(&Request::get(format!("/v1/jobs/{name}"))).await?;
+        let job: Job = answer.read()?;
+        if job.state.is_terminal() {
+            let how = job.reason.as_deref().unwrap_or_else(|| job.state.as_str());
+            let message = format!("{} has ended, so it cannot be replaced: {how}", job.short_id());
+            return Err(Failure::new(Kind::Refused, message).with_hint("`flockwork ps` lists the present jobs"));
+        }
+        let (is_schedule, mut predecessors) = (job.spec["schedule"].is_object(), Vec::new());
+        if is_schedule && can_retire(&session.client()?).await? {
+            // The owner counts the runs as soon as the schedule no longer waits.
+            let awaited = job.spec.get("after").filter(|_| job.tasks.is_none());
+            predecessors = awaited.cloned().map(serde_json::from_value).transpose()?.unwrap_or_default();
+            predecessors.retain(|after: &Dependency| after.condition == Condition::Ended);
+            predecessors.push(format!("{}:any", job.id).parse().map_err(Failure::internal)?);
+        }
+        Ok(Self { id: job.id, is_schedule, is_paused: job.paused, predecessors })
+    }
+
+    /// Lets a new schedule wait for the runs of the old one, and until it has got the pause of the old one.
+    pub(super) fn prepare(&mut self, new: &mut Spec) {
+        self.is_paused &= new.schedule.is_some();
+        if new.schedule.as_ref().is_some_and(|schedule| schedule.overlap != Overlap::Allow) || self.is_paused {
+            new.after.extend(self.predecessors.iter().filter(|after| !new.after.contains(after)).collect::<Vec<_>>());
+        }
+    }
+
+    /// Returns the idempotency key of the new job.
+    pub(crate) fn key(&self) -> String {
+        format!("replaces-{}", self.id)
+    }
+
+    /// Says that somebody else has replaced the job, if this is why the new job was refused.
+    pub(crate) fn explain(&self, refused: Failure) -> Failure {
+        match refused.message.strip_prefix("the key was used for another spec, by job ") {
+            Some(other) => {
+                Failure::new(Kind::Refused, format!("{} was already replaced, by job {other}", short_id(&self.id)))
+                    .with_hint(format!("look at its spec first: `flockwork job {other}`"))
+            }
+            None => refused,
+        }
+    }
+
+    /// Ends the old job, after `new` was accepted. The running jobs of a schedule continue.
+    pub(crate) async fn end(self, client: &Client, new: &str) -> Result<(), Failure> {
+        let Self { id, is_schedule, is_paused, predecessors } = self;
+        let reason = format!("replaced by {new}");
+        if is_paused {
+            client.ask(&Request::post(format!("/v1/jobs/{new}/pause"), RetrySafety::Freely)).await?;
+            note(&format!("{} is paused, as {} was: `flockwork resume {0}` lets it run", short_id(new), short_id(&id)));
+        }
+        if !predecessors.is_empty() {
+            client
+                .ask(&Request::post(format!("/v1/jobs/{id}/retire"), RetrySafety::Freely).query("reason", reason))
+                .await?;
+            return Ok(());
+        }
+        if is_schedule {
+            client.ask(&Request::post(format!("/v1/jobs/{id}/pause"), RetrySafety::Freely)).await?;
+            let unfinished = Request::get("/v1/jobs").query("array", &id).query("state", "running").query("limit", 1);
+            let JobsPage::<Job> { jobs, .. } = client.read(&unfinished).await?;
+            if !jobs.is_empty() {
+                let old = short_id(&id);
+                note(&format!("a run of {old} has not ended, so {old} is only paused: cancel it afterwards"));
+                note("warning: a node of this cluster is too old to let the new schedule wait for that run");
+                return Ok(());
+            }
+        }
+        client.ask(&cancel_request(&id, Some(&reason))).await?;
+        Ok(())
+    }
+}
+
+/// Whether all live nodes can retire a schedule, and let one wait for another.
+async fn can_retire(client: &Client) -> Result<bool, Failure> {
+    let listed: Value = client.read(&Request::get("/v1/nodes")).await?;
+    let is_live = |node: &&Value| node["state"] == "alive" || node["state"] == "suspect";
+    let mut live = listed["nodes"].as_array().into_iter().flatten().filter(is_live);
+    Ok(live.all(|node| node["feature_level"].as_u64() >= Some(SCHEDULE_ACTIONS_LEVEL.into())))
+}

@@ -1,0 +1,106 @@
+//! Recognizes the format of the file of `submit -f`, and reads its specs with errors that name line and field.
+
+use flockwork::model::spec::Spec;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::warnings;
+use crate::cli::output::error::Failure;
+use crate::cli::settings::text::{self, SizeLimit};
+
+/// An array of many specs can be one line.
+const LIMIT: SizeLimit = SizeLimit::Line(256 << 20);
+
+/// The text of a file, by its format.
+#[derive(Debug)]
+pub(crate) enum SpecFile {
+    Json(String),
+    Flow(String),
+}
+
+/// Reads the file. A flow is recognized by the ending of its name, or by its content.
+pub(crate) fn read(file: &str) -> Result<SpecFile, Failure> {
+    let text = text::read(file, LIMIT)?.text()?;
+    let begin = text.trim_start();
+    let is_table = begin.strip_prefix('[').is_some_and(|rest| rest.trim_start().starts_with("steps"));
+    if file.to_lowercase().ends_with(".toml") {
+        Ok(SpecFile::Flow(text))
+    } else if begin.is_empty() || begin.starts_with(['{', '[']) && !is_table {
+        Ok(SpecFile::Json(text))
+    } else if text.lines().any(|line| line.trim_start().starts_with("[steps")) || text.parse::<toml::Table>().is_ok() {
+        Ok(SpecFile::Flow(text))
+    } else {
+        let message =
+            format!("{}: its format is not known: -f reads specs in JSON, and flows in TOML", text::name_of(file));
+        Err(Failure::usage(message).with_hint("`flockwork submit --dry-run -- CMD` prints a spec"))
+    }
+}
+
+/// Returns the documents of a JSON text, each with the line on which it begins. The elements of an array count as documents.
+pub(super) fn documents(text: &str) -> Result<Vec<(usize, Value)>, String> {
+    let (mut documents, mut line, mut counted) = (Vec::new(), 1, 0);
+    for document in serde_json::Deserializer::from_str(text).into_iter::<&RawValue>() {
+        let document = document.map_err(|error| syntax_error(text, &error))?;
+        for element in serde_json::from_str::<Vec<&RawValue>>(document.get()).unwrap_or_else(|_| vec![document]) {
+            // Each element is a part of `text`.
+            let offset = element.get().as_ptr().addr() - text.as_ptr().addr();
+            line += text[counted..offset].matches('\n').count();
+            counted = offset;
+            let value =
+                serde_json::from_str(element.get()).map_err(|error| format!("line {line}: {}", cause(&error)))?;
+            documents.push((line, value));
+        }
+    }
+    Ok(documents)
+}
+
+/// With one document on each line, the parser notices a missing bracket only on the next line. So the lines are tried too.
+fn syntax_error(text: &str, error: &serde_json::Error) -> String {
+    let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
+    let mut errors = lines.map(|(line, number)| Some((number, serde_json::from_str::<&RawValue>(line).err()?)));
+    let of_line = errors.next().filter(Option::is_none).and_then(|_| errors.flatten().next());
+    let (line, error) = of_line.as_ref().map_or((error.line(), error), |(line, error)| (*line, error));
+    format!("line {line}, column {}: {}", error.column(), cause(error))
+}
+
+/// The message without its position.
+fn cause(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    message.rsplit_once(" at line ").map_or(&*message, |(cause, _)| cause).to_owned()
+}
+
+/// Checks a spec from a file, and warns of surprising values. The error begins with the field.
+pub(super) fn check_spec(spec: &Value) -> Result<(), String> {
+    read_spec(spec).map(|read| warnings::of_spec(&read))
+}
+
+/// Returns the spec if it is valid. The error begins with the field.
+pub(super) fn read_spec(spec: &Value) -> Result<Spec, String> {
+    let mut unknown = Vec::new();
+    let mut note = |path: serde_ignored::Path<'_>| unknown.push(path.to_string());
+    let read: Spec = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(spec, &mut note))
+        .map_err(|error| error.to_string())?;
+    if let Some(field) = unknown.first() {
+        return Err(format!("{field}: a spec has no field `{}`", unknown.join("`, `")));
+    }
+    read.validate().map_err(|invalid| invalid.to_string())?;
+    Ok(read)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documents_know_their_lines() {
+        let lines = |text| documents(text).unwrap().into_iter().map(|(line, _)| line).collect::<Vec<_>>();
+        assert_eq!(lines("{}\n\n{\n}{}"), [1, 3, 4]);
+        assert_eq!(lines("[\n{},\n\n{}]"), [2, 4]);
+    }
+
+    #[test]
+    fn syntax_error_has_its_true_line() {
+        assert_eq!(documents("{\n\"a\": 1\n\"b\": 2\n}").unwrap_err(), "line 3, column 1: expected `,` or `}`");
+        assert!(documents("{}\n{\"a\": 1\n\n{}\n").unwrap_err().starts_with("line 2, "));
+    }
+}

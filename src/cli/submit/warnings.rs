@@ -1,0 +1,102 @@
+//! Warns of valid values that people usually mean in another way, and says how they were read.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use clap::ArgMatches;
+use flockwork::model::resources::Memory;
+use flockwork::model::spec::Spec;
+
+use crate::cli::output::render::{note, shortened};
+
+/// The length of the unit `M` in a duration, in seconds.
+const MONTH_SECONDS: u64 = 2_630_016;
+
+/// Warns of the values of a spec.
+pub(super) fn of_spec(spec: &Spec) {
+    of_memory("memory", spec.memory);
+    for (name, time) in [
+        ("timeout", spec.timeout),
+        ("heartbeat_timeout", spec.heartbeat_timeout),
+        ("queue_timeout", spec.queue_timeout),
+        ("total_timeout", spec.total_timeout),
+        ("delay", spec.delay),
+        ("ttl", spec.ttl),
+        ("lost_after", spec.lost_after),
+        ("backoff", Some(spec.backoff.initial)),
+        ("backoff", Some(spec.backoff.max)),
+        ("every", spec.schedule.as_ref().and_then(|schedule| schedule.every)),
+    ] {
+        time.into_iter().for_each(|time| of_duration(name, time));
+    }
+    let Some(array) = &spec.array else { return };
+    let parts = array.range.iter().flat_map(|range| range.split(','));
+    if let Some((first, step)) = parts.filter(|part| !part.contains('-')).find_map(|part| part.split_once(':')) {
+        warn(format!("array: `{first}:{step}` is the one task {first}; write {first}-{step} for a range"));
+    }
+    of_shell_command(&spec.command, &array.lines);
+}
+
+/// Warns of the durations in the options of a command, also of those from the environment.
+pub(crate) fn of_options(matches: &ArgMatches) {
+    for id in matches.ids() {
+        if let Ok(Some(time)) = matches.try_get_one::<Duration>(id.as_str()) {
+            of_duration(id.as_str(), *time);
+        }
+    }
+}
+
+pub(crate) fn of_memory(name: &str, memory: Memory) {
+    if (1..1 << 20).contains(&memory.bytes) {
+        warn(format!("{name} is {memory}, because a number without a unit counts bytes; write a size such as 512MiB"));
+    }
+}
+
+pub(crate) fn of_duration(name: &str, time: Duration) {
+    let months = time.as_secs() / MONTH_SECONDS;
+    if months > 0 && time.as_secs().is_multiple_of(MONTH_SECONDS) {
+        let unit = if months == 1 { "month" } else { "months" };
+        warn(format!("{name} is {months} {unit}, because M means months; write {months}m for minutes"));
+    }
+}
+
+/// Warns if a shell would read a line as code. A script that is only `{}` is meant to run its lines.
+pub(super) fn of_shell_command(command: &[String], lines: &[String]) {
+    let is_shell = |word: &String| matches!(word.rsplit('/').next(), Some("sh" | "bash" | "dash" | "ksh" | "zsh"));
+    let is_flag = |word: &&String| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
+    let script = command.iter().skip_while(|word| !is_shell(word)).skip_while(|word| !is_flag(word)).nth(1);
+    if script.is_some_and(|script| script.contains("{}") && script.trim() != "{}")
+        && let Some(line) = lines.iter().find(|line| !line.trim().is_empty() && has_shell_characters(line))
+    {
+        let line = shortened(line, 40);
+        warn(format!(
+            "the shell reads the line `{line}` as code; for text, write \"$FLOCKWORK_INPUT\" instead of {{}}"
+        ));
+    }
+}
+
+/// Warns if a line of a step looks like several arguments, because `{}` passes it as one.
+pub(super) fn of_options_in_one_word<'a>(step: &str, mut lines: impl Iterator<Item = &'a str>) {
+    if let Some(line) = lines.find(|line| line.contains(' ') && (line.starts_with('-') || line.contains(" --"))) {
+        let line = shortened(line, 40);
+        warn(format!(
+            "step {step}: {{}} passes `{line}` as one word; for several, write $FLOCKWORK_INPUT without quotes"
+        ));
+    }
+}
+
+/// Whether a shell would read the line as anything but one word.
+pub(super) fn has_shell_characters(line: &str) -> bool {
+    line.is_empty()
+        || line.chars().any(|char| char.is_ascii() && !char.is_ascii_alphanumeric() && !"_-+./:=@%,".contains(char))
+}
+
+/// Prints each warning once, because many specs can have the same value.
+fn warn(text: String) {
+    static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let warning = format!("warning: {text}");
+    if SHOWN.lock().unwrap_or_else(PoisonError::into_inner).insert(text) {
+        note(&warning);
+    }
+}

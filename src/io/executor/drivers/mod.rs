@@ -1,0 +1,9 @@
+//! Runs the command of a pod: as a process, in a container, or as a function of this program.
+
+pub(super) mod container;
+mod container_files;
+pub(super) mod docker;
+pub(super) mod handler;
+pub(super) mod job_tasks;
+pub(super) mod process;
+mod sequence;

@@ -1,0 +1,5 @@
+//! Reads the output of pods, and stores it as logs.
+
+pub(super) mod log;
+pub(super) mod log_tail_upload;
+pub(super) mod streams;

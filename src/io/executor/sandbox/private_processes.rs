@@ -1,0 +1,47 @@
+//! Keeps the job of another person away from the processes outside of that job, also from those of its own user.
+//!
+//! The user of a token with `--os-user` can also run other jobs, and an image can choose the same user id. The job gets a
+//! Landlock domain of its own, see landlock(7):
+//!
+//! | since Linux | the job cannot |
+//! |---|---|
+//! | 5.19 | trace other processes, or read their memory, variables and files through `/proc` |
+//! | 6.12 | send them signals |
+//!
+//! The domain forbids no access to files. Without Landlock, only the OS user keeps jobs apart.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use landlock::{AccessFs, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr, Scope};
+
+/// Makes `command` start in a new domain. Call this after the mounts, and before the steps that change its user.
+///
+/// # Errors
+/// The kernel has Landlock, but lacks the resources for the rules.
+pub(crate) fn apply(command: &mut Command) -> io::Result<()> {
+    let Some(rules) = rules().map_err(io::Error::other)? else { return Ok(()) };
+    let in_child = move || {
+        // A node in a container needs this right for the next call.
+        rustix::thread::set_no_new_privs(true)?;
+        #[expect(unsafe_code, reason = "the function of the library does not promise to be async-signal-safe")]
+        // SAFETY: the call uses no memory of the process.
+        let result = unsafe { libc::syscall(libc::SYS_landlock_restrict_self, rules.as_raw_fd(), 0) };
+        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    };
+    #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
+    // SAFETY: both system calls are async-signal-safe, and the closure uses only values from before the fork.
+    unsafe {
+        command.pre_exec(in_child);
+    }
+    Ok(())
+}
+
+/// Returns `None` if the kernel has no Landlock, or would forbid to move files between directories.
+fn rules() -> Result<Option<OwnedFd>, Box<dyn std::error::Error + Send + Sync>> {
+    // A domain must have a rule. This one allows something everywhere.
+    let move_files = PathBeneath::new(PathFd::new("/")?, AccessFs::Refer);
+    Ok(Ruleset::default().handle_access(AccessFs::Refer)?.scope(Scope::Signal)?.create()?.add_rule(move_files)?.into())
+}

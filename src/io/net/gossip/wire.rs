@@ -1,0 +1,362 @@
+//! Sends and receives gossip messages for the gossip library, in place of a socket.
+//!
+//! - A message that fits into one safe packet travels as a datagram. It is compressed if that makes it smaller.
+//! - A larger message travels over the peer connection.
+//! - Datagrams are sent only to addresses where a handshake over TCP with a node of this cluster has succeeded. They
+//!   are accepted only from such addresses. The first message to any other address is not sent. Instead a handshake
+//!   begins ([`HandshakeQueue`]), and after its success the library gossips with that node again. So a forged datagram
+//!   can neither add members nor make a node call addresses other than that of the sender.
+//! - Sending only puts a message into a queue, because the library sends and receives in one task. If the queue is
+//!   full, the message is lost, and the next round repeats its content.
+//! - Every received message passes the [`MessageCheck`] first.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use async_trait::async_trait;
+use chitchat::transport::Socket;
+use chitchat::{ChitchatMessage, Serializable};
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use crate::io::clock::latest_generation;
+use crate::io::datagram::{self, Datagrams, GossipPacket};
+use crate::io::limits::throttle::Throttle;
+use crate::io::transport::{GossipFrame, Transport};
+use crate::model::id::NodeId;
+use crate::model::wire::Frame;
+
+use super::message_check::{CheckedMessage, MAX_MESSAGE_BYTES, MessageCheck, NodeRun};
+use super::view::EPOCH_BITS;
+
+/// The first byte of a datagram's payload.
+const PLAIN: u8 = 0;
+const COMPRESSED: u8 = 1;
+/// Shorter messages are not compressed, because that gains too little.
+const MIN_COMPRESSED_BYTES: usize = 256;
+
+/// The connection of the gossip library to the network. It outlives restarts of the library.
+pub(super) struct Wire {
+    datagrams: Datagrams,
+    transport: Transport,
+    check: Mutex<MessageCheck>,
+    inbox: tokio::sync::Mutex<Inbox>,
+    packer: Mutex<Packer>,
+    refusals: Throttle,
+    /// Handshakes with nodes that this node wants to gossip with.
+    pub(super) wanted: HandshakeQueue,
+    /// Handshakes with senders of datagrams at whose address no handshake has succeeded yet.
+    pub(super) strangers: HandshakeQueue,
+    /// Datagrams that were ignored because no handshake with a node at their sender's address has succeeded.
+    pub(super) from_strangers: AtomicU64,
+    /// Messages that the message check refused.
+    pub(super) refused: AtomicU64,
+    /// How often a run of a node was refused because the digest had no space for it.
+    pub(super) kept_out: AtomicU64,
+    /// Messages that were dropped because their sender's address is unknown.
+    pub(super) dropped: AtomicU64,
+    /// Messages sent as datagrams.
+    pub(super) by_datagram: Meter,
+    /// Messages sent over peer connections.
+    pub(super) by_link: Meter,
+    /// Messages received as datagrams.
+    pub(super) from_datagram: Meter,
+    /// Messages received over peer connections.
+    pub(super) from_link: Meter,
+}
+
+/// A queue of addresses that need a handshake. An address that does not fit is dropped, and a later message adds it
+/// again.
+#[derive(Debug)]
+pub(super) struct HandshakeQueue {
+    queue: mpsc::Sender<SocketAddr>,
+    inbox: tokio::sync::Mutex<mpsc::Receiver<SocketAddr>>,
+    /// Addresses that wait for a handshake, or are in one.
+    pending: Mutex<BTreeSet<SocketAddr>>,
+}
+
+impl HandshakeQueue {
+    fn new(most: usize) -> Self {
+        let (queue, inbox) = mpsc::channel(most);
+        Self { queue, inbox: tokio::sync::Mutex::new(inbox), pending: Mutex::default() }
+    }
+
+    fn pending(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(&self, addr: SocketAddr) {
+        let mut pending = self.pending();
+        if !pending.contains(&addr) && self.queue.try_send(addr).is_ok() {
+            pending.insert(addr);
+        }
+    }
+
+    /// The next address that needs a handshake.
+    pub(super) async fn next(&self) -> Option<SocketAddr> {
+        self.inbox.lock().await.recv().await
+    }
+
+    /// Reports that the handshake has ended, with success or not.
+    pub(super) fn end(&self, addr: SocketAddr) {
+        self.pending().remove(&addr);
+    }
+}
+
+/// The number of messages on one path, and their size on the wire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+pub struct Traffic {
+    /// The number of messages.
+    pub messages: u64,
+    /// Their size in bytes, without the headers of lower layers.
+    pub bytes: u64,
+}
+
+/// The counters behind [`Traffic`].
+#[derive(Debug, Default)]
+pub(super) struct Meter {
+    messages: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Meter {
+    fn count(&self, bytes: usize) {
+        self.messages.fetch_add(1, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn read(&self) -> Traffic {
+        Traffic { messages: self.messages.load(Ordering::Relaxed), bytes: self.bytes.load(Ordering::Relaxed) }
+    }
+}
+
+struct Inbox {
+    datagrams: mpsc::Receiver<GossipPacket>,
+    frames: mpsc::Receiver<GossipFrame>,
+    unpacker: Unpacker,
+}
+
+fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+impl Wire {
+    pub(super) fn new(
+        own: NodeId,
+        datagrams: Datagrams,
+        datagram_inbox: mpsc::Receiver<GossipPacket>,
+        transport: Transport,
+        frame_inbox: mpsc::Receiver<GossipFrame>,
+    ) -> Self {
+        Self {
+            datagrams,
+            transport,
+            check: Mutex::new(MessageCheck::new(own)),
+            inbox: tokio::sync::Mutex::new(Inbox {
+                datagrams: datagram_inbox,
+                frames: frame_inbox,
+                unpacker: Unpacker::default(),
+            }),
+            packer: Mutex::default(),
+            refusals: Throttle::default(),
+            wanted: HandshakeQueue::new(256),
+            strangers: HandshakeQueue::new(16),
+            from_strangers: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            kept_out: AtomicU64::new(0),
+            dropped: AtomicU64::new(0),
+            by_datagram: Meter::default(),
+            by_link: Meter::default(),
+            from_datagram: Meter::default(),
+            from_link: Meter::default(),
+        }
+    }
+
+    pub(super) fn transport(&self) -> &Transport {
+        &self.transport
+    }
+
+    /// Logs that no node of this cluster answers at `addr`. If gossip arrives from there, this is a warning, because a
+    /// firewall may block TCP.
+    pub(super) fn note_failed_greeting(&self, addr: SocketAddr, was_heard: bool, reason: &str) {
+        if was_heard && let Some(left_out) = self.refusals.admit() {
+            tracing::warn!(
+                %addr, reason, left_out,
+                "ignored gossip from an address where no node answers over TCP: check the firewall"
+            );
+        } else {
+            tracing::debug!(%addr, reason, "no node of this cluster answers at this address");
+        }
+    }
+
+    /// Whether a handshake with this node at this address has succeeded.
+    pub(super) fn has_greeted(&self, run: &NodeRun) -> bool {
+        self.transport.node_at(run.addr) == Some(run.node)
+    }
+
+    pub(super) fn check(&self) -> MutexGuard<'_, MessageCheck> {
+        self.check.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn send(&self, to: SocketAddr, message: &ChitchatMessage) {
+        if self.transport.is_own(to) {
+            // The library still knows an earlier run of this node.
+            return;
+        }
+        let Some(greeted) = self.transport.node_at(to) else {
+            return self.wanted.add(to);
+        };
+        let plain = message.serialize_to_vec();
+        let payload = self.packer.lock().unwrap_or_else(PoisonError::into_inner).pack(&plain);
+        if payload.len() <= datagram::SAFE_BYTES && self.datagrams.send_gossip(to, &payload) {
+            return self.by_datagram.count(payload.len());
+        }
+        // Another node may have taken the address since the handshake.
+        let node = self.check().node_at(to).unwrap_or(greeted);
+        self.by_link.count(plain.len());
+        self.transport.send(node, to, &Frame::Gossip(plain));
+    }
+
+    /// The next message that is safe for the library. Never returns after the node has stopped.
+    async fn receive(&self) -> (SocketAddr, ChitchatMessage) {
+        loop {
+            let (from, by_link, message) = {
+                let mut inbox = self.inbox.lock().await;
+                let Inbox { datagrams, frames, unpacker } = &mut *inbox;
+                tokio::select! {
+                    Some((from, payload)) = datagrams.recv() => {
+                        if !self.transport.accepts_datagrams_from(from) {
+                            count(&self.from_strangers);
+                            self.strangers.add(from);
+                            continue;
+                        }
+                        self.from_datagram.count(payload.len());
+                        (from, false, unpacker.unpack(&payload))
+                    }
+                    Some((from, message)) = frames.recv() => {
+                        self.from_link.count(message.len());
+                        let addr = self.transport.address_of(from).or_else(|| self.check().addr_of(from));
+                        let Some(addr) = addr else {
+                            count(&self.dropped);
+                            continue;
+                        };
+                        (addr, true, Some(message))
+                    }
+                    // Both channels have closed, so the node stops and will end this task.
+                    else => std::future::pending().await,
+                }
+            };
+            let admitted = match message {
+                Some(message) => {
+                    let is_confirmed = |run: &NodeRun| by_link || self.has_greeted(run);
+                    let admitted = self.check().admit(&message, latest_generation(), is_confirmed);
+                    admitted.map_err(|reason| reason.to_string())
+                }
+                None => Err("its payload cannot be decompressed".to_owned()),
+            };
+            match admitted {
+                Ok(CheckedMessage { message, kept_out, from_the_future }) => {
+                    if let Some(run) = from_the_future
+                        && let Some(left_out) = self.refusals.admit()
+                    {
+                        let (node, generation) = (run.node, run.generation >> EPOCH_BITS);
+                        let reason = "its generation is more than a day in the future: correct the clocks";
+                        tracing::warn!(%node, generation, addr = %run.addr, left_out, reason, "ignored a node");
+                    }
+                    if kept_out > 0 {
+                        self.kept_out.fetch_add(kept_out as u64, Ordering::Relaxed);
+                        if let Some(left_out) = self.refusals.admit() {
+                            tracing::error!(%from, kept_out, left_out, "refused new nodes: too many runs are known");
+                        }
+                    }
+                    return (from, message);
+                }
+                Err(reason) => {
+                    count(&self.refused);
+                    if let Some(left_out) = self.refusals.admit() {
+                        tracing::warn!(%from, reason, left_out, "refused a gossip message");
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Compresses messages into payloads of datagrams. The compressor is kept, because creating one takes longer than
+/// compressing most messages. It is `None` if there was not enough memory for one. Then messages are not compressed.
+struct Packer(Option<zstd::bulk::Compressor<'static>>);
+
+impl Default for Packer {
+    fn default() -> Self {
+        Self(zstd::bulk::Compressor::new(1).ok())
+    }
+}
+
+impl Packer {
+    /// The payload of a datagram that carries the message `plain`.
+    fn pack(&mut self, plain: &[u8]) -> Vec<u8> {
+        let worth_it = self.0.as_mut().filter(|_| plain.len() >= MIN_COMPRESSED_BYTES);
+        let compressed = worth_it.and_then(|compressor| compressor.compress(plain).ok());
+        match compressed.filter(|compressed| compressed.len() < plain.len()) {
+            Some(compressed) => [&[COMPRESSED], &compressed[..]].concat(),
+            None => [&[PLAIN], plain].concat(),
+        }
+    }
+}
+
+/// Decompresses payloads. The decompressor is kept for the same reason.
+pub(super) struct Unpacker(Option<zstd::bulk::Decompressor<'static>>);
+
+impl Default for Unpacker {
+    fn default() -> Self {
+        Self(zstd::bulk::Decompressor::new().ok())
+    }
+}
+
+impl std::fmt::Debug for Unpacker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Unpacker").finish_non_exhaustive()
+    }
+}
+
+impl Unpacker {
+    fn unpack(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
+        match payload {
+            [PLAIN, plain @ ..] => Some(plain.to_vec()),
+            [COMPRESSED, compressed @ ..] => self.decompress(compressed, MAX_MESSAGE_BYTES),
+            _ => None,
+        }
+    }
+
+    /// Decompresses `compressed`. `None` if the result is longer than `most_bytes`, or if the input is damaged.
+    pub(super) fn decompress(&mut self, compressed: &[u8], most_bytes: usize) -> Option<Vec<u8>> {
+        // A frame states the length of its content, so a larger buffer is never needed.
+        let told = zstd::zstd_safe::get_frame_content_size(compressed).ok().flatten();
+        let room = told.and_then(|bytes| usize::try_from(bytes).ok()).map_or(most_bytes, |bytes| bytes.min(most_bytes));
+        self.0.as_mut()?.decompress(compressed, room).ok()
+    }
+}
+
+/// The socket that the library opens after each restart. All of them share one [`Wire`].
+pub(super) struct Sockets(pub(super) Arc<Wire>);
+
+#[async_trait]
+impl chitchat::transport::Transport for Sockets {
+    async fn open(&self, _listen_addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        Ok(Box::new(Self(Arc::clone(&self.0))))
+    }
+}
+
+#[async_trait]
+impl Socket for Sockets {
+    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        self.0.send(to, &message);
+        Ok(())
+    }
+
+    async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        Ok(self.0.receive().await)
+    }
+}

@@ -1,0 +1,8 @@
+//! Carries messages between nodes: over connections, in datagrams and by gossip.
+
+pub mod blob_exchange;
+pub mod datagram;
+pub mod gossip;
+pub mod reserved_ports;
+mod skew;
+pub mod transport;

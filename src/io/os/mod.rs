@@ -1,0 +1,8 @@
+//! Reads clocks, hardware and users from the operating system, and keeps files private.
+
+pub mod clock;
+pub mod gpus;
+pub mod inherited;
+pub mod machine;
+pub mod private;
+pub mod socket_user;

@@ -1,0 +1,170 @@
+//! Tests which nodes can run a job, for the scheduler and for error messages.
+//!
+//! - Jobs of one [`Shape`] fit on the same nodes. So a scheduler tests each shape once instead of each job.
+//! - An [`Obstacle`] is independent of load: the node could not run the job even if it ran nothing else.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::resources::Resources;
+use crate::model::features::required_level;
+use crate::model::member::{ClusterView, Member, MemberState, NodeInfo, Status};
+use crate::model::spec::{Driver, Spec};
+
+/// The requirements of a job on the node that runs it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Shape {
+    /// The driver of the job.
+    pub driver: Driver,
+    /// Labels that the node must have.
+    pub require: BTreeMap<String, String>,
+    /// Resources that the job reserves.
+    pub need: Resources,
+    /// The lowest feature level that the node must have, see [`features`](crate::model::features).
+    pub feature_level: u16,
+}
+
+/// The reason why a node cannot run a job, even if the node is idle.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    /// The node is no live member, or takes no new work. The text completes the sentence "The node is ...".
+    Unavailable(&'static str),
+    /// The node runs this version, which is too old for the job.
+    Version(String),
+    /// The node has no such driver.
+    Driver(Driver),
+    /// The node lacks this label, as `name=value`.
+    Label(String),
+    /// The capacity of the node is too small. The fields are the capacity and the need of the job, as text.
+    Capacity(String, String),
+}
+
+impl Shape {
+    /// The shape of a job with this spec. For an array, it lacks the labels that differ between the tasks.
+    pub fn of(spec: &Spec) -> Self {
+        let is_common = |text: &str| spec.array.is_none() || !crate::model::array::has_placeholder(text);
+        let require = spec.require.iter().filter(|(label, value)| is_common(label) && is_common(value));
+        Self {
+            driver: spec.driver,
+            require: require.map(|(label, value)| (label.clone(), value.clone())).collect(),
+            need: spec.need(),
+            feature_level: required_level(spec),
+        }
+    }
+
+    /// Whether `member` could run the job if nothing else ran there.
+    pub fn fits(&self, member: &Member) -> bool {
+        let info = &member.info;
+        member.takes_work()
+            && info.feature_level >= self.feature_level
+            && info.capacity.fits(&self.need)
+            && info.drivers.contains(&self.driver)
+            && self.require.iter().all(|(label, value)| has_label(info, label, value))
+    }
+
+    /// The reason why `member` could not run the job even if nothing else ran there. `None` if it could.
+    pub fn obstacle(&self, member: &Member) -> Option<Obstacle> {
+        let info = &member.info;
+        let unavailable = match (member.state, info.status) {
+            (MemberState::Down, _) => Some("down"),
+            (MemberState::Left, _) | (_, Status::Left) => Some("leaving the cluster"),
+            (_, Status::Joining | Status::Restarting) => Some("still starting"),
+            (_, Status::Draining) => Some("draining"),
+            (_, Status::ReadOnly) => Some("out of disk space"),
+            (MemberState::Alive | MemberState::Suspect, Status::Serving) => None,
+        };
+        if let Some(unavailable) = unavailable {
+            return Some(Obstacle::Unavailable(unavailable));
+        }
+        if info.feature_level < self.feature_level {
+            return Some(Obstacle::Version(info.version.clone()));
+        }
+        if !info.drivers.contains(&self.driver) {
+            return Some(Obstacle::Driver(self.driver));
+        }
+        if let Some((label, value)) = self.require.iter().find(|(label, value)| !has_label(info, label, value)) {
+            return Some(Obstacle::Label(format!("{label}={value}")));
+        }
+        let (need, capacity) = (&self.need, &info.capacity);
+        if need.slots > capacity.slots {
+            return Some(Obstacle::Capacity(format!("{} slots", capacity.slots), need.slots.to_string()));
+        }
+        if need.cpus > capacity.cpus {
+            return Some(Obstacle::Capacity(format!("{} processors", capacity.cpus), need.cpus.to_string()));
+        }
+        if need.memory > capacity.memory {
+            let has = format!("{} of memory", capacity.memory.rounded());
+            return Some(Obstacle::Capacity(has, need.memory.to_string()));
+        }
+        if need.gpus.len() > capacity.gpus.len() {
+            let has = match capacity.gpus.len() {
+                0 => "no GPU".to_owned(),
+                1 => "1 GPU".to_owned(),
+                gpus => format!("{gpus} GPUs"),
+            };
+            return Some(Obstacle::Capacity(has, need.gpus.total().to_string()));
+        }
+        let scarce = need.named.iter().find(|(name, number)| **number > capacity.number_of(name));
+        scarce.map(|(name, number)| {
+            let has = match capacity.number_of(name) {
+                0 => format!("no {name}"),
+                some => format!("{some} {name}"),
+            };
+            Obstacle::Capacity(has, number.to_string())
+        })
+    }
+
+    /// A sentence that says why no live node can run the job, or `None` if one can.
+    ///
+    /// Example: "no live node can run this job: 2 of 3 have no label gpu=yes, 1 of 3 is draining".
+    pub fn no_fitting_node(&self, view: &ClusterView) -> Option<String> {
+        let live = || view.values().filter(|member| member.is_live());
+        if live().any(|member| self.fits(member)) {
+            return None;
+        }
+        let mut nodes_by_obstacle: BTreeMap<Obstacle, usize> = BTreeMap::new();
+        for obstacle in live().filter_map(|member| self.obstacle(member)) {
+            *nodes_by_obstacle.entry(obstacle).or_default() += 1;
+        }
+        let mut obstacles: Vec<(Obstacle, usize)> = nodes_by_obstacle.into_iter().collect();
+        obstacles.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));
+        let all = live().count();
+        let parts: Vec<String> = obstacles
+            .iter()
+            .map(|(obstacle, nodes)| format!("{nodes} of {all} {}", obstacle.of_nodes(*nodes)))
+            .collect();
+        Some(format!("no live node can run this job: {}", parts.join(", ")))
+    }
+}
+
+/// Whether the node has a label with this value. Each node also has the label `node`, with its name and with its id. For
+/// `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`.
+fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
+    info.labels.get(label).is_some_and(|own| own == value)
+        || label == "gpu.model" && info.labels.get(label).is_some_and(|own| own.split('-').any(|word| word == value))
+        || label == "node" && (info.name == value || info.node.to_string() == value)
+}
+
+impl Obstacle {
+    /// The predicate of a sentence about this number of nodes: "has no label gpu=yes", "have no label gpu=yes".
+    fn of_nodes(&self, nodes: usize) -> String {
+        let (is, has) = if nodes == 1 { ("is", "has") } else { ("are", "have") };
+        match self {
+            Self::Unavailable(state) => format!("{is} {state}"),
+            Self::Version(version) => {
+                let runs = if nodes == 1 { "runs" } else { "run" };
+                format!("{runs} {version}, which is too old for this job")
+            }
+            Self::Driver(driver) => format!("{has} no {} driver", driver.as_str()),
+            Self::Label(label) => format!("{has} no label {label}"),
+            Self::Capacity(capacity, need) => format!("{has} {capacity}, and the job takes {need}"),
+        }
+    }
+}
+
+/// The predicate of a sentence about one node: "has no label gpu=yes".
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.of_nodes(1))
+    }
+}

@@ -1,0 +1,287 @@
+//! Checks that all live members support a new job, for clusters that run several versions.
+//!
+//! - Each node gossips a *feature level*: a number that grows with every feature that older nodes cannot handle.
+//! - A coordinator refuses a job that needs a higher level than the lowest one among the live members.
+//! - A new feature adds one line to `FEATURES`. [`FEATURE_LEVEL`] is raised once for each release.
+
+use super::member::{ClusterView, MemberState, NodeInfo};
+use crate::model::request::{ErrorCode, RequestError};
+use crate::model::spec::{ISOLATED_USER, Spec};
+
+/// The feature level of this program. Version 0.1.0 gossips none, which counts as 0.
+pub const FEATURE_LEVEL: u16 = 2;
+
+/// The lowest feature level of nodes that keep the order in which an attempt wrote its two outputs.
+pub const OUTPUT_ORDER_LEVEL: u16 = 1;
+
+/// The lowest feature level of nodes that know [protected](crate::model::attempt::Attempt::is_protected) attempts.
+pub const PROTECTED_ATTEMPTS_LEVEL: u16 = 2;
+
+/// The lowest feature level of nodes that answer requests about tasks which their array has not created.
+pub const UNCREATED_TASKS_LEVEL: u16 = 2;
+
+/// The lowest feature level of nodes that run [flows](crate::model::flow), and keep the jobs that others need.
+pub const FLOWS_LEVEL: u16 = 2;
+
+/// A field of a spec that some older versions do not support.
+#[derive(Debug, Clone, Copy)]
+struct Feature {
+    /// The lowest feature level that supports it.
+    level: u16,
+    /// The name of the field, as users write it.
+    name: &'static str,
+    is_used: fn(&Spec) -> bool,
+    /// Removes the field from the spec. Present only for hints: fields without which the job still gives the right
+    /// result. The coordinator then removes the hint instead of refusing the job.
+    leave_out: Option<fn(&mut Spec)>,
+}
+
+const FEATURES: &[Feature] = &[
+    Feature { level: 1, name: "after", is_used: |spec| !spec.after.is_empty(), leave_out: None },
+    Feature { level: 1, name: "api", is_used: |spec| spec.api.is_some(), leave_out: None },
+    Feature { level: 1, name: "array", is_used: |spec| spec.array.is_some(), leave_out: None },
+    Feature { level: 1, name: "files_from", is_used: |spec| !spec.files_from.is_empty(), leave_out: None },
+    Feature { level: 1, name: "files_in", is_used: |spec| !spec.files_in.is_empty(), leave_out: None },
+    Feature { level: 1, name: "files_out", is_used: |spec| !spec.files_out.is_empty(), leave_out: None },
+    Feature { level: 1, name: "gpus", is_used: |spec| spec.gpus.millis > 0, leave_out: None },
+    Feature { level: 2, name: "lost_after", is_used: |spec| spec.lost_after.is_some(), leave_out: None },
+    Feature { level: 1, name: "queue", is_used: |spec| spec.queue.is_some(), leave_out: None },
+    Feature { level: 1, name: "resources", is_used: |spec| !spec.resources.is_empty(), leave_out: None },
+    Feature { level: 1, name: "schedule", is_used: |spec| spec.schedule.is_some(), leave_out: None },
+    Feature { level: 1, name: "secrets", is_used: |spec| !spec.secrets.is_empty(), leave_out: None },
+    Feature { level: 1, name: "serve", is_used: |spec| !spec.serve.is_empty(), leave_out: None },
+    Feature { level: FLOWS_LEVEL, name: "steps", is_used: |spec| !spec.steps.is_empty(), leave_out: None },
+    Feature {
+        level: 1,
+        name: "user isolated",
+        is_used: |spec| spec.user.as_deref() == Some(ISOLATED_USER),
+        leave_out: None,
+    },
+    Feature {
+        level: 2,
+        name: "after in a schedule",
+        is_used: |spec| spec.schedule.is_some() && !spec.after.is_empty(),
+        leave_out: None,
+    },
+    Feature {
+        level: 2,
+        name: "a cron pattern whose two day fields must both match",
+        is_used: |spec| spec.schedule.as_ref().is_some_and(|schedule| schedule.needs_both_days()),
+        leave_out: None,
+    },
+    Feature {
+        level: 2,
+        name: "this spelling of the unit in keep_output",
+        is_used: |spec| spec.keep_output.as_deref().is_some_and(crate::model::resources::Memory::has_newer_unit),
+        leave_out: None,
+    },
+    Feature { level: 2, name: "`.` in files_in", is_used: fills_working_directory, leave_out: None },
+    Feature {
+        level: 2,
+        name: "lines with `./` or pattern characters in files_in and files_out",
+        is_used: crate::model::array::has_lines_to_quote,
+        leave_out: None,
+    },
+    Feature {
+        level: 2,
+        name: "`{braces}`, or `{}` in cwd, image, user, files_from, a check or the name of a variable or label",
+        is_used: crate::model::array::has_newer_placeholders,
+        leave_out: None,
+    },
+    // An older node ignores `cwd_optional` and would fail a job whose directory is missing.
+    Feature { level: 1, name: "cwd_optional", is_used: |spec| spec.cwd_optional, leave_out: Some(leave_out_cwd) },
+    Feature { level: 1, name: "submitter_env", is_used: uses_submitter_env, leave_out: Some(leave_out_submitter_env) },
+];
+
+/// The lowest feature level of nodes that store files.
+const FILES_LEVEL: u16 = 1;
+
+/// Checks that all live members can store files.
+///
+/// # Errors
+/// A live member does not support stored files. The message names the member and its version.
+pub fn require_files(view: &ClusterView) -> Result<(), RequestError> {
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    live.find(|info| info.feature_level < FILES_LEVEL).map_or(Ok(()), |old| Err(unsupported(old, "stored files")))
+}
+
+/// The lowest feature level of nodes that store the [attributes](crate::model::file::Attributes) of directories.
+const ATTRIBUTES_LEVEL: u16 = 2;
+
+/// Checks that all live members can store this content.
+///
+/// # Errors
+/// As [`require_files`]. If the directory can be stored without its attributes, the code is `Conflict`.
+pub fn require_content(content: &crate::model::file::FileContent, view: &ClusterView) -> Result<(), RequestError> {
+    require_files(view)?;
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    let old = live.find(|info| info.feature_level < ATTRIBUTES_LEVEL && content.needs_attributes_level());
+    let refusal =
+        |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "links, empty directories and modes") };
+    old.map(refusal).map_or(Ok(()), Err)
+}
+
+/// The lowest feature level of nodes that know a [`ScheduleAction`](crate::model::schedule::ScheduleAction).
+pub const SCHEDULE_ACTIONS_LEVEL: u16 = 2;
+
+/// Checks that all live members can trigger and retire schedules.
+///
+/// # Errors
+/// A live member cannot. The message names the member and its version.
+pub fn require_schedule_actions(view: &ClusterView) -> Result<(), RequestError> {
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "this request for a schedule") };
+    live.find(|info| info.feature_level < SCHEDULE_ACTIONS_LEVEL).map(refusal).map_or(Ok(()), Err)
+}
+
+/// The lowest feature level of nodes that store an [imported](crate::model::export) job with its state.
+const IMPORTS_LEVEL: u16 = 2;
+
+/// Checks that all live members can store imported jobs. An older node would run the ended ones again.
+///
+/// # Errors
+/// A live member cannot. The message names the member and its version.
+pub fn require_imports(view: &ClusterView) -> Result<(), RequestError> {
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "imports") };
+    live.find(|info| info.feature_level < IMPORTS_LEVEL).map(refusal).map_or(Ok(()), Err)
+}
+
+fn fills_working_directory(spec: &Spec) -> bool {
+    spec.files_in.contains_key("./") || spec.files_in.contains_key(".")
+}
+
+fn unsupported(old: &NodeInfo, feature: &str) -> RequestError {
+    let message = format!("node {} runs {}, which does not support {feature}", old.name, old.version);
+    RequestError::new(ErrorCode::Unavailable, message).with_hint("upgrade it first")
+}
+
+fn leave_out_cwd(spec: &mut Spec) {
+    (spec.cwd, spec.cwd_optional) = (None, false);
+}
+
+fn uses_submitter_env(spec: &Spec) -> bool {
+    !spec.submitter_env.is_empty()
+}
+
+fn leave_out_submitter_env(spec: &mut Spec) {
+    spec.submitter_env.clear();
+}
+
+/// Removes the hints from `spec` that some live member does not support.
+///
+/// # Errors
+/// The job needs a feature that a live member does not support. The message names the member and its version.
+pub fn fit_to_members(spec: &mut Spec, view: &ClusterView) -> Result<(), RequestError> {
+    fit(FEATURES, spec, view)
+}
+
+/// The lowest feature level of a node that can run the job.
+pub fn required_level(spec: &Spec) -> u16 {
+    FEATURES.iter().filter(|feature| (feature.is_used)(spec)).map(|feature| feature.level).max().unwrap_or(0)
+}
+
+/// The lowest feature level among the live members.
+pub fn lowest_level(view: &ClusterView) -> u16 {
+    let live = view.values().filter(|member| member.is_live());
+    live.map(|member| member.info.feature_level).min().unwrap_or(FEATURE_LEVEL)
+}
+
+/// The lowest feature level among the members that have not left. A down member may be behind a network partition.
+pub fn lowest_level_of_all(view: &ClusterView) -> u16 {
+    let members = view.values().filter(|member| member.state != MemberState::Left);
+    members.map(|member| member.info.feature_level).min().unwrap_or(FEATURE_LEVEL)
+}
+
+fn fit(features: &[Feature], spec: &mut Spec, view: &ClusterView) -> Result<(), RequestError> {
+    let live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    let Some(oldest) = live.min_by_key(|info| info.feature_level) else {
+        return Ok(());
+    };
+    for feature in features.iter().filter(|feature| feature.level > oldest.feature_level) {
+        match feature.leave_out {
+            _ if !(feature.is_used)(spec) => {}
+            Some(leave_out) => leave_out(spec),
+            None => return Err(unsupported(oldest, feature.name)),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::member::{Member, NodeInfo};
+    use crate::model::resources::Gpus;
+    use crate::model::time::Moment;
+
+    fn info(node: u32, feature_level: u16) -> NodeInfo {
+        NodeInfo { version: format!("0.{feature_level}.9"), feature_level, ..NodeInfo::sample(node) }
+    }
+
+    fn view(members: &[(u16, MemberState)]) -> ClusterView {
+        let member = |(at, (feature_level, state)): (usize, &(u16, MemberState))| {
+            let info = info(at as u32, *feature_level);
+            (info.node, Member { info, state: *state, since: Moment::START })
+        };
+        members.iter().enumerate().map(member).collect()
+    }
+
+    fn from_a_shell() -> Spec {
+        Spec {
+            command: vec!["make".into()],
+            cwd: Some("/home/ana".into()),
+            cwd_optional: true,
+            submitter_env: [("PATH".into(), "/home/ana/bin".into())].into(),
+            ..Spec::default()
+        }
+    }
+
+    #[test]
+    fn hints_are_left_out_while_an_older_node_is_live() {
+        let mut spec = from_a_shell();
+        assert_eq!(fit_to_members(&mut spec, &view(&[(1, MemberState::Alive), (1, MemberState::Suspect)])), Ok(()));
+        assert_eq!(spec, from_a_shell());
+        assert_eq!(fit_to_members(&mut spec, &view(&[(1, MemberState::Alive), (0, MemberState::Down)])), Ok(()));
+        assert_eq!(spec, from_a_shell(), "a node that is down decides nothing");
+        assert_eq!(fit_to_members(&mut spec, &view(&[(1, MemberState::Alive), (0, MemberState::Suspect)])), Ok(()));
+        assert_eq!(spec, Spec { command: vec!["make".into()], ..Spec::default() });
+    }
+
+    #[test]
+    fn directory_that_the_user_named_is_kept() {
+        let strict = Spec { cwd: Some("/data".into()), ..Spec::default() };
+        let mut spec = strict.clone();
+        assert_eq!(fit_to_members(&mut spec, &view(&[(0, MemberState::Alive)])), Ok(()));
+        assert_eq!(spec, strict);
+    }
+
+    #[test]
+    fn refusal_names_the_feature_and_the_node_that_is_too_old() {
+        let queues = Feature { level: 3, name: "queues", is_used: |spec| spec.priority > 0, leave_out: None };
+        let (mixed, mut spec) = (view(&[(3, MemberState::Alive), (2, MemberState::Alive)]), Spec::default());
+        assert_eq!(fit(&[queues], &mut spec, &mixed), Ok(()), "it is not used");
+        spec.priority = 1;
+        let refusal = fit(&[queues], &mut spec, &mixed).unwrap_err();
+        assert_eq!(refusal.code, ErrorCode::Unavailable);
+        assert_eq!(refusal.message, "node n1 runs 0.2.9, which does not support queues");
+        assert_eq!(fit(&[queues], &mut spec, &view(&[(3, MemberState::Alive)])), Ok(()));
+    }
+
+    #[test]
+    fn older_nodes_get_no_jobs_with_gpus_or_named_resources() {
+        let mixed = view(&[(1, MemberState::Alive), (0, MemberState::Alive)]);
+        let gpus = Spec { gpus: Gpus { millis: 500 }, ..Spec::default() };
+        let license = Spec { resources: [("license".to_owned(), 1)].into(), ..Spec::default() };
+        for (mut spec, field) in [(gpus, "gpus"), (license, "resources")] {
+            let refusal = fit_to_members(&mut spec, &mixed).unwrap_err();
+            assert!(refusal.message.ends_with(&format!("which does not support {field}")), "{}", refusal.message);
+            assert_eq!(required_level(&spec), 1);
+        }
+    }
+
+    #[test]
+    fn job_needs_the_level_of_its_newest_feature() {
+        assert_eq!((required_level(&Spec::default()), required_level(&from_a_shell())), (0, 1));
+    }
+}

@@ -1,0 +1,8 @@
+//! Defines the members of a cluster, their keys and settings, and the ring that they form.
+
+pub mod config;
+pub mod features;
+pub mod invite;
+pub mod member;
+pub mod ring;
+pub mod roster;

@@ -1,0 +1,251 @@
+//! Assigns each partition to the nodes that store it, by consistent hashing over the members.
+//!
+//! - The **preference list** of a partition is the first R different nodes that follow its position on the ring. It
+//!   includes down members, so a crash moves no copies.
+//! - The **active replicas** are the result of the same walk without nodes that cannot serve now. The first one is the
+//!   owner.
+//! - Nodes with the same view compute the same lists. They compare the [`Fingerprint`] of the lists to notice a
+//!   difference.
+//!
+//! Each node has many pseudo-random positions on the ring (virtual nodes), in proportion to its weight. Each partition
+//! has one position. So a node that joins a cluster of N nodes takes over about 1/N of the partitions, and no other
+//! partition moves (Karger et al., "Consistent Hashing and Random Trees", STOC 1997).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hashring::HashRing;
+
+use super::config::MAX_WEIGHT;
+use super::member::{ClusterView, Fingerprint, Member, MemberState, Status};
+use crate::model::id::{NodeId, ObjectId, Partition};
+
+/// The number of virtual nodes for each unit of weight. With 32, the shares of equal nodes differ by about a fifth.
+const VIRTUAL_NODES_PER_WEIGHT: u16 = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct VirtualNode {
+    node: NodeId,
+    nth: u16,
+}
+
+/// The ring of one set of members, with the replicas of each partition.
+#[derive(Debug, Clone)]
+pub struct Placement {
+    /// The weight of each node on the ring.
+    weights: BTreeMap<NodeId, u16>,
+    /// The node of each virtual node, in the order of the ring.
+    ring: Arc<Vec<NodeId>>,
+    /// For each partition, the index in `ring` at which its walk begins.
+    starts: Arc<Vec<usize>>,
+    preference_list: Vec<Vec<NodeId>>,
+    active_replicas: Vec<Vec<NodeId>>,
+    /// For each partition, the node that follows its active replicas on the ring.
+    next_candidate: Vec<Option<NodeId>>,
+    fingerprint: Fingerprint,
+}
+
+impl Placement {
+    /// Computes the placement for `view`, with `replicas` copies of each of the `partitions`.
+    pub fn new(view: &ClusterView, partitions: u32, replicas: u32) -> Self {
+        Self::following(None, view, partitions, replicas)
+    }
+
+    /// Computes the placement after `view` has changed. Reuses the ring if no weight changed, because building it is
+    /// slow.
+    pub fn after(&self, view: &ClusterView, replicas: u32) -> Self {
+        Self::following(Some(self), view, self.partitions(), replicas)
+    }
+
+    fn following(before: Option<&Self>, view: &ClusterView, partitions: u32, replicas: u32) -> Self {
+        let belongs = |member: &&Member| belongs_to_ring(member);
+        let mut members: Vec<&Member> = view.values().filter(belongs).collect();
+        if members.is_empty() {
+            // All live members are draining, leaving or joining. Until another member serves, they keep the partitions.
+            members = view.values().filter(|member| member.is_live()).collect();
+        }
+        let weights: BTreeMap<NodeId, u16> =
+            members.iter().map(|m| (m.info.node, m.info.weight.clamp(1, MAX_WEIGHT))).collect();
+        let (ring, starts) = match before.filter(|before| before.weights == weights) {
+            Some(before) => (Arc::clone(&before.ring), Arc::clone(&before.starts)),
+            None => {
+                let (ring, starts) = build_ring(&weights, partitions);
+                (Arc::new(ring), Arc::new(starts))
+            }
+        };
+        let replicas = replicas as usize;
+        let walk = |start: usize, keep: &dyn Fn(NodeId) -> bool, most| distinct(&ring, start, keep, most);
+        let can_serve = |node: NodeId| view.get(&node).is_some_and(serves);
+        let none_can_serve = !weights.keys().any(|node| can_serve(*node));
+        let is_live = |node: NodeId| view.get(&node).is_some_and(Member::is_live);
+        // Limit the count to the number of nodes. Otherwise each walk would search the whole ring for nodes that do not
+        // exist.
+        let preferred_count = replicas.min(weights.len());
+        let preference_list: Vec<_> = starts.iter().map(|start| walk(*start, &|_| true, preferred_count)).collect();
+        let keep: &dyn Fn(NodeId) -> bool = if none_can_serve { &is_live } else { &can_serve };
+        let active_count = weights.keys().filter(|node| keep(**node)).count().min(replicas + 1);
+        let mut active_replicas: Vec<_> = starts.iter().map(|start| walk(*start, keep, active_count)).collect();
+        let next_candidate =
+            active_replicas.iter_mut().map(|list| list.split_off(list.len().min(replicas)).pop()).collect();
+        let fingerprint = fingerprint_of(&weights, &preference_list, &active_replicas);
+        Self { weights, ring, starts, preference_list, active_replicas, next_candidate, fingerprint }
+    }
+
+    /// A hash of all preference lists and active replicas. Nodes that computed the same lists have the same hash.
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
+    /// The number of partitions.
+    pub fn partitions(&self) -> u32 {
+        self.starts.len() as u32
+    }
+
+    /// The partition of `job`.
+    pub fn partition_of(&self, job: ObjectId) -> Partition {
+        job.partition(self.partitions())
+    }
+
+    /// The first R nodes for this partition, down ones included. They hold its records permanently.
+    pub fn preference_list(&self, partition: Partition) -> &[NodeId] {
+        &self.preference_list[usize::from(partition.0)]
+    }
+
+    /// The nodes that store this partition and can serve it now. The first one is the owner.
+    pub fn active_replicas(&self, partition: Partition) -> &[NodeId] {
+        &self.active_replicas[usize::from(partition.0)]
+    }
+
+    /// The node that follows the active replicas on the ring, if there is one. If a node has just joined the active
+    /// replicas, this is the node that it displaced.
+    pub fn next_candidate(&self, partition: Partition) -> Option<NodeId> {
+        self.next_candidate[usize::from(partition.0)]
+    }
+
+    /// The node that decides for this partition.
+    pub fn owner(&self, partition: Partition) -> Option<NodeId> {
+        self.active_replicas(partition).first().copied()
+    }
+
+    /// All nodes of the ring in the order in which the owner offers them `job`. The jobs of one partition begin at
+    /// different nodes, which spreads the load.
+    pub fn walk(&self, job: ObjectId) -> Vec<NodeId> {
+        if self.ring.is_empty() {
+            return Vec::new();
+        }
+        // Use the low bits. The top bits are the partition, so all its jobs would begin at the same node.
+        let start = (job.0 as u64 % self.ring.len() as u64) as usize;
+        distinct(&self.ring, start, &|_| true, self.weights.len())
+    }
+
+    /// All partitions in order.
+    pub fn all(&self) -> impl Iterator<Item = Partition> + use<> {
+        (0..self.starts.len()).map(|at| Partition(at as u16))
+    }
+}
+
+/// Whether a member has positions on the ring. Down members keep theirs. Members that left, drain or still join have
+/// none.
+fn belongs_to_ring(member: &Member) -> bool {
+    match (member.state, member.info.status) {
+        (MemberState::Left, _) | (_, Status::Left | Status::Draining | Status::Joining) => false,
+        (
+            MemberState::Alive | MemberState::Suspect | MemberState::Down,
+            Status::Restarting | Status::Serving | Status::ReadOnly,
+        ) => true,
+    }
+}
+
+fn serves(member: &Member) -> bool {
+    member.is_live() && member.info.status == Status::Serving
+}
+
+fn build_ring(weights: &BTreeMap<NodeId, u16>, partitions: u32) -> (Vec<NodeId>, Vec<usize>) {
+    let mut ring = HashRing::new();
+    ring.batch_add(
+        weights
+            .iter()
+            .flat_map(|(node, weight)| {
+                let positions = weight.saturating_mul(VIRTUAL_NODES_PER_WEIGHT);
+                (0..positions).map(|nth| VirtualNode { node: *node, nth })
+            })
+            .collect(),
+    );
+    let firsts: Vec<Option<VirtualNode>> = (0..partitions).map(|at| ring.get(&("partition", at)).copied()).collect();
+    // `HashRing` returns its order only when it is consumed, so look up the position of each virtual node by value.
+    let in_order: Vec<VirtualNode> = ring.into_iter().collect();
+    let positions: BTreeMap<VirtualNode, usize> = in_order.iter().enumerate().map(|(at, node)| (*node, at)).collect();
+    let starts = firsts.into_iter().map(|first| first.map_or(0, |node| positions[&node])).collect();
+    (in_order.into_iter().map(|virtual_node| virtual_node.node).collect(), starts)
+}
+
+/// The first `most` different nodes for which `keep` is true, in one walk around the ring from `start`.
+fn distinct(ring: &[NodeId], start: usize, keep: &dyn Fn(NodeId) -> bool, most: usize) -> Vec<NodeId> {
+    let mut found: Vec<NodeId> = Vec::new();
+    for step in 0..ring.len() {
+        if found.len() == most {
+            break;
+        }
+        let node = ring[(start + step) % ring.len()];
+        if !found.contains(&node) && keep(node) {
+            found.push(node);
+        }
+    }
+    found
+}
+
+fn fingerprint_of(
+    weights: &BTreeMap<NodeId, u16>,
+    preference_list: &[Vec<NodeId>],
+    active_replicas: &[Vec<NodeId>],
+) -> Fingerprint {
+    let mut hasher = blake3::Hasher::new();
+    for (node, weight) in weights {
+        hasher.update(&node.0.to_be_bytes()).update(&weight.to_be_bytes());
+    }
+    for list in preference_list.iter().chain(active_replicas) {
+        hasher.update(&[list.len() as u8]);
+        for node in list {
+            hasher.update(&node.0.to_be_bytes());
+        }
+    }
+    Fingerprint(u64::from_be_bytes(hasher.finalize().as_bytes()[..8].try_into().expect("8 of 32 bytes")))
+}
+
+/// The fixed values are those of all releases. The ring depends on the hash function of `hashring`, and on the bytes that
+/// the standard library's `Hash` writes. If either changes, old and new nodes choose different owners. Do not change the
+/// values then: make `build_ring` compute the old positions.
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::member::NodeInfo;
+    use crate::model::time::Moment;
+
+    /// The ids and weights of five nodes.
+    const NODES: [(u32, u16); 5] = [(1, 1), (0x0d3f_fc68, 1), (0x7306_68ba, 2), (0x994c_55c6, 1), (u32::MAX, 4)];
+
+    fn placement() -> Placement {
+        let member = |(node, weight)| {
+            let info = NodeInfo { weight, ..NodeInfo::sample(node) };
+            (info.node, Member { info, state: MemberState::Alive, since: Moment::START })
+        };
+        Placement::new(&NODES.into_iter().map(member).collect(), 1_024, 3)
+    }
+
+    #[test]
+    fn partitions_have_the_replicas_of_earlier_releases() {
+        let placement = placement();
+        for (partition, places) in [(0, [4, 2, 0]), (1, [1, 4, 2]), (5, [2, 0, 4]), (6, [2, 3, 1]), (1_023, [4, 3, 2])]
+        {
+            let expected = places.map(|place| NodeId(NODES[place].0));
+            assert_eq!(placement.preference_list(Partition(partition)), expected, "partition {partition} has moved");
+        }
+        assert_eq!(placement.fingerprint(), Fingerprint(0x47ea_a39b_2932_466c), "one of all partitions has moved");
+    }
+
+    #[test]
+    fn jobs_have_the_partitions_of_earlier_releases() {
+        let partition = |id| placement().partition_of(ObjectId(id)).0;
+        assert_eq!([0, 0xe655_bae3_56ac_d2cd_1c3f_ea14_9795_5a94, u128::MAX].map(partition), [0, 921, 1_023]);
+    }
+}

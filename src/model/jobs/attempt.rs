@@ -1,0 +1,369 @@
+//! Defines one attempt of a job: the owner's claim and the outcome.
+//!
+//! An attempt is part of its [`Job`](super::job::Job). Two copies of an attempt merge field by field:
+//!
+//! - The claim never changes.
+//! - For every other field, the greater value replaces the smaller one.
+//!
+//! The phase `lost` outranks `running`, so an executor cannot refute a lost mark by its outcome. It raises
+//! [`Attempt::mark`] instead, and [`Attempt::phase`] reads both.
+
+use serde::{Deserialize, Serialize};
+
+use super::report::{LogTails, Progress, ResultRef};
+use crate::model::blob::BlobRef;
+use crate::model::file::FileRef;
+use crate::model::id::{Actor, Clock, Dot, Fence};
+use crate::model::time::Timestamp;
+use crate::model::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
+
+pub use crate::model::deprecated::attempt::*;
+
+/// The beginning of a reason that names a circumstance of a failure, and not its cause.
+pub const NOTE_PREFIX: &str = "note: ";
+
+/// The phase of an attempt.
+///
+/// - `claimed`: a node was chosen to run the attempt.
+/// - `running`: the node started it.
+/// - `lost`: the node went down. The attempt may still run there.
+/// - `returned`: the node gave the attempt back, for instance because it shuts down. This counts as no failure.
+/// - `failed`: it ended with an error.
+/// - `stopped`: the node ended it, because the job was cancelled, timed out or continued elsewhere.
+/// - `succeeded`: it ended with exit code 0.
+///
+/// Phases are ordered: a later phase of this list replaces an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// The owner decided that the executor shall run the attempt.
+    Claimed,
+    /// The executor started the pod.
+    Running,
+    /// The executor went down or restarted. This is another node's opinion, which a later report of the executor
+    /// replaces.
+    Lost,
+    /// The executor gave the attempt back, for instance because it shut down. This counts against no limit.
+    Returned,
+    /// The attempt ran and failed.
+    Failed,
+    /// The executor ended the attempt because the job was stopped, or because another attempt superseded this one.
+    Stopped,
+    /// The pod ended with exit code 0.
+    Succeeded,
+}
+
+impl Phase {
+    /// Whether the attempt is claimed or running.
+    pub fn is_live(self) -> bool {
+        match self {
+            Self::Claimed | Self::Running => true,
+            Self::Lost | Self::Returned | Self::Failed | Self::Stopped | Self::Succeeded => false,
+        }
+    }
+}
+
+/// An owner's conclusion that an attempt is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LostMark {
+    /// A side without a majority misses the executor. The attempt is replaced, but the job cannot fail.
+    Provisional = 1,
+    /// A majority misses the executor, or the executor's process has ended.
+    Firm = 2,
+}
+
+/// The values of [`Attempt::mark`] in each round: the two kinds of [`LostMark`], and the refutation.
+const MARKS_PER_ROUND: u32 = 3;
+
+/// How a pod ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Exit {
+    /// The pod ended with this exit code.
+    Code(i32),
+    /// This signal ended the pod.
+    Signal(i32),
+    /// The pod ran longer than the `timeout` of the spec, and the executor ended it.
+    TimedOut,
+}
+
+impl Exit {
+    /// Ended by SIGKILL.
+    pub const KILLED: Self = Self::Signal(9);
+}
+
+/// The latest known phase of an attempt, and the node that reported it. Merges by maximum, in the order of the fields.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AttemptOutcome {
+    /// The phase of the attempt.
+    pub phase: Phase,
+    /// Whether the executor reported this about its own attempt. `false` if another node concluded it.
+    #[serde(rename = "own")]
+    pub reported_by_executor: bool,
+    /// The id of the write that reported it.
+    pub dot: Dot,
+    /// The time of the event, by the clock of the reporting node.
+    pub at: Timestamp,
+    /// How the pod ended. Absent if it has not ended, or if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit: Option<Exit>,
+    /// The reason, as text for users.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+}
+
+impl Extensible for AttemptOutcome {
+    const LAST_FIELD_OF_0_1: &'static str = "reason";
+}
+
+/// The owner's decision that a node shall run an attempt. The claim never changes, and its write id identifies the
+/// attempt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The number of the attempt, from 1. Two owners on different sides of a network partition can give the same
+    /// number.
+    pub number: u32,
+    /// The node that shall run the attempt, in one of its starts.
+    pub executor: Actor,
+    /// The time of the decision, by the owner's clock.
+    pub at: Timestamp,
+    /// The writes that the owner knew when it claimed the attempt.
+    #[serde(rename = "seen")]
+    pub known_writes: Clock,
+    /// The `chain` of the checkpoint from which this attempt continues. Absent if the owner knew no checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_from: Option<u32>,
+    /// Whether the owner reached a majority of the members. Absent if the attempt is not
+    /// [protected](Attempt::is_protected).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub majority: Option<bool>,
+    /// The fencing token of the attempt among all attempts in its queue. Absent if the job is in no queue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue_fence: Option<u64>,
+}
+
+impl Extensible for Claim {
+    const LAST_FIELD_OF_0_1: &'static str = "resumed_from";
+}
+
+impl Claim {
+    /// A total order for merging. Any order would do: two claims with the same write id differ only if a node has a
+    /// fault.
+    fn order(&self) -> impl Ord + '_ {
+        (
+            self.number,
+            self.executor,
+            self.at,
+            self.resumed_from,
+            self.queue_fence,
+            &self.known_writes.dots,
+            self.majority,
+        )
+    }
+
+    /// The value of `chain` in the checkpoints that this attempt saves.
+    pub fn chain(&self) -> u32 {
+        self.resumed_from.map_or(0, |chain| chain.saturating_add(1))
+    }
+}
+
+/// One execution of the job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct Attempt {
+    /// The owner's decision to run the attempt.
+    pub claim: Extended<Claim>,
+    /// The time at which the pod started, by the executor's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_at: Option<Timestamp>,
+    /// The latest known phase, and how the attempt ended.
+    #[serde(rename = "fate")]
+    pub outcome: Extended<AttemptOutcome>,
+    /// The latest progress that the attempt reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
+    /// The latest result that the attempt returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<ResultRef>,
+    /// The last part of each output. The executor updates it from time to time while the attempt writes, and at its
+    /// end.
+    #[serde(default, skip_serializing_if = "LogTails::is_empty")]
+    pub tails: LogTails,
+    /// The CPU time and memory that the attempt used, if they were measured. Written when the attempt ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Box<Usage>>,
+    /// Whether the executor was cut off at some time from a majority that knows the job.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cut_off: bool,
+    /// Whether the attempt failed while its executor reached no majority, and the job is from before the cut. The missing
+    /// network may be the cause, so the failure uses no retry.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failed_cut_off: bool,
+    /// The directory with the files that the attempt left, if it left any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<FileRef>,
+    /// Counts the lost marks of a protected attempt and their refutations: 1 is a provisional mark, 2 a firm one, 3 the
+    /// refutation, 4 the next provisional mark, and so on.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub mark: u32,
+    /// Fields that a newer version added.
+    #[serde(skip)]
+    pub unknown: UnknownFields,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
+impl Extensible for Attempt {
+    const LAST_FIELD_OF_0_1: &'static str = "usage";
+}
+
+keep_unknown_fields!(Attempt);
+
+/// The resources that an attempt used in total. Merges by the greater value of each field, because these counts only
+/// grow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct Usage {
+    /// CPU time, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_ms: Option<u64>,
+    /// Peak memory, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peak_memory_bytes: Option<u64>,
+}
+
+impl Usage {
+    fn merge(self, other: Self) -> Self {
+        Self {
+            cpu_ms: self.cpu_ms.max(other.cpu_ms),
+            peak_memory_bytes: self.peak_memory_bytes.max(other.peak_memory_bytes),
+        }
+    }
+
+    /// Sets `own` to the merged usage, or to `other` if `own` is absent.
+    pub(super) fn merge_into(own: &mut Option<Box<Self>>, other: Option<&Self>) {
+        if let Some(other) = other {
+            *own = Some(Box::new(own.as_deref().map_or(*other, |own| own.merge(*other))));
+        }
+    }
+}
+
+impl Attempt {
+    /// Whether the attempt is claimed or running.
+    pub fn is_live(&self) -> bool {
+        self.phase().is_live()
+    }
+
+    /// The phase of the attempt. It is `Running` again if the executor has refuted a lost mark.
+    pub fn phase(&self) -> Phase {
+        let is_refuted = self.was_revived() && self.mark.is_multiple_of(MARKS_PER_ROUND);
+        if is_refuted && self.was_marked_last() { Phase::Running } else { self.outcome.phase }
+    }
+
+    /// The mark by which the attempt counts as lost. `None` if there is none, or if the executor has reported since.
+    pub fn lost_mark(&self) -> Option<LostMark> {
+        let is_provisional = self.mark % MARKS_PER_ROUND == LostMark::Provisional as u32;
+        let mark = if is_provisional { LostMark::Provisional } else { LostMark::Firm };
+        (self.was_marked_last() && !self.is_live()).then_some(mark)
+    }
+
+    fn was_marked_last(&self) -> bool {
+        self.outcome.phase == Phase::Lost && !self.outcome.reported_by_executor
+    }
+
+    /// Whether the executor has refuted a lost mark at some time.
+    pub fn was_revived(&self) -> bool {
+        self.mark >= MARKS_PER_ROUND
+    }
+
+    /// Whether the attempt can refute a lost mark, and can outlast its replacement. Not so for exclusive jobs, for a
+    /// `lost_after` of zero, and for attempts that were claimed while a member ran version 0.2.0 or older.
+    pub fn is_protected(&self) -> bool {
+        self.claim.majority.is_some()
+    }
+
+    /// Whether the attempt was claimed or has run without a majority of the members in reach.
+    pub fn was_cut_off(&self) -> bool {
+        self.cut_off || self.claim.majority == Some(false)
+    }
+
+    /// Raises [`mark`](Self::mark) to a lost mark, or with `None` to the refutation of the present one.
+    pub(super) fn raise_mark(&mut self, mark: Option<LostMark>) {
+        let round = self.mark - self.mark % MARKS_PER_ROUND;
+        self.mark = self.mark.max(round.saturating_add(mark.map_or(MARKS_PER_ROUND, |mark| mark as u32)));
+    }
+
+    /// The executor's remark about how the attempt ended, if it made one.
+    pub fn executor_note(&self) -> Option<&str> {
+        let has_note = !self.is_live() && self.outcome.reported_by_executor && !self.outcome.reason.is_empty();
+        has_note.then_some(self.outcome.reason.as_str())
+    }
+
+    /// The fencing token. It grows with each attempt.
+    pub fn fence(&self) -> Fence {
+        Fence::new(self.claim.number, self.claim.executor.node)
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        if (other.claim.order(), other.claim.unknown()) > (self.claim.order(), self.claim.unknown()) {
+            self.claim = other.claim.clone();
+        }
+        self.started_at = self.started_at.max(other.started_at);
+        if other.outcome > self.outcome {
+            self.outcome = other.outcome.clone();
+        }
+        if other.progress > self.progress {
+            self.progress.clone_from(&other.progress);
+        }
+        self.result = self.result.max(other.result);
+        self.tails.merge(&other.tails);
+        Usage::merge_into(&mut self.usage, other.usage.as_deref());
+        self.files = self.files.max(other.files);
+        self.cut_off |= other.cut_off;
+        self.failed_cut_off |= other.failed_cut_off;
+        self.mark = self.mark.max(other.mark);
+        self.unknown.merge(&other.unknown);
+    }
+
+    /// The blobs to which the attempt refers.
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = BlobRef> {
+        self.result.map(|result| result.blob()).into_iter().chain(self.tails.blobs())
+    }
+
+    /// Whether `seen` includes the write in which the executor itself reported the end of the attempt.
+    pub(super) fn outcome_was_known_to(&self, seen: &Clock) -> bool {
+        !self.is_live()
+            && self.outcome.reported_by_executor
+            && seen.get(&self.outcome.dot.actor) >= self.outcome.dot.counter
+    }
+
+    /// Whether the attempt may have run: its pod started, or its executor never reported that it did not.
+    ///
+    /// A restarted node does not know what its earlier start did after its last write to the disk.
+    pub fn may_have_run(&self) -> bool {
+        self.started_at.is_some() || self.outcome.phase == Phase::Lost
+    }
+
+    /// Whether the attempt certainly ran until its reported end.
+    ///
+    /// This is `false` for an attempt that was killed unobserved: with its node, or by the guard while the node was
+    /// frozen. Such an attempt may have ended before another one started. The time of the kill is reported later, but
+    /// it proves nothing because clocks can be wrong. It is only shown to users.
+    pub(super) fn certainly_ran(&self) -> bool {
+        let was_killed_unseen = self.outcome.phase == Phase::Returned && self.outcome.exit == Some(Exit::KILLED);
+        self.started_at.is_some() && self.phase() != Phase::Lost && !was_killed_unseen
+    }
+}
+
+/// Two attempts that ran, or may have run, at the same time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Overlap {
+    /// The write id of the first attempt's claim.
+    pub first: Dot,
+    /// The write id of the second attempt's claim.
+    pub second: Dot,
+    /// Whether both attempts certainly ran at the same time. If `false`, one of them may have ended before the other
+    /// started, or may never have started.
+    pub certain: bool,
+}

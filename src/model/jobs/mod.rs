@@ -1,0 +1,19 @@
+//! Defines the record of a job with its parts, and each kind of record.
+
+pub mod array;
+pub mod attempt;
+pub mod dependency;
+pub mod export;
+pub mod flow;
+pub mod job;
+pub mod kind;
+pub mod output_order;
+pub mod packed;
+pub mod queue;
+pub mod report;
+mod rivals;
+pub mod schedule;
+pub mod service;
+pub mod spec;
+mod task;
+pub mod trace;

@@ -1,0 +1,975 @@
+//! Defines the spec of a job: the command and the conditions that the user asked for.
+//!
+//! - A spec never changes after the submit.
+//! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use super::array::{self, Array};
+use super::dependency::{Dependency, MAX_DEPENDENCIES};
+use super::flow::{self, Step};
+use super::queue::Queue;
+use super::schedule::{self, Schedule};
+use super::service::{self, Service};
+use crate::model::config::MIN_RETENTION;
+use crate::model::file::{FileRef, TOP, check_path};
+use crate::model::gpu::{GpuShares, MAX_GPUS};
+use crate::model::id::{KeyId, ObjectId};
+use crate::model::ports::Ports;
+use crate::model::resources::{Cpus, Gpus, Memory, Resources, invalid_named_resources};
+use crate::model::roster::{Role, check_secret_name};
+use crate::model::time::duration;
+use crate::model::unknown::{Extensible, UnknownFields, keep_unknown_fields};
+use crate::model::wire::memory_for;
+
+/// The maximum of every duration in a spec: 100 years. The limit keeps sums of durations in range.
+pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+
+/// The variables that [`Spec::submitter_env`] may hold.
+pub const SUBMITTER_VARIABLES: [&str; 3] = ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX"];
+
+/// Variables that list where programs search for code, separated by colons. A node removes the entries that the jobs of other
+/// people could fill. The Python package sends its own search path as `FLOCKRUN_PATH`.
+pub const SEARCH_PATH_VARIABLES: [&str; 16] = [
+    "BASH_ENV",
+    "CLASSPATH",
+    "CONDA_PREFIX",
+    "FLOCKRUN_PATH",
+    "JULIA_LOAD_PATH",
+    "LD_LIBRARY_PATH",
+    "LD_PRELOAD",
+    "NODE_PATH",
+    "PATH",
+    "PERL5LIB",
+    "PYTHONHOME",
+    "PYTHONPATH",
+    "RUBYLIB",
+    "R_LIBS",
+    "R_LIBS_USER",
+    "VIRTUAL_ENV",
+];
+
+/// The value of [`Spec::user`] that gives each attempt an OS user of its own.
+pub const ISOLATED_USER: &str = "isolated";
+
+/// How many bytes of each output outlive their node if the job does not say more.
+const DEFAULT_KEPT_OUTPUT_BYTES: u64 = 1 << 20;
+
+/// The maximum length of all patterns in `files_out`. Comparing files with long patterns needs much memory.
+const MAX_PATTERNS_BYTES: usize = 16 << 10;
+
+/// The maximum number of entries in `files_in` and in `files_out`.
+const MAX_FILES: usize = 1_000;
+
+/// The maximum length of the name of a job.
+pub(super) const MAX_NAME_BYTES: usize = 256;
+
+/// The length at which a title is cut. Events and indexes hold the titles of many jobs.
+const MAX_TITLE_BYTES: usize = 1 << 10;
+
+/// The maximum size of a spec as JSON, standard input included, in bytes.
+pub const MAX_SPEC_BYTES: usize = 1 << 20;
+
+/// The error for a field with an invalid value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{field}: {message}")]
+pub struct InvalidField {
+    /// The name of the field, as users write it.
+    pub field: String,
+    /// The allowed values, or what is wrong with the value.
+    pub message: String,
+}
+
+impl InvalidField {
+    /// Creates an error for `field`.
+    pub fn new(field: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { field: field.into(), message: message.into() }
+    }
+}
+
+/// How the attempts of a job run: as a process of the machine, as a Docker container, or as a handler, which is a Rust
+/// function of the program that embeds the node.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Driver {
+    /// A program of the machine, as a process group.
+    #[default]
+    Process,
+    /// A container of the machine's Docker daemon.
+    Container,
+    /// An async Rust function that the embedding program registered.
+    Handler,
+}
+
+impl Driver {
+    /// The name, as users write it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Process => "process",
+            Self::Container => "container",
+            Self::Handler => "handler",
+        }
+    }
+}
+
+/// When a node fetches a container's image from its registry: `missing`, if the node does not have the image yet;
+/// `always`, before every attempt; `never`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Pull {
+    /// If the node does not have the image yet.
+    #[default]
+    Missing,
+    /// Before every attempt, so that a tag means its newest image.
+    Always,
+    /// Never: the attempt fails if the node does not have the image.
+    Never,
+}
+
+/// How many nodes have the job on disk before a submit is answered: one, a majority of the replicas, or all replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Durability {
+    /// One copy.
+    One,
+    /// A majority of the replicas.
+    #[default]
+    Majority,
+    /// Every replica.
+    All,
+}
+
+/// The behaviour of the job on a node that cannot reach a majority of the members. `run`: it runs, so it can run twice
+/// during a network partition. `pause`: it does not start, and a running attempt is ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum OnPartition {
+    /// The job runs. Attempts that overlapped are reported after the network partition.
+    #[default]
+    Run,
+    /// The job does not start, and a running attempt is ended. So at most one side of a network partition runs it.
+    Pause,
+}
+
+/// A limit for the resources of a process, set by `setrlimit`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Limit {
+    /// Memory that one process may map, in bytes.
+    AddressSpace,
+    /// The maximum size of a core dump, in bytes.
+    CoreSize,
+    /// CPU time of one process, in seconds.
+    CpuTime,
+    /// The maximum size of a file that the process writes, in bytes.
+    FileSize,
+    /// The number of files that one process may have open.
+    OpenFiles,
+    /// The number of processes and threads that the job's user may have on the machine. For root, it is the number that
+    /// the attempt may have. This needs a pids control group on the node.
+    Processes,
+}
+
+impl Limit {
+    /// All limits.
+    pub const ALL: [Self; 6] =
+        [Self::AddressSpace, Self::CoreSize, Self::CpuTime, Self::FileSize, Self::OpenFiles, Self::Processes];
+
+    /// The name, as users write it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::AddressSpace => "address_space",
+            Self::CoreSize => "core_size",
+            Self::CpuTime => "cpu_time",
+            Self::FileSize => "file_size",
+            Self::OpenFiles => "open_files",
+            Self::Processes => "processes",
+        }
+    }
+}
+
+/// The waiting time between a failed attempt and the next one. It grows by `factor` after each failure, up to `max`. A
+/// random part of up to a quarter is subtracted, so that jobs that failed together do not start again together.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default)]
+pub struct Backoff {
+    /// The waiting time after the first failure.
+    #[serde(with = "duration")]
+    #[schema(value_type = String, default = "1s")]
+    pub initial: Duration,
+    /// The factor by which the waiting time grows after each further failure, from 1 to 1000.
+    pub factor: f64,
+    /// The maximum waiting time.
+    #[serde(with = "duration")]
+    #[schema(value_type = String, default = "1m")]
+    pub max: Duration,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self { initial: Duration::from_secs(1), factor: 2.0, max: Duration::from_secs(60) }
+    }
+}
+
+/// The number of failures after which a job must wait before each retry, even without a backoff. The record of a job grows
+/// with its attempts, so a job that failed again and again without a pause would keep its nodes busy.
+const FAILURES_WITHOUT_WAIT: u32 = 100;
+/// How much the shortest waiting time grows with each further failure.
+const WAIT_PER_FAILURE: Duration = Duration::from_millis(10);
+/// The highest value of the shortest waiting time.
+const MAX_SHORTEST_WAIT: Duration = Duration::from_secs(60);
+
+impl Backoff {
+    /// The waiting time after `failures` failed attempts, before the random part is subtracted.
+    pub fn wait_after(&self, failures: u32) -> Duration {
+        let further = failures.saturating_sub(FAILURES_WITHOUT_WAIT);
+        let shortest = WAIT_PER_FAILURE.saturating_mul(further).min(MAX_SHORTEST_WAIT);
+        let grown = self.initial.as_secs_f64() * self.factor.powi(failures.saturating_sub(1).min(1_000) as i32);
+        // A newer version may allow factors that would overflow here.
+        let wanted =
+            if grown.is_finite() { self.max.min(Duration::from_secs_f64(grown.clamp(0.0, 1e9))) } else { self.max };
+        wanted.max(shortest)
+    }
+}
+
+/// The standard input of a job. JSON has it as text if it is UTF-8, else as `{"base64": …}`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+pub struct Stdin(pub Vec<u8>);
+
+/// The command of a job, and the conditions under which it runs. `command` is required, except for containers and
+/// handlers.
+// Unknown fields from other nodes and from the disk are kept in `unknown`. `api/http/input.rs` refuses those of clients.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, remote = "Self")]
+pub struct Spec {
+    /// The program and its arguments.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(example = json!(["sh", "-c", "echo hi"]))]
+    pub command: Vec<String>,
+    /// A name for users. Several jobs can have the same name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Environment variables of the job.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    /// The working directory, on the node that runs the job. Without it the job starts in an empty directory of its
+    /// own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cwd: Option<String>,
+    /// The operating system user that runs the job: a name, `UID` or `UID:GID`, or `isolated` for a user that no other
+    /// attempt has. Only a node that runs as root can use another user than its own, which is the default. A job that was
+    /// submitted with a token runs as the user of the token, or isolated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The umask of the job, in octal. The default is that of the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "027")]
+    pub umask: Option<String>,
+    /// Limits for each process of the job, by name: `address_space`, `core_size` and `file_size` in bytes, `cpu_time`
+    /// in seconds, `open_files` and `processes` as numbers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, u64>)]
+    pub limits: BTreeMap<Limit, u64>,
+    /// The standard input of the job. It is empty by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<TextOrBytes>)]
+    pub stdin: Option<Stdin>,
+    /// The number of processors that the job reserves on its node.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schema(value_type = f64)]
+    pub cpus: Cpus,
+    /// Memory that the job reserves on its node: `512MiB`, or a number of bytes.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schema(value_type = String, example = "512MiB")]
+    pub memory: Memory,
+    /// Slots that the job takes on its node. A node runs as many jobs at once as it has slots.
+    pub slots: u32,
+    /// Labels that a node must have to run the job.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub require: BTreeMap<String, String>,
+    /// How long one attempt may run. Then the node ends it, and the attempt has failed.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>, example = "1m30s")]
+    pub timeout: Option<Duration>,
+    /// How long an attempt may run without a report (heartbeat, progress, checkpoint or result). Then the node ends the
+    /// attempt, and it has failed.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>, example = "30s")]
+    pub heartbeat_timeout: Option<Duration>,
+    /// How long the job may wait for its first attempt. Then it fails.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>)]
+    pub queue_timeout: Option<Duration>,
+    /// How long the job may take in all, from submit to end. Then it fails.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>)]
+    pub total_timeout: Option<Duration>,
+    /// How many failed attempts may be followed by another one.
+    pub retries: u32,
+    /// The waiting time between a failed attempt and the next one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub backoff: Backoff,
+    /// Exit codes after which the job fails without another attempt.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub no_retry_on: BTreeSet<i32>,
+    /// How many attempts may be lost because their node went down. If one more is lost, the job fails.
+    pub lost_limit: u32,
+    /// Idempotency key: submits with the same key and spec are one job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// How long the job waits before its first attempt.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>)]
+    pub delay: Option<Duration>,
+    /// How long the nodes keep the job after its end. The default is the retention time of the nodes. The role `submit` can
+    /// ask for at most this time, or one day.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>)]
+    pub ttl: Option<Duration>,
+    /// Moves the job ahead of others that wait: each step counts like one minute of waiting.
+    #[serde(skip_serializing_if = "is_default")]
+    pub priority: i32,
+    /// How many nodes have the job on disk before the submit is answered.
+    pub durability: Durability,
+    /// The behaviour of the job on a node that cannot reach a majority of the members.
+    #[serde(skip_serializing_if = "is_default")]
+    pub on_partition: OnPartition,
+    /// How the job runs: as a process, a container or a handler.
+    pub driver: Driver,
+    /// The image, for the driver `container`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "debian:bookworm-slim")]
+    pub image: Option<String>,
+    /// When the node fetches the image.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pull: Pull,
+    /// The name of the handler, for the driver `handler`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handler: Option<String>,
+    /// The input of the handler: any JSON value.
+    #[serde(skip_serializing_if = "Option::is_none", with = "json_text")]
+    #[schema(value_type = serde_json::Value)]
+    pub payload: Option<serde_json::Value>,
+    /// The jobs that must end before this one starts: the ID of each, and `:failed` or `:any` if it need not succeed.
+    /// If a job ends in another way, this one is cancelled.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, example = json!(["3f2a9c0417be5d6880aa10c2fe49b7d1:any"]))]
+    pub after: Vec<Dependency>,
+    /// Lets the job use the HTTP interface of its node until it ends: `read` or `submit`. The job finds a token and the
+    /// address in `FLOCKWORK_TOKEN` and `FLOCKWORK_ADDR`. A job that runs as the user of the node needs no token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<Role>,
+    /// The tasks of an array. The job then runs its command once for each task, as a job of its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub array: Option<Box<Array>>,
+    /// The behaviour on a node that has no directory `cwd`. `true`: the job starts in a directory of its own, as
+    /// without `cwd`. `false`: the attempt fails. The command line sends its own directory with `true`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cwd_optional: bool,
+    /// Directories with the files that other jobs left, by their relative paths in the working directory: the ID of each
+    /// job, which must also be in `after`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>, example = json!({"model": "3f2a9c0417be5d6880aa10c2fe49b7d1"}))]
+    pub files_from: BTreeMap<String, ObjectId>,
+    /// Stored files that the job finds in its working directory, by their relative paths. `POST /v1/files` stores a
+    /// file and returns its `id` and `size`. A path with `/` at its end takes all files of a stored directory. `./` is
+    /// the working directory itself. Another path takes only the file or directory with the same path from a stored
+    /// directory, so `{}` gives each task of an array its own one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub files_in: BTreeMap<String, FileRef>,
+    /// The files to store when the job has ended, as patterns for paths relative to its working directory. `*` stands
+    /// for any part of a name, `**` for any directories. At most 100 patterns.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(example = json!(["plots/*.png"]))]
+    pub files_out: Vec<String>,
+    /// The number of GPUs that the job reserves on its node: a part of one, such as `0.5`, or whole GPUs. Jobs that share
+    /// a GPU must limit their own use of its memory.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schema(value_type = f64, example = 0.5)]
+    pub gpus: Gpus,
+    /// When an array ends early: `now,fail=3`, `soon,fail=20%` or `now,success=1`. `now` also stops running tasks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "now,fail=3")]
+    pub halt: Option<String>,
+    /// How much of each output outlives the node that ran the job: a size such as `10MiB`, or `all`. The newest bytes
+    /// are kept. The default is 1 MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "all")]
+    pub keep_output: Option<String>,
+    /// How long the node of an attempt may be silent before the attempt counts as lost. The default is a tenth of the
+    /// time since the attempt's start or last checkpoint, and at most 10 minutes. With `0s`, the newest attempt always
+    /// replaces the older ones.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>, example = "30m")]
+    pub lost_after: Option<Duration>,
+    /// How many tasks of an array may run at once. The default is as many as the nodes can run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parallel: Option<u32>,
+    /// The queue of the job. It limits how many of its jobs run at once in the whole cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue: Option<Queue>,
+    /// Named resources that the job reserves on its node, such as licenses, with the number of each.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(example = json!({"license": 1}))]
+    pub resources: BTreeMap<String, u32>,
+    /// The planned times of a schedule. The job then runs its command at each of them, as a job of its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Box<Schedule>>,
+    /// Secrets of the cluster that the job gets as environment variables, by name. `POST /v1/secrets` sets them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    #[schema(example = json!(["DB_PASSWORD"]))]
+    pub secrets: BTreeSet<String>,
+    /// The network services that the job offers while it runs. `GET /v1/services` lists them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub serve: Vec<Service>,
+    /// The steps of a flow, each after those for which it waits. The job then runs no command itself: each step becomes
+    /// a job of its own, and gets the variables in `env` too.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "flow::read_steps")]
+    pub steps: Vec<Step>,
+    /// The name of the token with which the job was submitted. The node sets it. Absent if no token was needed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub submitted_by: Option<String>,
+    /// `PATH`, `VIRTUAL_ENV` and `CONDA_PREFIX` of the shell that submitted the job. The job searches this `PATH`
+    /// before the `PATH` of its node. `env` overrides all three.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(example = json!({"VIRTUAL_ENV": "/home/ana/venv", "PATH": "/home/ana/venv/bin:/usr/bin"}))]
+    pub submitter_env: BTreeMap<String, String>,
+    /// ID of the token with which the job was submitted, if it has the role `submit`. The node sets it. The job is cancelled
+    /// when this token is revoked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub token_id: Option<KeyId>,
+    /// Fields that a newer version added.
+    #[serde(skip)]
+    pub unknown: UnknownFields,
+}
+
+impl Extensible for Spec {
+    const LAST_FIELD_OF_0_1: &'static str = "payload";
+    const HAS_OPEN_ENUMS: bool = true;
+}
+
+keep_unknown_fields!(Spec);
+
+impl Default for Spec {
+    fn default() -> Self {
+        Self {
+            command: Vec::new(),
+            name: None,
+            env: BTreeMap::new(),
+            cwd: None,
+            user: None,
+            umask: None,
+            limits: BTreeMap::new(),
+            stdin: None,
+            cpus: Cpus::default(),
+            memory: Memory::default(),
+            slots: 1,
+            require: BTreeMap::new(),
+            timeout: None,
+            heartbeat_timeout: None,
+            queue_timeout: None,
+            total_timeout: None,
+            retries: 0,
+            backoff: Backoff::default(),
+            no_retry_on: BTreeSet::new(),
+            lost_limit: 5,
+            key: None,
+            delay: None,
+            ttl: None,
+            priority: 0,
+            durability: Durability::default(),
+            on_partition: OnPartition::default(),
+            driver: Driver::default(),
+            image: None,
+            pull: Pull::default(),
+            handler: None,
+            payload: None,
+            after: Vec::new(),
+            api: None,
+            array: None,
+            cwd_optional: false,
+            files_from: BTreeMap::new(),
+            files_in: BTreeMap::new(),
+            files_out: Vec::new(),
+            gpus: Gpus::default(),
+            halt: None,
+            keep_output: None,
+            lost_after: None,
+            parallel: None,
+            queue: None,
+            resources: BTreeMap::new(),
+            schedule: None,
+            secrets: BTreeSet::new(),
+            serve: Vec::new(),
+            steps: Vec::new(),
+            submitted_by: None,
+            submitter_env: BTreeMap::new(),
+            token_id: None,
+            unknown: UnknownFields::default(),
+        }
+    }
+}
+
+impl Spec {
+    /// Whether the job has a delay or a time limit that starts with the submit.
+    pub fn waits_for_a_time(&self) -> bool {
+        self.delay.is_some() || self.queue_timeout.is_some() || self.total_timeout.is_some()
+    }
+
+    /// The resources that the job reserves on its node.
+    pub fn need(&self) -> Resources {
+        Resources {
+            cpus: self.cpus,
+            memory: self.memory,
+            slots: self.slots,
+            gpus: GpuShares::needed(self.gpus),
+            named: self.resources.clone(),
+            ports: Ports::needed(self.serve.iter().map(|service| service.port)),
+        }
+    }
+
+    /// The spec without the fields that depend on where the job was submitted: an optional `cwd`, `submitter_env` and
+    /// `token_id`.
+    ///
+    /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
+    pub fn without_submitter_context(&self) -> Self {
+        let cwd = self.cwd.clone().filter(|_| !self.cwd_optional);
+        let mut spec =
+            Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() };
+        spec.steps.iter_mut().for_each(|step| step.spec = step.spec.without_submitter_context());
+        spec
+    }
+
+    /// Derives the id of the job from an idempotency key and this spec.
+    pub(crate) fn id_with_key(&self, key: &str) -> ObjectId {
+        let compared = self.without_submitter_context();
+        let canonical = rmp_serde::to_vec_named(&compared).expect("MessagePack can write every spec");
+        ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), blake3::hash(&canonical).as_bytes())
+    }
+
+    /// Moves an id to the partition of the job's queue, if it has one.
+    pub(crate) fn in_its_queue(&self, id: ObjectId) -> ObjectId {
+        self.queue.as_ref().map_or(id, |queue| id.in_queue(&queue.name))
+    }
+
+    /// The umask as a number. `None` if there is none, or if it is invalid.
+    pub fn umask_bits(&self) -> Option<u32> {
+        let text = self.umask.as_ref().filter(|text| !text.is_empty() && text.len() <= 4)?;
+        u32::from_str_radix(text, 8).ok().filter(|bits| *bits <= 0o777)
+    }
+
+    /// A title for users: the name, else the handler, the image or the command. A title is cut after 1,024 bytes.
+    pub fn title(&self) -> String {
+        let title = match (&self.name, &self.handler, &self.image) {
+            (Some(name), _, _) => name.clone(),
+            (None, Some(handler), _) => handler.clone(),
+            (None, None, None) if !self.steps.is_empty() => format!("flow of {} steps", self.steps.len()),
+            (None, None, Some(image)) if self.command.is_empty() => image.clone(),
+            (None, None, _) => self.command.join(" "),
+        };
+        if title.len() <= MAX_TITLE_BYTES {
+            title
+        } else {
+            format!("{}…", &title[..title.floor_char_boundary(MAX_TITLE_BYTES)])
+        }
+    }
+
+    /// Estimates the memory of this spec, in bytes. The time to copy, compare or encode the spec grows with this number.
+    pub fn memory_bytes(&self) -> usize {
+        memory_for(&rmp_serde::to_vec_named(self).expect("MessagePack can write every spec"))
+    }
+
+    /// How many bytes of each output outlive the node that ran the job. `None` if `keep_output` is invalid.
+    pub fn kept_output_bytes(&self) -> Option<u64> {
+        match self.keep_output.as_deref() {
+            None => Some(DEFAULT_KEPT_OUTPUT_BYTES),
+            Some("all") => Some(u64::MAX),
+            Some(size) => size.parse().ok().map(|Memory { bytes }| bytes),
+        }
+    }
+
+    /// Whether the job finds stored files in its working directory.
+    pub fn has_input_files(&self) -> bool {
+        !(self.files_in.is_empty() && self.files_from.is_empty())
+    }
+
+    fn validate_resources(&self) -> Result<(), InvalidField> {
+        if self.gpus.millis > 1_000 && !self.gpus.millis.is_multiple_of(1_000) {
+            let message = "must be a whole number if it is above 1: a job gets whole GPUs, or a part of one";
+            return Err(InvalidField::new("gpus", message));
+        }
+        if self.gpus.millis as usize > MAX_GPUS * 1_000 {
+            return Err(InvalidField::new("gpus", format!("must be at most {MAX_GPUS}, the maximum of a node")));
+        }
+        invalid_named_resources(&self.resources).map_or(Ok(()), |wrong| Err(InvalidField::new("resources", wrong)))
+    }
+
+    fn validate_files(&self) -> Result<(), InvalidField> {
+        let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
+        if self.kept_output_bytes().is_none() {
+            return wrong("keep_output", "must be a size such as 10MiB, or all");
+        }
+        if self.driver == Driver::Handler && (self.has_input_files() || !self.files_out.is_empty()) {
+            return wrong("files_in", "must be absent with \"driver\": \"handler\", and so must files_out");
+        }
+        if self.has_input_files() && self.cwd.is_some() {
+            return wrong("files_in", "must be absent with cwd: the job finds its files in a directory of its own");
+        }
+        if self.files_in.len() > MAX_FILES || self.files_out.len() > MAX_FILES {
+            let message = format!("must have at most {MAX_FILES} entries; a stored directory counts as one");
+            return Err(InvalidField::new("files_in", message));
+        }
+        let mut paths = self.files_in.keys().map(|path| path.strip_suffix('/').unwrap_or(path));
+        paths.try_for_each(|path| if path == TOP { Ok(()) } else { check_path("files_in", path) })?;
+        self.files_from.keys().try_for_each(|path| check_path("files_from", path))?;
+        if !self.files_from.values().all(|job| self.after.iter().any(|after| after.job == *job)) {
+            return wrong("files_from", "must name only jobs that are in `after`, because their files must exist");
+        }
+        if self.files_out.iter().map(String::len).sum::<usize>() > MAX_PATTERNS_BYTES {
+            return wrong("files_out", "must have at most 16 KiB: use patterns such as *.png, or a whole directory");
+        }
+        self.files_out.iter().try_for_each(|pattern| check_path("files_out", pattern))
+    }
+
+    /// Checks whether the patterns in `files_out` can be read. [`validate`](Self::validate) leaves this out, because it
+    /// takes too long for the loop of a node.
+    ///
+    /// # Errors
+    /// A pattern is invalid.
+    pub fn validate_patterns(&self) -> Result<(), InvalidField> {
+        self.files_out.iter().try_for_each(|pattern| match globset::Glob::new(pattern) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(InvalidField::new("files_out", error.to_string())),
+        })
+    }
+
+    /// Checks everything that can be checked without knowing the cluster.
+    ///
+    /// # Errors
+    /// The first invalid field, with its allowed values.
+    pub fn validate(&self) -> Result<(), InvalidField> {
+        if !self.unknown.is_empty() {
+            // A newer node has checked this spec, by rules that this version does not know. This node only stores the
+            // job.
+            return Ok(());
+        }
+        if !self.steps.is_empty() {
+            return flow::validate(self);
+        }
+        let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
+        match self.driver {
+            Driver::Process => {
+                if self.command.first().is_none_or(String::is_empty) {
+                    return wrong("command", "must name a program, for instance [\"echo\", \"hi\"]");
+                }
+                if self.handler.is_some() || self.payload.is_some() {
+                    return wrong("handler", "is allowed only with \"driver\": \"handler\", and so is payload");
+                }
+            }
+            Driver::Container => {
+                let image = self.image.as_deref().unwrap_or_default();
+                if image.is_empty() || image.len() > 512 || !image.bytes().all(|byte| byte.is_ascii_graphic()) {
+                    return wrong("image", "must name the image to run, for instance \"debian:bookworm-slim\"");
+                }
+                if self.command.first().is_some_and(String::is_empty) {
+                    return wrong(
+                        "command",
+                        "must name a program of the image, or be absent to run the image's own command",
+                    );
+                }
+                if self.handler.is_some() || self.payload.is_some() {
+                    return wrong("handler", "is allowed only with \"driver\": \"handler\", and so is payload");
+                }
+                if self.umask.is_some() {
+                    return wrong(
+                        "umask",
+                        "is allowed only with \"driver\": \"process\", because Docker cannot set it",
+                    );
+                }
+            }
+            Driver::Handler => {
+                if self.handler.as_ref().is_none_or(String::is_empty) {
+                    return wrong("handler", "must name the function to run");
+                }
+                if !self.command.is_empty() {
+                    return wrong("command", "must be absent with \"driver\": \"handler\"");
+                }
+            }
+        }
+        if self.driver != Driver::Container && (self.image.is_some() || self.pull != Pull::default()) {
+            return wrong("image", "is allowed only with \"driver\": \"container\", and so is pull");
+        }
+        if self.command.iter().any(|argument| argument.contains('\0')) {
+            return wrong("command", "must not contain a NUL character");
+        }
+        for (name, value) in &self.env {
+            if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
+                return wrong("env", "must have names without '=' that are not empty, and no NUL character");
+            }
+        }
+        if self.cwd.as_ref().is_some_and(|cwd| !cwd.starts_with('/') || cwd.contains('\0')) {
+            return wrong("cwd", "must be an absolute path, because the job may run on any node");
+        }
+        if self.cwd_optional && (self.cwd.is_none() || self.driver != Driver::Process) {
+            return wrong("cwd_optional", "is allowed only with cwd and \"driver\": \"process\"");
+        }
+        if !self.submitter_env.is_empty() && self.driver != Driver::Process {
+            return wrong("submitter_env", "is allowed only with \"driver\": \"process\"");
+        }
+        if !self.submitter_env.keys().all(|name| SUBMITTER_VARIABLES.contains(&name.as_str())) {
+            return wrong("submitter_env", "must hold only PATH, VIRTUAL_ENV and CONDA_PREFIX; others go into env");
+        }
+        if self.submitter_env.values().any(|value| value.contains('\0')) {
+            return wrong("submitter_env", "must not contain a NUL character");
+        }
+        if let Some(Err(message)) = self.user.as_deref().map(check_user) {
+            return Err(InvalidField::new("user", message));
+        }
+        for name in &self.secrets {
+            check_secret_name(name).map_err(|message| InvalidField::new("secrets", message))?;
+            if self.env.contains_key(name) {
+                return wrong("secrets", "must not contain a name that env has, too");
+            }
+        }
+        if self.api == Some(Role::Admin) {
+            return wrong("api", "must be read or submit");
+        }
+        if self.driver == Driver::Handler && (self.api.is_some() || !self.secrets.is_empty()) {
+            return wrong("secrets", "must be absent with \"driver\": \"handler\", and so must api");
+        }
+        if self.umask.is_some() && self.umask_bits().is_none() {
+            return wrong("umask", "must be up to four octal digits, for instance 027");
+        }
+        if self.driver == Driver::Handler && (self.user.is_some() || self.umask.is_some() || !self.limits.is_empty()) {
+            return wrong(
+                "limits",
+                "must be absent with \"driver\": \"handler\", as user and umask: a handler runs inside its node",
+            );
+        }
+        if self.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME_BYTES) {
+            return wrong("name", "must have 1 to 256 bytes");
+        }
+        if self.key.as_ref().is_some_and(|key| key.is_empty() || key.len() > 256) {
+            return wrong("key", "must have 1 to 256 bytes");
+        }
+        if self.slots == 0 {
+            return wrong("slots", "must be 1 or more");
+        }
+        if self.retries > 1_000_000 {
+            return wrong("retries", "must be at most 1000000");
+        }
+        for (field, value) in [
+            ("timeout", self.timeout),
+            ("heartbeat_timeout", self.heartbeat_timeout),
+            ("queue_timeout", self.queue_timeout),
+            ("total_timeout", self.total_timeout),
+        ] {
+            if value.is_some_and(|timeout| timeout.is_zero()) {
+                return wrong(field, "must be longer than zero");
+            }
+        }
+        for (field, value) in [
+            ("timeout", self.timeout),
+            ("heartbeat_timeout", self.heartbeat_timeout),
+            ("queue_timeout", self.queue_timeout),
+            ("total_timeout", self.total_timeout),
+            ("lost_after", self.lost_after),
+            ("delay", self.delay),
+            ("ttl", self.ttl),
+            ("backoff.initial", Some(self.backoff.initial)),
+            ("backoff.max", Some(self.backoff.max)),
+        ] {
+            if value.is_some_and(|duration| duration > MAX_DURATION) {
+                return wrong(field, "must be at most 100 years");
+            }
+        }
+        if self.ttl.is_some_and(|ttl| ttl < MIN_RETENTION) {
+            return wrong("ttl", "must be at least 10m, because a delayed copy could otherwise start the job again");
+        }
+        if self.no_retry_on.iter().any(|code| !(0..=255).contains(code)) {
+            return wrong("no_retry_on", "must contain exit codes from 0 to 255");
+        }
+        if !(1.0..=1_000.0).contains(&self.backoff.factor) {
+            return wrong("backoff.factor", "must be from 1 to 1000");
+        }
+        if let Some(queue) = &self.queue {
+            queue.validate()?;
+        }
+        self.validate_resources()?;
+        self.validate_files()?;
+        if self.after.len() > MAX_DEPENDENCIES {
+            return Err(InvalidField::new("after", format!("must name at most {MAX_DEPENDENCIES} jobs")));
+        }
+        service::validate(&self.serve)?;
+        schedule::validate(self)?;
+        array::validate(self)
+    }
+}
+
+/// Checks the form of [`Spec::user`].
+///
+/// # Errors
+/// The user is invalid. The text says which users are valid.
+pub fn check_user(user: &str) -> Result<(), String> {
+    let is_valid = !user.is_empty() && user.len() <= 256 && !user.contains(['\0', '\n']);
+    is_valid.then_some(()).ok_or_else(|| "must be the name of a user, or UID or UID:GID as numbers".to_owned())
+}
+
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Serialize for Stdin {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if !serializer.is_human_readable() {
+            return serializer.serialize_bytes(&self.0);
+        }
+        match std::str::from_utf8(&self.0) {
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => Base64Bytes { base64: data_encoding::BASE64.encode(&self.0) }.serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Stdin {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if !deserializer.is_human_readable() {
+            return serde_bytes::ByteBuf::deserialize(deserializer).map(|bytes| Self(bytes.into_vec()));
+        }
+        match TextOrBytes::deserialize(deserializer)? {
+            TextOrBytes::Text(text) => Ok(Self(text.into_bytes())),
+            TextOrBytes::Bytes(Base64Bytes { base64 }) => data_encoding::BASE64
+                .decode(base64.as_bytes())
+                .map(Self)
+                .map_err(|error| de::Error::custom(format!("not base64: {error}"))),
+        }
+    }
+}
+
+/// Bytes in JSON: a text if they are UTF-8, else an object with their Base64 form.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+#[serde(untagged, expecting = "text, or {\"base64\": \"…\"} for bytes")]
+pub enum TextOrBytes {
+    /// Bytes that are UTF-8.
+    Text(String),
+    /// Any bytes.
+    Bytes(Base64Bytes),
+}
+
+/// Bytes that are not UTF-8.
+#[derive(Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Base64Bytes {
+    /// The bytes in Base64.
+    base64: String,
+}
+
+/// Stores a JSON value as text inside a MessagePack document, because MessagePack cannot tell all JSON values apart.
+mod json_text {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+    use serde_json::Value;
+
+    pub(crate) fn serialize<S: Serializer>(value: &Option<Value>, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            return value.serialize(serializer);
+        }
+        let text = value.as_ref().map(serde_json::to_string).transpose().map_err(ser::Error::custom)?;
+        text.serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
+        if deserializer.is_human_readable() {
+            return Option::<Value>::deserialize(deserializer);
+        }
+        let text = Option::<String>::deserialize(deserializer)?;
+        text.map(|text| serde_json::from_str(&text)).transpose().map_err(de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn echo() -> Spec {
+        Spec { command: vec!["echo".into(), "hi".into()], ..Spec::default() }
+    }
+
+    #[track_caller]
+    fn refused_field(spec: &Spec) -> String {
+        spec.validate().unwrap_err().field
+    }
+
+    #[test]
+    fn invalid_spec_is_refused_by_field() {
+        assert_eq!(echo().validate(), Ok(()));
+        assert_eq!(refused_field(&Spec::default()), "command");
+        assert_eq!(refused_field(&Spec { slots: 0, ..echo() }), "slots");
+        assert_eq!(refused_field(&Spec { timeout: Some(Duration::ZERO), ..echo() }), "timeout");
+        assert_eq!(refused_field(&Spec { cwd: Some("here".into()), ..echo() }), "cwd");
+        assert_eq!(refused_field(&Spec { cwd_optional: true, ..echo() }), "cwd_optional");
+        let submitter_env = [("HOME".into(), "/root".into())].into();
+        assert_eq!(refused_field(&Spec { submitter_env, ..echo() }), "submitter_env");
+        assert_eq!(refused_field(&Spec { env: [("a=b".into(), String::new())].into(), ..echo() }), "env");
+        assert_eq!(refused_field(&Spec { driver: Driver::Handler, ..echo() }), "handler");
+        assert_eq!(refused_field(&Spec { driver: Driver::Container, ..echo() }), "image");
+        assert_eq!(refused_field(&Spec { image: Some("box:1".into()), ..echo() }), "image");
+        assert_eq!(refused_field(&Spec { pull: Pull::Never, ..echo() }), "image");
+        let boxed = Spec { driver: Driver::Container, image: Some("box:1".into()), ..echo() };
+        assert_eq!(boxed.validate(), Ok(()));
+        assert_eq!(Spec { command: Vec::new(), ..boxed.clone() }.validate(), Ok(()), "the image has a command");
+        assert_eq!(refused_field(&Spec { umask: Some("027".into()), ..boxed.clone() }), "umask");
+        assert_eq!(refused_field(&Spec { image: Some("a box".into()), ..boxed }), "image");
+        let backoff = Backoff { factor: f64::NAN, ..Backoff::default() };
+        assert_eq!(refused_field(&Spec { backoff, ..echo() }), "backoff.factor");
+    }
+
+    #[test]
+    fn spec_is_equal_after_json_and_messagepack() {
+        let spec = Spec {
+            stdin: Some(Stdin(vec![0xff, 0, 1])),
+            timeout: Some(Duration::from_millis(1_500)),
+            memory: "512MiB".parse().unwrap(),
+            payload: Some(serde_json::json!({"a": [1, 2.5, null]})),
+            ..echo()
+        };
+        let packed = rmp_serde::to_vec_named(&spec).unwrap();
+        assert_eq!(rmp_serde::from_slice::<Spec>(&packed).unwrap(), spec);
+        let text = serde_json::to_string(&spec).unwrap();
+        assert_eq!(serde_json::from_str::<Spec>(&text).unwrap(), spec);
+        assert!(text.contains("\"timeout\":\"1s 500ms\""), "{text}");
+        assert!(text.contains("\"base64\""), "{text}");
+    }
+
+    #[test]
+    fn submitter_context_is_ignored_when_specs_are_compared() {
+        let submitter_env = [("PATH".into(), "/home/ana/bin".into())].into();
+        let here = Spec { cwd: Some("/home/ana".into()), cwd_optional: true, submitter_env, ..echo() };
+        assert_eq!(here.without_submitter_context(), echo());
+        let strict = Spec { cwd: Some("/home/ana".into()), ..echo() };
+        assert_eq!(strict.without_submitter_context(), strict, "a directory that the user named counts");
+    }
+
+    #[test]
+    fn job_gets_whole_gpus_or_a_part_of_one() {
+        for (millis, is_valid) in [(0, true), (500, true), (2_000, true), (1_500, false), (65_000, false)] {
+            assert_eq!(Spec { gpus: Gpus { millis }, ..echo() }.validate().is_ok(), is_valid, "{millis}");
+        }
+        assert_eq!(refused_field(&Spec { resources: [("License".into(), 1)].into(), ..echo() }), "resources");
+    }
+
+    #[test]
+    fn backoff_grows_to_its_maximum() {
+        let backoff = Backoff::default();
+        assert_eq!(backoff.wait_after(1), Duration::from_secs(1));
+        assert_eq!(backoff.wait_after(3), Duration::from_secs(4));
+        assert_eq!(backoff.wait_after(u32::MAX), backoff.max);
+        let none = Backoff { initial: Duration::ZERO, ..backoff };
+        assert_eq!([100, 101, 1_100].map(|failures| none.wait_after(failures).as_millis()), [0, 10, 10_000]);
+    }
+}

@@ -1,0 +1,4 @@
+//! Defines the messages between nodes, and the requests of clients.
+
+pub mod request;
+pub mod wire;

@@ -1,0 +1,735 @@
+//! Defines the messages that nodes send each other, and their size limits.
+//!
+//! - Records travel in [`Message::Push`], and the receiver merges them. The other messages find out what to push, offer
+//!   jobs, or forward client requests.
+//! - Every message may be lost, repeated or late.
+//! - Every list has a maximum length. The sender keeps to it, and the receiver enforces it while it reads, because a
+//!   list can take a hundred times more memory than bytes on the wire. See also [`memory_for`].
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::{self, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::request::{Request, Response};
+use crate::model::blob::{Blob, BlobId};
+use crate::model::id::{Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
+use crate::model::job::{Job, Version};
+use crate::model::member::{AbsentMembers, Load};
+use crate::model::resources::Resources;
+use crate::model::roster::Statement;
+use crate::model::time::Timestamp;
+
+/// Records in one [`Message::Push`]. Also the maximum length of its other lists, and of the answer.
+pub const MAX_PUSH_RECORDS: usize = 256;
+/// Partitions in one [`Message::Compare`] and its answer.
+pub const MAX_COMPARE_PARTITIONS: usize = 256;
+/// Jobs in one [`Message::Fetch`].
+pub const MAX_FETCH_JOBS: usize = 4_096;
+/// Records in one [`Message::Fetched`]. An answer may consist of several such messages.
+pub const MAX_FETCHED_RECORDS: usize = 256;
+/// Records in one [`Message::Check`] and its answer.
+pub const MAX_CHECK_RECORDS: usize = 2_048;
+/// Files in one [`Message::KeepFiles`], and jobs in one [`Message::KeepJobs`].
+pub const MAX_KEPT_FILES: usize = 4_096;
+/// Jobs in one [`Request::Submit`] and its answer.
+pub const MAX_SUBMIT_JOBS: usize = 2_000;
+/// Records in one [`Response::Jobs`].
+pub const MAX_LIST_RECORDS: usize = 1_000;
+/// Events in one [`Response::Events`].
+pub const MAX_EVENTS: usize = 1_000;
+/// Nodes in any list of nodes. Gossip supports fewer.
+pub const MAX_NODES: usize = 4_096;
+/// Down members in one [`Message::AbsentMembers`].
+pub const MAX_DOWN_MEMBERS: usize = 32;
+/// Forgotten members in one [`Message::AbsentMembers`].
+pub const MAX_FORGOTTEN_MEMBERS: usize = 256;
+/// Statements in one [`Credential`]. A proof needs two statements for each node in the chain of invites from the
+/// founder to the sender.
+pub const MAX_PROOF_STATEMENTS: usize = 128;
+/// Statements in one [`Frame::Roster`]. They take about 15 MiB.
+pub const MAX_ROSTER_STATEMENTS: usize = 50_000;
+
+/// The typical length of an encoded record, in bytes.
+pub const TYPICAL_RECORD_BYTES: usize = 512;
+
+/// Reads a list, and refuses it if it has more than `MAX` elements.
+pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    struct ListVisitor<T, const MAX: usize>(PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for ListVisitor<T, MAX> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "a list of at most {MAX} elements")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
+            let announced = elements.size_hint().unwrap_or(0);
+            let mut list = Vec::with_capacity(announced.min(MAX));
+            while let Some(element) = elements.next_element()? {
+                if list.len() == MAX {
+                    return Err(de::Error::invalid_length(announced.max(MAX + 1), &self));
+                }
+                list.push(element);
+            }
+            Ok(list)
+        }
+    }
+
+    deserializer.deserialize_seq(ListVisitor::<T, MAX>(PhantomData))
+}
+
+/// Reads a value into shared memory. Serde's own code for `Arc` reads the value into a `Box` first, and copies it.
+///
+/// # Errors
+/// The value cannot be read.
+pub fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
+    T::deserialize(deserializer).map(Arc::new)
+}
+
+/// [`at_most`] for a list of shared values.
+///
+/// # Errors
+/// The list has more than `MAX` elements, or one of them cannot be read.
+pub fn at_most_shared<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+    deserializer: D,
+) -> Result<Vec<Arc<T>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(transparent, bound = "T: Deserialize<'de>")]
+    struct Shared<T>(#[serde(deserialize_with = "shared")] Arc<T>);
+
+    let list = at_most::<D, Shared<T>, MAX>(deserializer)?;
+    Ok(list.into_iter().map(|element| element.0).collect())
+}
+
+/// Estimates the maximum memory that a frame takes after it is read, in bytes. The estimate scans the MessagePack bytes
+/// without decoding them.
+///
+/// It counts the values, because an empty text takes one byte on the wire and 24 bytes in memory.
+pub fn memory_for(frame: &[u8]) -> usize {
+    let mut rest = frame;
+    let mut memory = frame.len();
+    while let [marker, after @ ..] = rest {
+        let length = |bytes: usize| {
+            let number = after.iter().take(bytes).fold(0, |number, byte| number << 8 | usize::from(*byte));
+            number.saturating_add(bytes)
+        };
+        // The memory of the value besides its bytes, and the number of bytes after its marker. Elements follow their
+        // list.
+        let (cost, skipped, is_text) = match marker {
+            0xa0..=0xbf => (48, usize::from(marker & 0x1f), true),
+            0xd9 => (48, length(1), true),
+            0xda => (48, length(2), true),
+            0xdb => (48, length(4), true),
+            0xc4 => (0, length(1), false),
+            0xc5 => (0, length(2), false),
+            0xc6 => (0, length(4), false),
+            0xc7 => (0, length(1) + 1, false),
+            0xc8 => (0, length(2) + 1, false),
+            0xc9 => (0, length(4).saturating_add(1), false),
+            0x80..=0x9f => (16, 0, false),
+            0xcc | 0xd0 => (16, 1, false),
+            0xcd | 0xd1 | 0xdc | 0xde => (16, 2, false),
+            0xca | 0xce | 0xd2 | 0xdd | 0xdf => (16, 4, false),
+            0xcb | 0xcf | 0xd3 => (16, 8, false),
+            0xd4..=0xd8 => (0, 1 + (1 << (marker - 0xd4)), false),
+            _ => (32, 0, false),
+        };
+        let (value, next) = after.split_at(skipped.min(after.len()));
+        memory += cost;
+        if is_text && value.len() > LONG_TEXT_BYTES {
+            // The text may be JSON, of which each value takes 32 bytes.
+            memory += 32 * value.iter().filter(|byte| b",[{".contains(byte)).count();
+        }
+        rest = next;
+    }
+    memory
+}
+
+/// Shorter texts are not searched for JSON values.
+const LONG_TEXT_BYTES: usize = 1 << 10;
+
+/// The first message of both ends of a peer connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// The name of the sender's cluster.
+    pub cluster: String,
+    /// The version of the wire format, see [`WIRE_VERSION`](crate::model::member::WIRE_VERSION).
+    pub wire_version: u16,
+    /// The sender.
+    pub node: NodeId,
+    /// The generation of the sender.
+    pub generation: Generation,
+    /// The address at which the sender listens for peers.
+    pub cluster_addr: SocketAddr,
+}
+
+/// Follows the [`Hello`] on encrypted connections, in both directions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credential {
+    /// The cluster of the sender.
+    pub cluster: KeyId,
+    /// Statements that prove that the sender belongs to the cluster. The answer to a new node also contains the
+    /// statements that the new node needs for its own proof.
+    #[serde(deserialize_with = "at_most::<_, _, MAX_PROOF_STATEMENTS>")]
+    pub proof: Vec<Statement>,
+    /// The reason why the sender does not admit the receiver, and closes the connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
+}
+
+/// Everything that a peer connection carries after the [`Hello`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Frame {
+    /// A message to the other node's `Peer`.
+    Message(Message),
+    /// A gossip message that is too large for a datagram, as the gossip library encoded it.
+    Gossip(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// A probe over TCP, in addition to UDP (Lifeguard, section 3.3).
+    Probe(Probe),
+    /// Compares the rosters of both nodes, or carries new statements.
+    Roster {
+        /// The version of the sender's roster.
+        version: Version,
+        /// Statements that the receiver may lack.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_ROSTER_STATEMENTS>")]
+        statements: Vec<Statement>,
+        /// Whether the receiver answers with the statements that this frame lacks, if the versions differ.
+        wants_answer: bool,
+    },
+    /// A request for a part of an attempt's log, to the node that ran the attempt.
+    LogRequest {
+        /// The id of the request, repeated in the answer.
+        call: u64,
+        /// The requested part.
+        request: LogRequest,
+    },
+    /// The answer to a `LogRequest`.
+    LogResponse {
+        /// The id of the request.
+        call: u64,
+        /// The part of the log, or the reason why there is none.
+        response: Result<LogChunk, String>,
+    },
+    /// A request for a part of a blob.
+    BlobRequest {
+        /// The id of the request, repeated in the answer.
+        call: u64,
+        /// The id of the blob.
+        blob: BlobId,
+        /// The index of the part, from 0.
+        part: u32,
+    },
+    /// The answer to a `BlobRequest`.
+    BlobResponse {
+        /// The id of the request.
+        call: u64,
+        /// The part of the blob, or why there is none.
+        part: BlobPart,
+    },
+}
+
+/// The error for a frame that cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct UnreadableFrame {
+    /// The invalid or unknown part of the frame.
+    pub reason: String,
+    /// The kind of the frame if it is well-formed. Most likely a newer version sent it. `None` for bytes that are no
+    /// frame.
+    pub kind: Option<UnknownFrame>,
+}
+
+/// The kind of a well-formed frame that this version does not know, with the request id if a node waits for an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnknownFrame {
+    /// A request with this id. Its sender waits for a [`Message::Response`].
+    Request(u64),
+    /// The answer to this node's request with this id.
+    Response(u64),
+    /// A log request with this id. Its sender waits for a [`Frame::LogResponse`].
+    LogRequest(u64),
+    /// The answer to this node's log request with this id.
+    LogResponse(u64),
+    /// No node waits for an answer.
+    Other,
+}
+
+impl Frame {
+    /// Reads a frame.
+    ///
+    /// # Errors
+    /// The bytes are no frame, or the frame comes from a newer version.
+    pub fn read(bytes: &[u8]) -> Result<Self, UnreadableFrame> {
+        read_untrusted(bytes)
+            .map_err(|error| UnreadableFrame { reason: error.to_string(), kind: UnknownFrame::read(bytes) })
+    }
+}
+
+/// The maximum depth of nested values. Valid frames need about 20 levels. Each level takes stack memory during reading.
+const MAX_DEPTH: usize = 64;
+
+/// Decodes MessagePack that another node has sent.
+pub(crate) fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, rmp_serde::decode::Error> {
+    let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
+    reader.set_max_depth(MAX_DEPTH);
+    T::deserialize(&mut reader)
+}
+
+impl UnknownFrame {
+    /// Finds the request id in a frame that cannot be read. A frame is a map with one entry, whose key is the kind of
+    /// the frame.
+    fn read(bytes: &[u8]) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Call {
+            call: u64,
+        }
+        #[derive(Deserialize)]
+        struct AnyMessage {
+            #[serde(rename = "Request")]
+            request: Option<Call>,
+            #[serde(rename = "Response")]
+            response: Option<Call>,
+        }
+        #[derive(Deserialize)]
+        struct AnyFrame {
+            #[serde(rename = "Message")]
+            message: Option<AnyMessage>,
+            #[serde(rename = "LogRequest")]
+            log_request: Option<Call>,
+            #[serde(rename = "LogResponse")]
+            log_response: Option<Call>,
+        }
+        let AnyFrame { message, log_request, log_response } = read_untrusted(bytes).ok()?;
+        let (request, response) = message.map_or((None, None), |message| (message.request, message.response));
+        Some(match (request, response, log_request, log_response) {
+            (Some(Call { call }), ..) => Self::Request(call),
+            (_, Some(Call { call }), ..) => Self::Response(call),
+            (_, _, Some(Call { call }), _) => Self::LogRequest(call),
+            (.., Some(Call { call })) => Self::LogResponse(call),
+            (None, None, None, None) => Self::Other,
+        })
+    }
+}
+
+/// The size of each part of a blob except the last one, in bytes.
+pub const BLOB_PART_BYTES: usize = 256 << 10;
+
+/// The answer to a request for a part of a blob.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BlobPart {
+    /// The bytes of the part.
+    Bytes(bytes::Bytes),
+    /// The node does not have this blob.
+    Absent,
+    /// The node is too busy to answer. It may have the blob.
+    Busy,
+}
+
+/// A message between the `Peer`s of two nodes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Message {
+    /// Carries records. The receiver merges them and answers with `Stored` when they are on disk.
+    Push {
+        /// The number of this push, repeated in the answer.
+        seq: u64,
+        /// The records.
+        #[serde(deserialize_with = "at_most_shared::<_, _, MAX_PUSH_RECORDS>")]
+        records: Vec<Arc<Job>>,
+        /// Small blobs of these records that the receiver most likely lacks. The receiver requests all others.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        blobs: Vec<Blob>,
+        /// The jobs in this push for which the sender lacks a blob, so the receiver must ask another node. The sender
+        /// has all blobs of the other jobs, and keeps them until the push is acknowledged.
+        #[serde(
+            default,
+            skip_serializing_if = "Vec::is_empty",
+            deserialize_with = "at_most::<_, _, MAX_PUSH_RECORDS>"
+        )]
+        lacking: Vec<ObjectId>,
+        /// How long the sender has known each record that waits for a time to pass. Durations are sent because clocks
+        /// differ.
+        #[serde(
+            default,
+            skip_serializing_if = "Vec::is_empty",
+            deserialize_with = "at_most::<_, _, MAX_PUSH_RECORDS>"
+        )]
+        known_for: Vec<(ObjectId, Duration)>,
+    },
+    /// Acknowledges a push: its records are merged and on disk.
+    Stored {
+        /// The number of the push.
+        seq: u64,
+        /// The versions of the merged records, in the order of the push. `None` for a record that was refused, or that
+        /// still lacks blobs.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_PUSH_RECORDS>")]
+        versions: Vec<Option<Version>>,
+    },
+    /// Asks for another push of these records. The first one was not acknowledged because blobs were missing, and now
+    /// they have arrived.
+    #[serde(rename = "PushAgain")]
+    RequestPush {
+        /// The jobs whose records are requested.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_PUSH_RECORDS>")]
+        jobs: Vec<ObjectId>,
+    },
+    /// Sends what the sender knows about absent members, because the receiver computes a different ring.
+    #[serde(rename = "Remember")]
+    AbsentMembers {
+        /// The absent members.
+        #[serde(rename = "memories")]
+        members: AbsentMembers,
+    },
+    /// Asks in which of these partitions the receiver's records differ.
+    Compare {
+        /// The id of the comparison, repeated in the answer.
+        round: u64,
+        /// Whether the sender is about to become the owner of these partitions. The receiver then stops deciding for
+        /// them.
+        takeover: bool,
+        /// Sealed records that expire before this hour are ignored.
+        horizon: u32,
+        /// The digest of each partition.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_COMPARE_PARTITIONS>")]
+        digests: Vec<(Partition, Version)>,
+    },
+    /// Answers a `Compare` with the records in the partitions that differ.
+    #[serde(rename = "Differ")]
+    Differences {
+        /// The id of the comparison.
+        round: u64,
+        /// Sealed records that expire before this hour were ignored. If this hour is later than that of the request,
+        /// nothing was compared. The other node then repeats the comparison with this hour.
+        horizon: u32,
+        /// The job ids and record versions on the answering node, for each partition that differs.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_COMPARE_PARTITIONS>")]
+        partitions: Vec<(Partition, Vec<(ObjectId, Version)>)>,
+        /// The records of all requested partitions that the answering node has not yet written to its disk. They do not
+        /// count as copies.
+        unsaved: Vec<ObjectId>,
+    },
+    /// Requests records.
+    Fetch {
+        /// The id of the comparison that led to this request, repeated in the answer.
+        round: u64,
+        /// The jobs whose records are requested.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_FETCH_JOBS>")]
+        jobs: Vec<ObjectId>,
+    },
+    /// Answers a `Fetch` with those records that the node has.
+    Fetched {
+        /// The id of the comparison.
+        round: u64,
+        /// The records.
+        #[serde(deserialize_with = "at_most_shared::<_, _, MAX_FETCHED_RECORDS>")]
+        records: Vec<Arc<Job>>,
+        /// The same as in `Push`.
+        #[serde(
+            default,
+            skip_serializing_if = "Vec::is_empty",
+            deserialize_with = "at_most::<_, _, MAX_FETCHED_RECORDS>"
+        )]
+        known_for: Vec<(ObjectId, Duration)>,
+        /// Whether this is the last message of the answer.
+        last: bool,
+    },
+    /// Asks whether the receiver has these records in these versions. The owner does this before it seals them.
+    Check {
+        /// The id of the check, repeated in the answer.
+        round: u64,
+        /// The versions of ended records.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_CHECK_RECORDS>")]
+        versions: Vec<(ObjectId, Version)>,
+    },
+    /// Answers a `Check`.
+    Checked {
+        /// The id of the check.
+        round: u64,
+        /// For each record, in the order of the check: whether the node has the same version on disk.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_CHECK_RECORDS>")]
+        same: Vec<bool>,
+    },
+    /// Asks the owner of these stored files to keep them until a later time, because a job needs them.
+    KeepFiles {
+        /// The ids of the files.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        files: Vec<ObjectId>,
+        /// The time, by the sender's clock.
+        until: Timestamp,
+        /// Whether the files are parts of other files. Otherwise jobs refer to them.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        are_parts: bool,
+    },
+    /// Asks the owner of these jobs to keep them, because a job that has not ended needs them.
+    KeepJobs {
+        /// The ids of the jobs.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        jobs: Vec<ObjectId>,
+        /// Whether their files are needed, or only their outcomes.
+        with_files: bool,
+    },
+    /// Asks whether the receiver can run a job. If so, the receiver reserves capacity for a short time.
+    Offer {
+        /// The id of the job.
+        job: ObjectId,
+        /// The resources that the job needs.
+        need: Resources,
+        /// Whether the receiver reserves capacity for the job as it becomes free, if the job does not fit now. The
+        /// sender repeats the offer every second until the job fits. Version 0.1.0 ignores this field.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        grow: bool,
+    },
+    /// Answers an `Offer`.
+    OfferAnswer {
+        /// The id of the job.
+        job: ObjectId,
+        /// Whether the node reserved capacity for the job.
+        accepted: bool,
+        /// The load of the node, including this reservation.
+        load: Load,
+    },
+    /// Releases the capacity that the receiver reserved for a job.
+    #[serde(rename = "Withdraw")]
+    CancelOffer {
+        /// The id of the job.
+        job: ObjectId,
+    },
+    /// Tells the executor to start the pod of a claim, because enough nodes have stored the claim.
+    Start {
+        /// The record with the claim, in case the executor does not have it yet.
+        record: Arc<Job>,
+        /// The write id of the claim.
+        claim: Dot,
+    },
+    /// Asks an owner to offer jobs of its backlog, because the sender has free capacity.
+    #[serde(rename = "Idle")]
+    RequestWork {
+        /// The free capacity.
+        free: Resources,
+    },
+    /// Forwards a request of a client.
+    Request {
+        /// The id of the request, repeated in the answer.
+        call: u64,
+        /// The request of the client.
+        request: Request,
+    },
+    /// Answers a `Request`.
+    Response {
+        /// The id of the request.
+        call: u64,
+        /// The answer.
+        response: Response,
+    },
+}
+
+/// A message of the failure detector (SWIM, section 3.1; Lifeguard, section 3.1 for `Nack`).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    /// The name of the cluster to which the message belongs.
+    pub cluster: String,
+    /// The sender.
+    pub from: NodeId,
+    /// The generation of the sender.
+    pub generation: Generation,
+    /// The receiver. A node with another id ignores the message, because its address belonged to another node before.
+    pub to: NodeId,
+    /// The content of the message.
+    pub body: ProbeBody,
+}
+
+/// The content of a [`Probe`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProbeBody {
+    /// Asks whether the receiver is alive.
+    Ping {
+        /// The number of the ping, repeated in the answer.
+        seq: u64,
+        /// Set if the sender suspects the receiver in this generation and incarnation. The receiver should refute it at
+        /// once.
+        suspected: Option<(Generation, Incarnation)>,
+    },
+    /// Answers a `Ping`.
+    Ack {
+        /// The number of the ping.
+        seq: u64,
+        /// The generation of the answering node.
+        generation: Generation,
+        /// The incarnation of the answering node.
+        incarnation: Incarnation,
+    },
+    /// Asks the receiver to ping `target` and report the result.
+    PingReq {
+        /// The number of the request, repeated in the answer.
+        seq: u64,
+        /// The node to ping.
+        target: NodeId,
+        /// The address of that node.
+        target_addr: SocketAddr,
+    },
+    /// Answers a `PingReq`: `target` is alive.
+    IndirectAck {
+        /// The number of the request.
+        seq: u64,
+        /// The node that answered the ping.
+        target: NodeId,
+        /// The generation of that node.
+        generation: Generation,
+        /// The incarnation of that node.
+        incarnation: Incarnation,
+    },
+    /// Answers a `PingReq`: the sender is alive, but `target` has not answered it.
+    Nack {
+        /// The number of the request.
+        seq: u64,
+    },
+}
+
+/// An output of a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Stream {
+    /// Standard output.
+    Stdout,
+    /// Standard error.
+    Stderr,
+}
+
+impl Stream {
+    /// Both outputs, in the order of their numbers (`stream as usize`).
+    pub const BOTH: [Self; 2] = [Self::Stdout, Self::Stderr];
+}
+
+/// A request for a part of one output of an attempt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogRequest {
+    /// The job.
+    pub job: ObjectId,
+    /// The write id of the attempt's claim.
+    pub claim: Dot,
+    /// The requested output.
+    pub stream: Stream,
+    /// The offset of the first requested byte in the whole output.
+    pub offset: u64,
+    /// The maximum number of bytes in the answer.
+    pub limit: u32,
+    /// How long the node waits for new output before it answers, in milliseconds. It waits only if there is none yet.
+    pub wait_ms: u32,
+    /// Whether the answer shall list its pieces, and the gaps between them. Older nodes ignore this field.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub in_pieces: bool,
+    /// If set, and `in_pieces` too, the answer also contains the other output from this offset on, in the order of
+    /// writing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_offset: Option<u64>,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_false(flag: &bool) -> bool {
+    !flag
+}
+
+/// A part of a log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogChunk {
+    /// The offset of the first byte. It is higher than the requested one if older output was rotated away.
+    pub offset: u64,
+    /// The output of the attempt.
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+    /// Whether this is the end of the log.
+    pub end: bool,
+    /// The pieces of which `bytes` consists, and the gaps between them.
+    ///
+    /// Absent if the request did not ask for pieces, or if the node is older. All bytes then belong to the requested
+    /// output, without a gap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pieces: Option<Vec<LogPiece>>,
+}
+
+/// Consecutive bytes of one output: either bytes in the answer, or bytes that the node does not have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPiece {
+    /// The output to which the bytes belong.
+    pub stream: Stream,
+    /// The offset of the first byte.
+    pub offset: u64,
+    /// The number of bytes.
+    pub size: u64,
+    /// The reason why the node does not have these bytes, as text for users. Absent if the answer contains them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<String>,
+    /// When the node read the first of these bytes from the attempt, or shortly before. Absent if it is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_at: Option<Timestamp>,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    fn written(frame: &impl Serialize) -> Vec<u8> {
+        rmp_serde::to_vec_named(frame).unwrap()
+    }
+
+    /// Encodes a frame as a newer version might send it: maps within maps.
+    fn newer(path: &[&str], call: u64) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Body {
+            call: u64,
+            request: BTreeMap<&'static str, u8>,
+        }
+        let mut bytes = written(&Body { call, request: [("Teleport", 1)].into() });
+        for name in path.iter().rev() {
+            bytes = [&[0x81][..], &written(name), &bytes].concat();
+        }
+        bytes
+    }
+
+    #[test]
+    fn frame_of_a_newer_version_differs_from_garbage() {
+        let kind = |bytes: &[u8]| Frame::read(bytes).unwrap_err().kind;
+        assert_eq!(kind(&newer(&["Message", "Request"], 7)), Some(UnknownFrame::Request(7)));
+        assert_eq!(kind(&newer(&["Message", "Response"], 8)), Some(UnknownFrame::Response(8)));
+        assert_eq!(kind(&newer(&["LogRequest"], 9)), Some(UnknownFrame::LogRequest(9)));
+        assert_eq!(kind(&newer(&["Message", "Teleport"], 1)), Some(UnknownFrame::Other));
+        assert_eq!(kind(&newer(&["Letter"], 1)), Some(UnknownFrame::Other));
+        assert_eq!(kind(b"garbage"), None);
+        assert_eq!(kind(&[]), None);
+    }
+
+    #[test]
+    fn too_long_list_is_refused() {
+        let stored = |count| Frame::Message(Message::Stored { seq: 1, versions: vec![None; count] });
+        assert_eq!(Frame::read(&written(&stored(MAX_PUSH_RECORDS))).unwrap(), stored(MAX_PUSH_RECORDS));
+        let reason = Frame::read(&written(&stored(MAX_PUSH_RECORDS + 1))).unwrap_err().reason;
+        assert!(reason.contains("at most 256 elements"), "{reason}");
+    }
+
+    #[test]
+    fn deeply_nested_values_are_refused() {
+        let nested = [&[0x81][..], &written(&"Letter"), &[0x91; 100_000], &[0]].concat();
+        assert_eq!(Frame::read(&nested).unwrap_err().kind, None);
+    }
+
+    #[test]
+    fn memory_is_estimated_by_the_number_of_values() {
+        let empty_texts = written(&vec![""; 1_000_000]);
+        assert!(memory_for(&empty_texts) >= 24 * 1_000_000);
+        let json = format!("[{}]", vec!["1"; 1_000_000].join(","));
+        assert!(memory_for(&written(&json)) >= 32 * 1_000_000, "texts may be JSON");
+        let bytes = written(&serde_bytes::ByteBuf::from(vec![b','; 1 << 20]));
+        assert!(memory_for(&bytes) < (1 << 20) + 100, "bytes are taken as they are");
+        let versions: Vec<(ObjectId, Version)> = vec![(ObjectId(u128::MAX), Version(7)); 100_000];
+        assert!(memory_for(&written(&versions)) < 100_000 * 64, "version lists stay within the limit");
+    }
+}

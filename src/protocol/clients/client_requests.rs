@@ -1,0 +1,592 @@
+//! Sends the requests of this node's clients to the nodes that can answer them, and merges the answers.
+//!
+//! Each request consists of *parts*. A part goes to one node at a time:
+//!
+//! | part | requests | if the node does not answer |
+//! |---|---|---|
+//! | for the owner of a partition | about one job, and each job of a submit | the next active replica is asked |
+//! | for a set of partitions | lists and counts | other active replicas are asked |
+//! | for one node | about the node's own copies and events | the same node is asked again |
+//!
+//! - If the owner has no space for a job, the next active replica is asked to store it.
+//! - Each request has a deadline. After that the client gets the answers that have arrived, or an error.
+//! - Repeating a call is always safe. A submit carries the IDs of its jobs, so it creates the same jobs however often
+//!   it arrives.
+//! - Calls to this node itself take the same path as calls to other nodes.
+//!
+//! **A new kind of request** needs a variant of [`Request`] and of [`Response`], a line in `route`, and an arm in
+//! `Peer::serve`.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::iter;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::Rng;
+
+use crate::model::blob::Blob;
+use crate::model::features::{fit_to_members, require_content};
+use crate::model::file::FileContent;
+use crate::model::id::{Generation, NodeId, ObjectId, Partition};
+use crate::model::job::Submission;
+use crate::model::member::{ClusterView, MemberState, PartitionSet};
+use crate::model::request::{
+    ErrorCode, JobDraft, JobFilter, JobPage, JobToCreate, NodeImpact, Request, RequestError, Response, SubmitOutcome,
+};
+use crate::model::ring::Placement;
+use crate::model::spec::Spec;
+use crate::model::time::{Moment, Now, Timestamp};
+use crate::model::wire::MAX_SUBMIT_JOBS;
+
+use crate::protocol::flows::FlowQuestion;
+use crate::protocol::sabotage::{Bug, Sabotage};
+use crate::protocol::sequence_numbers::SequenceNumbers;
+
+/// The number of a client request within this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId(pub u64);
+
+/// The sender of a request. Each has at most one open request at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Requester {
+    /// A client of this node.
+    Client(RequestId),
+    /// The [`EventFollower`](super::event_follower::EventFollower), which reads the events of this member.
+    EventFollower(NodeId),
+    /// The owner of jobs that wait for this job. See [`Dependencies`](crate::protocol::dependencies::Dependencies).
+    Dependency(ObjectId),
+    /// The owner of this flow.
+    Flow(ObjectId, FlowQuestion),
+}
+
+/// How long a submit may take, including the time until enough copies exist.
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long storing a piece of a file may take. This is longer than `SUBMIT_TIMEOUT`, because each replica copies the
+/// bytes.
+const FILE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long any other request about one job may take, in addition to its patience.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long to wait for the answers of several nodes, or of a certain node.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait before asking again if no node is the owner yet.
+const NOT_OWNER_DELAY: Duration = Duration::from_millis(40);
+
+/// The context for the choice of the node that answers.
+#[derive(Debug, Clone, Copy)]
+pub struct Routing<'a> {
+    pub me: NodeId,
+    /// All members as this node sees them.
+    pub view: &'a ClusterView,
+    pub placement: &'a Placement,
+}
+
+/// A part of a request. One node answers it.
+#[derive(Debug)]
+enum Part {
+    /// The jobs at these positions of a submit.
+    Jobs(Vec<usize>),
+    /// The whole request, for the owner of the partition.
+    Owner(Partition),
+    /// The request for these partitions only.
+    Partitions(PartitionSet),
+    /// The whole request, for this node and no other.
+    Node(NodeId),
+}
+
+/// Returns the first part of a request, how long the answer may take in addition to the patience of the request, and
+/// the empty answer to which the answers of several nodes are added.
+fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Response>) {
+    let placement = routing.placement;
+    let owner = |job: ObjectId| (Part::Owner(placement.partition_of(job)), REQUEST_TIMEOUT, None);
+    let replicas = |empty| (Part::Partitions(placement.all().collect()), GATHER_TIMEOUT, Some(empty));
+    match request {
+        Request::Submit { jobs, .. } => {
+            // No owner has accepted any of the jobs yet.
+            let outcomes = vec![SubmitOutcome::NotOwner; jobs.len()];
+            (Part::Jobs((0..jobs.len()).collect()), SUBMIT_TIMEOUT, Some(Response::Submitted(outcomes)))
+        }
+        Request::Job(job)
+        | Request::Cancel { job, .. }
+        | Request::Pause { job, .. }
+        | Request::Schedule { job, .. }
+        | Request::Explain(job) => owner(job.low),
+        Request::Watch { job, .. } => owner(*job),
+        // One owner has all tasks of an array.
+        Request::List { filter: JobFilter { array: Some(array), .. }, .. } => owner(*array),
+        Request::List { .. } => replicas(Response::EncodedJobs(JobPage::default())),
+        Request::NodeImpact(_) => replicas(Response::NodeImpact(NodeImpact::default())),
+        Request::Queues { .. } => replicas(Response::Queues(Vec::new())),
+        Request::Copy(_) | Request::Events { .. } => (Part::Node(routing.me), GATHER_TIMEOUT, None),
+    }
+}
+
+/// The open requests of this node's clients, and the calls to other nodes that they need.
+#[derive(Debug)]
+pub struct ClientRequests {
+    resend_after: Duration,
+    acknowledge_timeout: Duration,
+    call_numbers: SequenceNumbers,
+    /// The latest submit time that was given to a job with an idempotency key, to make sure that two submits never get
+    /// the same time. Old entries are removed.
+    submitted_at: BTreeMap<ObjectId, Timestamp>,
+    open: BTreeMap<Requester, OpenRequest>,
+    deadlines: BTreeSet<(Moment, Requester)>,
+    calls: BTreeMap<u64, Call>,
+    resends: BTreeSet<(Moment, u64)>,
+    to_send: VecDeque<(NodeId, u64, Request)>,
+    replies: VecDeque<(Requester, Response)>,
+    sabotage: Sabotage,
+}
+
+#[derive(Debug)]
+struct OpenRequest {
+    request: Request,
+    deadline: Moment,
+    /// The answers that have arrived, if several nodes answer.
+    answer: Option<Response>,
+    calls: BTreeSet<u64>,
+    /// The replicas of partitions for which no node could answer.
+    unreachable: BTreeSet<NodeId>,
+}
+
+/// One part of a request, with the node that was asked.
+#[derive(Debug)]
+struct Call {
+    requester: Requester,
+    part: Part,
+    asked: NodeId,
+    /// The nodes that did not answer earlier calls for the same part.
+    unresponsive: BTreeSet<NodeId>,
+    resend_at: Moment,
+}
+
+impl ClientRequests {
+    /// Plants a bug, see [`crate::protocol::sabotage`].
+    #[cfg(feature = "sabotage")]
+    pub fn plant(&mut self, sabotage: Sabotage) {
+        self.sabotage = sabotage;
+    }
+
+    /// Creates the state of a node's present run. Calls that are not answered within `resend_after` are sent again.
+    pub fn new(start: Generation, resend_after: Duration, acknowledge_timeout: Duration) -> Self {
+        Self {
+            resend_after,
+            acknowledge_timeout,
+            call_numbers: SequenceNumbers::of(start),
+            submitted_at: BTreeMap::new(),
+            open: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            calls: BTreeMap::new(),
+            resends: BTreeSet::new(),
+            to_send: VecDeque::new(),
+            replies: VecDeque::new(),
+            sabotage: Sabotage::default(),
+        }
+    }
+
+    /// Handles a submit. The answer has one outcome for each draft, in the same order.
+    pub fn handle_submit(
+        &mut self,
+        now: Now,
+        requester: Requester,
+        drafts: Vec<JobDraft>,
+        routing: Routing<'_>,
+        rng: &mut impl Rng,
+    ) {
+        self.submitted_at.retain(|_, at| (now.wall..now.wall + SUBMIT_TIMEOUT).contains(at));
+        let (mut jobs, mut outcomes) = (Vec::with_capacity(drafts.len()), Vec::with_capacity(drafts.len()));
+        let mut accepted = Vec::with_capacity(drafts.len());
+        let flow = if let Requester::Flow(flow, _) = requester { Some(flow) } else { None };
+        let count = drafts.len();
+        for (at, mut draft) in drafts.into_iter().enumerate() {
+            let valid = draft.spec.validate().map_err(RequestError::from);
+            match valid.and_then(|()| fit_to_members(&mut draft.spec, routing.view)) {
+                Ok(()) => {
+                    accepted.push(at);
+                    outcomes.push(SubmitOutcome::NotOwner);
+                }
+                Err(error) => outcomes.push(SubmitOutcome::Refused(error)),
+            }
+            // Lists are sorted by the time of the submit, and show the steps of a flow in their order.
+            let earlier = Duration::from_millis(flow.map_or(0, |_| (count - 1 - at) as u64));
+            jobs.push(self.new_job(now.wall - earlier, draft, flow, routing, rng));
+        }
+        let request = Request::Submit { jobs, accept_without_ownership: false };
+        self.open(requester, now.moment + SUBMIT_TIMEOUT, request, Some(Response::Submitted(outcomes)));
+        self.ask(now.moment, requester, Part::Jobs(accepted), &BTreeSet::new(), routing);
+        self.reply_if_complete(requester);
+    }
+
+    /// Handles any request except submits and files. If `to` names a node, only that node is asked.
+    pub fn handle_request(
+        &mut self,
+        now: Moment,
+        requester: Requester,
+        request: Request,
+        to: Option<NodeId>,
+        routing: Routing<'_>,
+    ) {
+        let (part, timeout, answer) = match to {
+            Some(node) => (Part::Node(node), GATHER_TIMEOUT, None),
+            None => route(&request, routing),
+        };
+        self.open(requester, now + request.patience() + timeout, request, answer);
+        self.ask(now, requester, part, &BTreeSet::new(), routing);
+        self.reply_if_complete(requester);
+    }
+
+    /// Handles a change of the members or of the ring: calls to nodes that are no longer alive are sent again, to other
+    /// nodes if possible.
+    pub fn handle_view_change(&mut self, now: Moment, routing: Routing<'_>) {
+        let is_doubtful = |node| node != routing.me && !routing.is_alive(node);
+        let doubtful: Vec<u64> =
+            self.calls.iter().filter(|(_, call)| is_doubtful(call.asked)).map(|(call, _)| *call).collect();
+        for call in doubtful {
+            self.resend(now, call, routing);
+        }
+    }
+
+    pub fn handle_response(&mut self, now: Moment, from: NodeId, call: u64, response: Response, routing: Routing<'_>) {
+        let Some(asked) = self.calls.get_mut(&call).filter(|call| call.asked == from) else {
+            return;
+        };
+        if response == Response::NotOwner {
+            self.resends.remove(&(asked.resend_at, call));
+            asked.resend_at = now + NOT_OWNER_DELAY;
+            self.resends.insert((asked.resend_at, call));
+            return;
+        }
+        let Some(Call { requester, part, mut unresponsive, .. }) = self.remove_call(call) else {
+            return;
+        };
+        let Some(open) = self.open.get_mut(&requester) else {
+            return;
+        };
+        let is_merged = match (&part, &mut open.answer, response) {
+            (Part::Owner(_) | Part::Node(_), _, response) => return self.reply(requester, response),
+            (Part::Jobs(jobs), Some(Response::Submitted(outcomes)), Response::Submitted(new)) => {
+                unresponsive.insert(from);
+                let (mut without_owner, mut without_space) = (Vec::new(), Vec::new());
+                for (at, outcome) in jobs.iter().zip(new.into_iter().chain(iter::repeat(SubmitOutcome::NotOwner))) {
+                    if outcome == SubmitOutcome::NotOwner {
+                        without_owner.push(*at);
+                    } else if is_full(&outcome) && has_other_replica(&open.request, *at, &unresponsive, routing) {
+                        without_space.push(*at);
+                    } else {
+                        outcomes[*at] = outcome;
+                    }
+                }
+                if !without_owner.is_empty() {
+                    self.wait_for_owner(now, requester, without_owner, routing);
+                }
+                if !without_space.is_empty() {
+                    self.ask(now, requester, Part::Jobs(without_space), &unresponsive, routing);
+                }
+                true
+            }
+            (Part::Jobs(jobs), Some(Response::Submitted(outcomes)), Response::Refused(error)) => {
+                jobs.iter().for_each(|at| outcomes[*at] = SubmitOutcome::Refused(error.clone()));
+                true
+            }
+            (Part::Partitions(_), Some(answer), response) => answer.merge(response),
+            (Part::Jobs(_) | Part::Partitions(_), ..) => false,
+        };
+        if !is_merged {
+            // An answer of the wrong kind is a fault of the other node, and is treated like no answer.
+            unresponsive.insert(from);
+            self.ask(now, requester, part, &unresponsive, routing);
+        }
+        self.reply_if_complete(requester);
+    }
+
+    /// Returns the jobs whose submits are still open. Another node may yet be asked to store them.
+    pub fn submitting(&self) -> BTreeSet<ObjectId> {
+        let submits = self.open.values().filter_map(|open| match (&open.request, &open.answer) {
+            (Request::Submit { jobs, .. }, Some(Response::Submitted(outcomes))) => Some(jobs.iter().zip(outcomes)),
+            _ => None,
+        });
+        submits.flatten().filter(|(_, outcome)| **outcome == SubmitOutcome::NotOwner).map(|(job, _)| job.id).collect()
+    }
+
+    /// Returns the next call to send: the receiver, the number of the call, and the message.
+    pub fn poll_call(&mut self) -> Option<(NodeId, u64, Request)> {
+        self.to_send.pop_front()
+    }
+
+    /// Returns the next answer. An error is a [`Response::Refused`].
+    pub fn poll_reply(&mut self) -> Option<(Requester, Response)> {
+        self.replies.pop_front()
+    }
+
+    /// Returns when the next call must be repeated, or the next deadline passes.
+    pub fn poll_timeout(&self) -> Option<Moment> {
+        let resend = self.resends.first().map(|(at, _)| *at);
+        let deadline = self.deadlines.first().map(|(at, _)| *at);
+        [resend, deadline].into_iter().flatten().min()
+    }
+
+    /// Repeats unanswered calls, and replies to requests whose deadline has passed.
+    pub fn handle_timeout(&mut self, now: Moment, routing: Routing<'_>) {
+        while let Some((_, requester)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
+            self.reply_with_gathered(requester);
+        }
+        while let Some((_, call)) = self.resends.first().copied().filter(|(at, _)| *at <= now) {
+            self.resend(now, call, routing);
+        }
+    }
+
+    fn open(&mut self, requester: Requester, deadline: Moment, request: Request, answer: Option<Response>) {
+        self.deadlines.insert((deadline, requester));
+        let (calls, unreachable) = (BTreeSet::new(), BTreeSet::new());
+        self.open.insert(requester, OpenRequest { request, deadline, answer, calls, unreachable });
+    }
+
+    /// Sends a part of a request to the nodes that should answer it, except for those in `unresponsive`.
+    fn ask(
+        &mut self,
+        now: Moment,
+        requester: Requester,
+        part: Part,
+        unresponsive: &BTreeSet<NodeId>,
+        routing: Routing<'_>,
+    ) {
+        let Some(open) = self.open.get_mut(&requester) else {
+            return;
+        };
+        let mut calls = Vec::new();
+        match (part, &open.request) {
+            (Part::Owner(partition), request) => {
+                let node = choose_replica(partition, unresponsive, routing);
+                calls.push((node, Part::Owner(partition), request.clone()));
+            }
+            (Part::Node(node), _) if node != routing.me && !routing.is_live(node) => {
+                let error = RequestError::new(ErrorCode::Unavailable, "the node is down or has left the cluster");
+                return self.reply(requester, Response::Refused(error));
+            }
+            (Part::Node(node), request) => calls.push((node, Part::Node(node), request.clone())),
+            (Part::Jobs(positions), Request::Submit { jobs, .. }) => {
+                let mut by_node: BTreeMap<(NodeId, bool), Vec<usize>> = BTreeMap::new();
+                for at in positions {
+                    let partition = routing.placement.partition_of(jobs[at].id);
+                    let node = choose_replica(partition, unresponsive, routing);
+                    let is_not_owner = routing.placement.owner(partition) != Some(node);
+                    by_node.entry((node, is_not_owner)).or_default().push(at);
+                }
+                for ((node, is_not_owner), positions) in by_node {
+                    for chunk in positions.chunks(MAX_SUBMIT_JOBS) {
+                        let jobs = chunk.iter().map(|at| jobs[*at].clone()).collect();
+                        let request = Request::Submit { jobs, accept_without_ownership: is_not_owner };
+                        calls.push((node, Part::Jobs(chunk.to_vec()), request));
+                    }
+                }
+            }
+            (Part::Partitions(partitions), request) => {
+                let mut by_node: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
+                for partition in partitions.iter() {
+                    let replicas = routing.placement.active_replicas(partition);
+                    match replicas.iter().find(|node| !unresponsive.contains(node)) {
+                        Some(node) => by_node.entry(*node).or_default().insert(partition),
+                        None => open.unreachable.extend(replicas),
+                    }
+                }
+                let all = routing.placement.all().count() as u32;
+                for (node, partitions) in by_node {
+                    let request = request.for_partitions(partitions.clone(), all);
+                    calls.push((node, Part::Partitions(partitions), request));
+                }
+            }
+            (Part::Jobs(_), _) => {}
+        }
+        for (node, part, request) in calls {
+            let resend_at = now + self.patience(&request) + self.resend_after;
+            let call = Call { requester, part, asked: node, unresponsive: unresponsive.clone(), resend_at };
+            let number = self.add_call(call);
+            self.to_send.push_back((node, number, request));
+        }
+    }
+
+    /// How long a node may take for this request before it counts as unresponsive, in addition to `resend_after`.
+    fn patience(&self, request: &Request) -> Duration {
+        match request {
+            Request::Submit { .. } => self.acknowledge_timeout,
+            // The answer can be large.
+            Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => self.resend_after,
+            Request::Job(_)
+            | Request::Watch { .. }
+            | Request::Cancel { .. }
+            | Request::Pause { .. }
+            | Request::Schedule { .. }
+            | Request::Explain(_)
+            | Request::Copy(_)
+            | Request::Events { .. } => request.patience(),
+        }
+    }
+
+    /// Repeats the submit of these jobs after a short delay. The jobs then go to the nodes that own them by that time.
+    fn wait_for_owner(&mut self, now: Moment, requester: Requester, jobs: Vec<usize>, routing: Routing<'_>) {
+        let (part, unresponsive) = (Part::Jobs(jobs), BTreeSet::new());
+        self.add_call(Call { requester, part, asked: routing.me, unresponsive, resend_at: now + NOT_OWNER_DELAY });
+    }
+
+    fn add_call(&mut self, call: Call) -> u64 {
+        let number = self.call_numbers.take();
+        self.resends.insert((call.resend_at, number));
+        if let Some(open) = self.open.get_mut(&call.requester) {
+            open.calls.insert(number);
+        }
+        self.calls.insert(number, call);
+        number
+    }
+
+    fn remove_call(&mut self, number: u64) -> Option<Call> {
+        let call = self.calls.remove(&number)?;
+        self.resends.remove(&(call.resend_at, number));
+        if let Some(open) = self.open.get_mut(&call.requester) {
+            open.calls.remove(&number);
+        }
+        Some(call)
+    }
+
+    /// Repeats a call that got no answer or reached a node that is not the owner. Asks another node if possible.
+    fn resend(&mut self, now: Moment, call: u64, routing: Routing<'_>) {
+        let Some(Call { requester, part, asked, mut unresponsive, .. }) = self.remove_call(call) else {
+            return;
+        };
+        if asked != routing.me || !routing.is_alive(asked) {
+            unresponsive.insert(asked);
+        }
+        self.ask(now, requester, part, &unresponsive, routing);
+        self.reply_if_complete(requester);
+    }
+
+    /// Gives a job its ID and all other fields that never change.
+    fn new_job(
+        &mut self,
+        mut submitted_at: Timestamp,
+        draft: JobDraft,
+        flow: Option<ObjectId>,
+        routing: Routing<'_>,
+        rng: &mut impl Rng,
+    ) -> JobToCreate {
+        let JobDraft { spec, retry_of } = draft;
+        let id = spec.in_its_queue(match &spec.key {
+            Some(key) if !self.sabotage.has(Bug::ForgetKeys) => spec.id_with_key(key),
+            Some(_) | None => ObjectId(u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())),
+        });
+        let preference_list = routing.placement.preference_list(routing.placement.partition_of(id)).to_vec();
+        if spec.key.is_some() {
+            // The owner compares submit times to distinguish a repeated call from another submit of the same job.
+            if let Some(latest) = self.submitted_at.get(&id) {
+                submitted_at = *latest + Duration::from_millis(1);
+            }
+            self.submitted_at.insert(id, submitted_at);
+        }
+        let submission =
+            Submission { retry_of, flow, ..Submission::new(spec, submitted_at, routing.me, preference_list) };
+        JobToCreate { id, submission: Arc::new(submission), blob: None, imported: None }
+    }
+
+    /// Stores a part of a file. `blob` has the bytes of a piece. The answer is that of a submit with one job.
+    pub fn handle_file(
+        &mut self,
+        now: Now,
+        requester: Requester,
+        content: FileContent,
+        blob: Option<Blob>,
+        routing: Routing<'_>,
+    ) {
+        let id = content.id();
+        let refusal =
+            content.validate().map_err(RequestError::from).and_then(|()| require_content(&content, routing.view));
+        let preference_list = routing.placement.preference_list(routing.placement.partition_of(id)).to_vec();
+        let submission = Submission {
+            file: Some(Box::new(content)),
+            ..Submission::new(Spec::default(), now.wall, routing.me, preference_list)
+        };
+        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob, imported: None }];
+        let request = Request::Submit { jobs, accept_without_ownership: false };
+        let (positions, outcome) = match refusal {
+            Ok(()) => (vec![0], SubmitOutcome::NotOwner),
+            Err(error) => (Vec::new(), SubmitOutcome::Refused(error)),
+        };
+        self.open(requester, now.moment + FILE_TIMEOUT, request, Some(Response::Submitted(vec![outcome])));
+        self.ask(now.moment, requester, Part::Jobs(positions), &BTreeSet::new(), routing);
+        self.reply_if_complete(requester);
+    }
+
+    fn reply_if_complete(&mut self, requester: Requester) {
+        if self.open.get(&requester).is_some_and(|open| open.calls.is_empty()) {
+            self.reply_with_gathered(requester);
+        }
+    }
+
+    /// Replies with the answers that have arrived.
+    fn reply_with_gathered(&mut self, requester: Requester) {
+        let Some(open) = self.open.get_mut(&requester) else {
+            return;
+        };
+        let unavailable = || {
+            RequestError::new(ErrorCode::Unavailable, "no node that could answer this request did so in time")
+                .with_hint("check the nodes with `flockwork debug`, then repeat the request: that is safe")
+        };
+        let mut response = open.answer.take().unwrap_or_else(|| Response::Refused(unavailable()));
+        match (&mut response, &open.request) {
+            (Response::Submitted(outcomes), _) => {
+                let hint = "the job may have been stored: submit it again with the same key to find out";
+                for outcome in outcomes.iter_mut().filter(|outcome| **outcome == SubmitOutcome::NotOwner) {
+                    *outcome = SubmitOutcome::Refused(unavailable().with_hint(hint));
+                }
+            }
+            (Response::EncodedJobs(page), Request::List { limit, .. }) => {
+                let unanswered = open.calls.iter().filter_map(|call| Some(self.calls.get(call)?.asked));
+                page.missing = open.unreachable.iter().copied().chain(unanswered).collect();
+                page.sort_and_truncate(*limit as usize);
+            }
+            _ => {}
+        }
+        self.reply(requester, response);
+    }
+
+    fn reply(&mut self, requester: Requester, response: Response) {
+        let Some(open) = self.open.remove(&requester) else {
+            return;
+        };
+        self.deadlines.remove(&(open.deadline, requester));
+        for call in open.calls {
+            self.remove_call(call);
+        }
+        self.replies.push_back((requester, response));
+    }
+}
+
+impl Routing<'_> {
+    fn is_alive(&self, node: NodeId) -> bool {
+        self.view.get(&node).is_some_and(|member| member.state == MemberState::Alive)
+    }
+
+    fn is_live(&self, node: NodeId) -> bool {
+        self.view.get(&node).is_some_and(|member| member.is_live())
+    }
+}
+
+fn is_full(outcome: &SubmitOutcome) -> bool {
+    matches!(outcome, SubmitOutcome::Refused(error) if error.code == ErrorCode::Full)
+}
+
+/// Whether an active replica of the job at this position of a submit is not in `unresponsive`.
+fn has_other_replica(submit: &Request, at: usize, unresponsive: &BTreeSet<NodeId>, routing: Routing<'_>) -> bool {
+    let Request::Submit { jobs, .. } = submit else { return false };
+    let replicas = routing.placement.active_replicas(routing.placement.partition_of(jobs[at].id));
+    replicas.iter().any(|node| !unresponsive.contains(node))
+}
+
+/// Returns the first active replica that is not in `unresponsive`. If all are, returns the first one again.
+fn choose_replica(partition: Partition, unresponsive: &BTreeSet<NodeId>, routing: Routing<'_>) -> NodeId {
+    let replicas = routing.placement.active_replicas(partition);
+    replicas
+        .iter()
+        .find(|node| !unresponsive.contains(node))
+        .or_else(|| replicas.first())
+        .copied()
+        .unwrap_or(routing.me)
+}

@@ -1,0 +1,7 @@
+//! Decides which members are alive, and which of them stores and owns each partition.
+
+pub mod absences;
+pub mod failure_detector;
+pub mod membership;
+pub mod ownership;
+pub mod ring;

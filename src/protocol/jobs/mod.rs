@@ -1,0 +1,14 @@
+//! Makes the decisions of an owner: when a job is due, where it runs, and what follows its end.
+
+pub mod arrays;
+pub mod autoscale;
+pub mod cancel_order;
+pub mod dependencies;
+pub mod early_claims;
+pub mod flows;
+pub mod lifecycle;
+pub mod pending_reason;
+pub mod review_batch;
+pub mod scheduler;
+pub mod schedules;
+pub mod task_plan;

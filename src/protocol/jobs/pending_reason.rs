@@ -1,0 +1,205 @@
+//! Explains to users why a pending job does not run yet.
+//!
+//! Every node can compute the reason from the job's record and its own view of the members. Therefore `job`, `explain`,
+//! the web page and the API all show the same reason.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::model::attempt::Phase;
+use crate::model::id::NodeId;
+use crate::model::job::{Job, JobState};
+use crate::model::member::{ClusterView, Member, majority_in_reach};
+use crate::model::resources::Resources;
+use crate::model::shape::Shape;
+use crate::model::time::{Now, Timestamp};
+
+use super::lifecycle::{must_wait_for_majority, waits_for_jobs};
+use crate::protocol::absences::Absence;
+use crate::protocol::old_copies::HoldBack;
+
+/// The condition that a pending job waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum WaitingFor {
+    /// The end of the job's delay, or of the pause before a retry.
+    Time,
+    /// Free resources: every node that can run the job is busy.
+    Resources,
+    /// A node that can run the job: no live node can.
+    FittingNode,
+    /// The end of other jobs, as the field `after` says.
+    Jobs,
+    /// A place in its queue: as many jobs of the queue run as its limit allows.
+    Queue,
+    /// The majority of the members. An exclusive job needs it to start, and a job with a silent node needs it to fail.
+    Majority,
+}
+
+/// Why a job is pending.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingReason {
+    /// The reason as a value, for programs.
+    pub waiting_for: WaitingFor,
+    /// The reason as a sentence, for people.
+    pub sentence: String,
+}
+
+/// Returns the reason why the job is pending, or `None` if the job is not pending.
+///
+/// `due` is the time at which the job's next attempt may start. Only the owner knows `due`; other nodes pass `None`,
+/// and the time is estimated from the record.
+pub fn pending_reason(
+    record: &Job,
+    view: &ClusterView,
+    now: Timestamp,
+    due: Option<Timestamp>,
+) -> Option<PendingReason> {
+    if record.state() != JobState::Pending {
+        return None;
+    }
+    let because = |waiting_for, sentence| Some(PendingReason { waiting_for, sentence });
+    if let Some(queue) = record.spec().queue.as_ref().filter(|queue| queue.for_all) {
+        let sentence = format!("sets the limit of queue {} until it is cancelled", queue.name);
+        return because(WaitingFor::Time, sentence);
+    }
+    if record.is_paused() {
+        return because(WaitingFor::Time, "paused until it is resumed".to_owned());
+    }
+    if let Some(next) = record.next_runs(now, 1).first().filter(|_| !waits_for_jobs(record)) {
+        return because(WaitingFor::Time, format!("the next run begins at {next}"));
+    }
+    if let Some(field) = record.submission.first_unknown() {
+        let sentence = format!("waits for a newer node: this version does not know `{field}`");
+        return because(WaitingFor::FittingNode, sentence);
+    }
+    if let Some(task) = record.submission.task_of.filter(|_| record.is_uncreated()) {
+        return match Shape::of(record.spec()).no_fitting_node(view) {
+            Some(sentence) => because(WaitingFor::FittingNode, sentence),
+            None => because(WaitingFor::Resources, format!("waits for its turn in array {}", task.array)),
+        };
+    }
+    let waits_for_steps = if waits_for_jobs(record) { record.spec().after.is_empty() } else { record.is_flow() };
+    if waits_for_steps {
+        return because(WaitingFor::Jobs, "waits until all steps of the flow are stored".to_owned());
+    }
+    if waits_for_jobs(record) {
+        let jobs: Vec<String> =
+            record.spec().after.iter().map(|after| format!("{} {}", after.job, after.verb())).collect();
+        return because(WaitingFor::Jobs, format!("waits until {}", jobs.join(" and ")));
+    }
+    if record.is_out_of_attempts() {
+        let sentence = "waits for a majority of the members: no attempt is left, but one may still run out of reach";
+        return because(WaitingFor::Majority, sentence.to_owned());
+    }
+    if !majority_in_reach(view) && record.is_out_of_retries_while_cut_off() {
+        let sentence = "waits for a majority of the members: it may have failed because its node is cut off";
+        return because(WaitingFor::Majority, sentence.to_owned());
+    }
+    let shape = Shape::of(record.spec());
+    if let Some(sentence) = shape.no_fitting_node(view) {
+        return because(WaitingFor::FittingNode, sentence);
+    }
+    if must_wait_for_majority(record, view) {
+        let sentence = "waits until a majority of the members is in reach, as --on-partition pause demands";
+        return because(WaitingFor::Majority, sentence.to_owned());
+    }
+    let due = due.unwrap_or_else(|| estimated_due(record));
+    if due > now {
+        let what = if record.attempts.is_empty() { "start" } else { "start its next attempt" };
+        return because(WaitingFor::Time, format!("waits until {due} to {what}"));
+    }
+    let need = record.spec().need();
+    let is_free = |member: &Member| shape.fits(member) && member.info.free().fits(&need);
+    if let Some(queue) = &record.spec().queue
+        && view.values().any(is_free)
+    {
+        let (name, limit) = (&queue.name, queue.limit);
+        let sentence = match limit {
+            1 => format!("waits for its turn in queue {name}, which runs one job at a time"),
+            _ => format!("waits for its turn in queue {name}, which runs {limit} jobs at once"),
+        };
+        return because(WaitingFor::Queue, sentence);
+    }
+    let unsuitable = record.unsuitable_nodes();
+    let has_other_node = view.values().any(|member| shape.fits(member) && !unsuitable.contains(&member.info.node));
+    let sentence = if !unsuitable.is_empty() && has_other_node {
+        "waits for free resources on a node that has not failed to run it yet".to_owned()
+    } else {
+        let fitting = || view.values().filter(|member| shape.fits(member)).map(|member| member.info.free());
+        let why = scarce_devices(&need, fitting).unwrap_or_else(|| "every node that can run it is busy".to_owned());
+        format!("waits for free resources: {why}")
+    };
+    because(WaitingFor::Resources, sentence)
+}
+
+/// Returns for how long the owner still waits for the down node of the job's current attempt. `None` if that node is not
+/// down, and `Some(None)` if the owner waits until it reaches a majority.
+pub fn time_until_lost(record: &Job, now: Now, down: &BTreeMap<NodeId, Absence>) -> Option<Option<Duration>> {
+    let (claim, attempt) = record.current_attempt().filter(|_| record.state() == JobState::Running)?;
+    let loss = down.get(&attempt.claim.executor.node)?.loss_of(record, claim, attempt);
+    Some(loss.map(|(at, _)| Duration::from_secs(at.since(now.moment).as_millis().div_ceil(1_000).max(1) as u64)))
+}
+
+/// Returns why the job waits for an absent node: the node runs its attempt, or may have a newer copy of its record.
+pub fn wait_for_nodes(
+    record: &Job,
+    view: &ClusterView,
+    now: Now,
+    down: &BTreeMap<NodeId, Absence>,
+    hold_back: Option<&HoldBack>,
+) -> Option<String> {
+    if record.awaits_imported_tasks() {
+        return Some(
+            "waits for the rest of its import: if `flockwork import` was interrupted, run it again".to_owned(),
+        );
+    }
+    if let Some(hold) = hold_back.filter(|hold| hold.holds(now.moment, record, view)) {
+        return Some(format!("held back after a stop of the cluster: {}", hold.describe(view)));
+    }
+    let end = match time_until_lost(record, now, down)? {
+        Some(left) => format!("in {}", humantime::format_duration(left)),
+        None => "when a majority of the members is in reach".to_owned(),
+    };
+    let (_, attempt) = record.current_attempt()?;
+    let (number, name) = (attempt.claim.number, &view.get(&attempt.claim.executor.node)?.info.name);
+    Some(format!("attempt {number} may still run on {name}, which does not answer; it counts as lost {end}"))
+}
+
+/// Names the port, the GPUs or the named resource that no node has free, or returns `None` if some node has enough of each. `free`
+/// returns the free resources of the nodes that can run the job.
+fn scarce_devices<I: Iterator<Item = Resources>>(need: &Resources, free: impl Fn() -> I) -> Option<String> {
+    if !free().any(|free| free.ports.fits(&need.ports)) {
+        let taken: BTreeSet<u16> = free().filter_map(|free| free.ports.taken(&need.ports).next()).collect();
+        let taken: Vec<String> = taken.iter().map(u16::to_string).collect();
+        return Some(format!("another job serves port {} on every node that can run it", taken.join(" or ")));
+    }
+    if !free().any(|free| free.gpus.fits(&need.gpus)) {
+        let total = need.gpus.total();
+        return Some(match total.millis {
+            ..1_000 => format!("no node has a GPU of which {total} is free"),
+            1_000 => "no node has a GPU that no other job uses".to_owned(),
+            _ => format!("no node has {total} GPUs that no other job uses"),
+        });
+    }
+    let scarce = need.named.iter().find(|(name, number)| !free().any(|free| free.number_of(name) >= **number));
+    scarce.map(|(name, number)| format!("no node has {number} {name} free"))
+}
+
+/// Returns why the tasks of an array cannot run, or `None` if some run or only wait for resources.
+pub fn obstacle_of_tasks(record: &Job, view: &ClusterView) -> Option<String> {
+    let is_idle = record.tasks.as_ref().is_none_or(|progress| progress.tasks.running == 0);
+    is_idle.then(|| Shape::of(record.spec()).no_fitting_node(view)).flatten()
+}
+
+/// Returns when the next attempt may start, by the clocks of the nodes that wrote the record.
+fn estimated_due(record: &Job) -> Timestamp {
+    let spec = record.spec();
+    let after_delay = record.submission.submitted_at + spec.delay.unwrap_or_default();
+    match record.representative_attempt().filter(|last| last.outcome.phase == Phase::Failed) {
+        Some(last) => after_delay.max(last.outcome.at + spec.backoff.wait_after(record.failures())),
+        None => after_delay,
+    }
+}

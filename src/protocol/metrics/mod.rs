@@ -1,0 +1,4 @@
+//! Counts and measures for the metrics of a node.
+
+pub mod histogram;
+pub mod job_statistics;

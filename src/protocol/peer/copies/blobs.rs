@@ -1,0 +1,160 @@
+//! `Peer` keeps the blobs that its job records refer to, and fetches those that are missing.
+//!
+//! - A blob (checkpoint, result or log tail) is kept while a record or a starting pod refers to it. It is deleted with
+//!   the last reference.
+//! - This node acknowledges a pushed record only when it has all blobs of the record, or no live node has them.
+//! - An attempt waits for its checkpoint before it starts.
+//!
+//! [`Blobs`](crate::protocol::blobs::Blobs) counts the references and chooses which node to ask. This file connects it
+//! with the records.
+
+use std::collections::BTreeSet;
+
+use crate::model::blob::{Blob, BlobId, BlobRef};
+use crate::model::id::{AttemptKey, NodeId, ObjectId};
+use crate::model::job::Job;
+use crate::model::time::Now;
+
+use crate::protocol::effect::{BlobFetchResult, Effect};
+use crate::protocol::peer::Peer;
+
+impl Peer {
+    /// Updates the references to blobs before `record` replaces the record that is held.
+    pub(in crate::protocol::peer) fn update_blob_references(&mut self, job: ObjectId, record: &Job) {
+        let before = self.blobs_of(job);
+        let after = record.blobs().into_iter().chain(self.other_checkpoints(job)).collect();
+        for id in self.blobs.update_references(job, &before, &after) {
+            self.storage_queue.save_blob(id);
+        }
+    }
+
+    pub(in crate::protocol::peer) fn remove_blob_references(&mut self, job: ObjectId) {
+        let before = self.blobs_of(job);
+        self.newer_checkpoints.remove(&job);
+        let after = self.other_checkpoints(job).collect();
+        for id in self.blobs.update_references(job, &before, &after) {
+            self.storage_queue.save_blob(id);
+        }
+        self.unacknowledged_pushes.remove(&job);
+    }
+
+    /// Releases the checkpoint of a pod that has started or does not start any more.
+    pub(in crate::protocol::peer) fn release_start_checkpoint(&mut self, key: AttemptKey) {
+        if self.pods.unread_checkpoints(key.job).next().is_some() {
+            self.change_blob_references(key.job, |peer| peer.pods.release_checkpoint(key.claim));
+        }
+    }
+
+    /// Runs `change`, which adds or removes references to blobs outside of the job's record.
+    pub(in crate::protocol::peer) fn change_blob_references(&mut self, job: ObjectId, change: impl FnOnce(&mut Self)) {
+        let before = self.blobs_of(job);
+        change(self);
+        let after = self.blobs_of(job);
+        for id in self.blobs.update_references(job, &before, &after) {
+            self.storage_queue.save_blob(id);
+        }
+    }
+
+    /// The checkpoints of the job that are needed although its record may not refer to them.
+    fn other_checkpoints(&self, job: ObjectId) -> impl Iterator<Item = BlobRef> + '_ {
+        let newer = self.newer_checkpoints.get(&job).map(|newer| newer.checkpoint.blob);
+        newer.into_iter().chain(self.pods.unread_checkpoints(job))
+    }
+
+    fn blobs_of(&self, job: ObjectId) -> BTreeSet<BlobRef> {
+        let held = self.records.get(job).filter(|held| held.summary.names_blobs());
+        let named = held.map(|held| held.record().blobs()).unwrap_or_default();
+        named.into_iter().chain(self.other_checkpoints(job)).collect()
+    }
+
+    pub(in crate::protocol::peer) fn update_missing_blobs(&mut self, job: ObjectId) {
+        let lacking = self.blobs_of(job).iter().any(|name| self.blobs.is_missing(name.id));
+        self.records.set_lacks_blobs(job, lacking);
+        if !lacking && self.unacknowledged_pushes.contains_key(&job) && self.keeps_record(job) {
+            // The record with missing blobs was replaced by one without.
+            self.request_push(job);
+        }
+    }
+
+    pub(super) fn expects_blobs(&self, job: ObjectId) -> bool {
+        self.blobs.missing_count() > 0 && self.blobs_of(job).iter().any(|name| self.blobs.may_arrive(name.id))
+    }
+
+    /// Fetches missing blobs from other nodes. Returns whether there was anything to do.
+    pub(in crate::protocol::peer) fn fetch_blobs(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        let mut nowhere = Vec::new();
+        loop {
+            let (records, ring, membership, me) = (&self.records, &self.ring, &self.membership, self.me.node);
+            let candidates = |job: ObjectId| -> BTreeSet<NodeId> {
+                let record = records.get(job).map(|held| held.record());
+                let attempts = record.iter().flat_map(|record| record.attempts.values());
+                let executors = attempts.map(|attempt| attempt.claim.executor.node);
+                let nodes = ring.all_replicas(records.partition_of(job)).chain(executors);
+                nodes.filter(|node| *node != me && membership.is_live(*node)).collect()
+            };
+            let Some((from, blob)) = self.blobs.poll_fetch(now.moment, candidates, &mut nowhere) else { break };
+            progress = true;
+            let jobs = self.blobs.jobs_of(blob.id);
+            if jobs.iter().any(|job| self.may_copy_blob(*job)) {
+                self.storage_queue.send(Effect::FetchBlob { from, blob });
+                continue;
+            }
+            // The search continues later. An ended job must be sealed meanwhile, or it would never free its space.
+            let has_ended = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.state().is_terminal());
+            let outcome = if jobs.iter().all(has_ended) { BlobFetchResult::Absent } else { BlobFetchResult::Failed };
+            self.blobs.handle_fetched(from, blob.id, outcome);
+        }
+        for id in nowhere {
+            progress = true;
+            self.continue_after_blob(now, id);
+        }
+        progress
+    }
+
+    /// Handles the result of an [`Effect::FetchBlob`].
+    pub fn handle_blob(&mut self, now: Now, from: NodeId, id: BlobId, fetched: BlobFetchResult) {
+        if self.blobs.handle_fetched(from, id, fetched) {
+            self.save_received_blobs(now, &[id]);
+        }
+    }
+
+    /// Returns a blob that this node has in memory and not yet on disk, for nodes that ask for it.
+    pub fn unstored_blob(&self, id: BlobId) -> Option<&Blob> {
+        self.blobs.unstored(id)
+    }
+
+    /// Handles a blob that was damaged on disk and deleted. It is fetched again from another node.
+    pub fn handle_blob_damaged(&mut self, id: BlobId) {
+        self.blobs.handle_damaged(id);
+        for job in self.blobs.jobs_of(id) {
+            self.update_missing_blobs(job);
+        }
+    }
+
+    /// Saves blobs that were missing, and continues what waited for them.
+    pub(in crate::protocol::peer) fn save_received_blobs(&mut self, now: Now, came: &[BlobId]) {
+        for id in came {
+            self.storage_queue.save_blob(*id);
+            // A record counts as stored only when its blobs are, so it is saved again in the same commit.
+            for job in self.blobs.jobs_of(*id) {
+                self.storage_queue.save(job);
+            }
+            self.continue_after_blob(now, *id);
+        }
+    }
+
+    /// Continues what waited for a blob. The blob has arrived, or no live node has it.
+    pub(in crate::protocol::peer) fn continue_after_blob(&mut self, now: Now, id: BlobId) {
+        for job in self.blobs.jobs_of(id) {
+            self.resolve_newer_checkpoint(now, job, id);
+            self.update_missing_blobs(job);
+            if !self.expects_blobs(job) {
+                self.request_push(job);
+            }
+            for claim in self.pods.waiting_of(job) {
+                self.start_pod(now, job, claim);
+            }
+        }
+    }
+}

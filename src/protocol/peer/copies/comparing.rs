@@ -1,0 +1,223 @@
+//! `Peer` compares its partitions with other nodes and exchanges the records that differ.
+//!
+//! - Each `compare_interval` this node compares all common partitions with one random live member. Ring changes and
+//!   takeovers start further comparisons.
+//! - Each node fetches what it is missing. If the question of another node shows a difference that this node does not
+//!   know of, this node asks back.
+//! - If a partition is equal on both nodes, pushes of its records need no further confirmation.
+//! - A node that takes over a partition is caught up when all comparisons for the takeover have finished.
+//!
+//! [`Comparison`](crate::protocol::comparison::Comparison) keeps track of the questions and answers. This file applies
+//! them to the records.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::model::id::{NodeId, ObjectId, Partition};
+use crate::model::job::Version;
+use crate::model::time::{Moment, Now};
+use crate::model::wire::{MAX_FETCHED_RECORDS, Message};
+
+use crate::protocol::comparison::{ComparisonResult, Difference, Purpose};
+use crate::protocol::peer::Peer;
+use crate::protocol::replication::MAX_PUSH_BYTES;
+use crate::protocol::sabotage::Bug;
+
+/// For each partition and node: whether the latest comparison found its copy equal to this node's.
+#[derive(Debug, Default)]
+pub(in crate::protocol::peer) struct InSyncReplicas(BTreeMap<(Partition, NodeId), bool>);
+
+impl InSyncReplicas {
+    /// Returns whether the latest comparison of `partition` with `peer` found no difference. Without a comparison:
+    /// `false`.
+    pub(in crate::protocol::peer) fn agrees(&self, partition: Partition, peer: NodeId) -> bool {
+        self.0.get(&(partition, peer)) == Some(&true)
+    }
+
+    /// Returns whether the latest comparison of `partition` with `peer` found a difference. Without a comparison: `false`.
+    fn differs(&self, partition: Partition, peer: NodeId) -> bool {
+        self.0.get(&(partition, peer)) == Some(&false)
+    }
+
+    /// Returns the partitions that differed in the latest comparison, each with the other node.
+    pub(super) fn differing(&self) -> impl Iterator<Item = (Partition, NodeId)> + '_ {
+        self.0.iter().filter(|(_, agrees)| !**agrees).map(|(key, _)| *key)
+    }
+
+    /// Notes the result of a comparison. Returns `true` if the copies differ now and the previous comparison did not
+    /// show this.
+    fn note(&mut self, partition: Partition, peer: NodeId, agrees: bool) -> bool {
+        self.0.insert((partition, peer), agrees) != Some(false) && !agrees
+    }
+
+    /// Forgets the results for `partition` with nodes that are not in `peers`.
+    pub(in crate::protocol::peer) fn retain(&mut self, partition: Partition, peers: &[NodeId]) {
+        let of_partition = self.0.range((partition, NodeId(0))..=(partition, NodeId(u32::MAX)));
+        let others: Vec<_> = of_partition.map(|(key, _)| *key).filter(|(_, node)| !peers.contains(node)).collect();
+        for other in others {
+            self.0.remove(&other);
+        }
+    }
+}
+
+/// The records that another node has asked for in a comparison, and has not been sent yet.
+#[derive(Debug)]
+pub(in crate::protocol::peer) struct OpenFetch {
+    from: NodeId,
+    round: u64,
+    jobs: VecDeque<ObjectId>,
+}
+
+impl Peer {
+    /// Starts a comparison with one random live member: all partitions that both should hold, and misplaced copies that
+    /// the member should have.
+    pub(in crate::protocol::peer) fn compare_with_random_member(&mut self) {
+        if self.sabotage.has(Bug::SkipAntiEntropy) {
+            return;
+        }
+        let Some(peer) = self.random_member(|_| true) else { return };
+        for partition in self.ring.all() {
+            let is_misplaced = !self.is_replica_after_restart(partition) && self.records.count_in(partition) > 0;
+            if (is_misplaced || self.ring.should_keep(self.me.node, partition))
+                && self.ring.should_keep(peer, partition)
+            {
+                self.comparison.request(peer, partition, Purpose::Routine);
+            }
+        }
+    }
+
+    /// Answers a comparison that another node began. That node treats sealed records as expired if their hour is before
+    /// `horizon`. If `takeover` is true, this node stops deciding for the partitions.
+    pub(in crate::protocol::peer) fn handle_compare(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        round: u64,
+        takeover: bool,
+        horizon: u32,
+        digests: &[(Partition, Version)],
+    ) {
+        let is_in_range = |(partition, _): &(Partition, Version)| u32::from(partition.0) < self.ring.partitions();
+        if !self.membership.is_live(from) || !digests.iter().all(is_in_range) {
+            // If the sender is down in this node's view, another node has taken over its partitions. The sender must
+            // first refute that it is down, and then asks again.
+            return;
+        }
+        if now.wall.hour() > horizon {
+            let (horizon, partitions, unsaved) = (now.wall.hour(), Vec::new(), Vec::new());
+            return self.send(from, Message::Differences { round, horizon, partitions, unsaved });
+        }
+        let mut differing = Vec::new();
+        for (partition, theirs) in digests {
+            if takeover {
+                self.step_down(now.moment, *partition, from);
+            }
+            let differs = self.records.digest(*partition, horizon) != *theirs;
+            if differs {
+                differing.push((*partition, self.records.versions_in(*partition, horizon).collect()));
+            }
+            if differs != self.in_sync_replicas.differs(*partition, from)
+                && self.ring.should_keep(self.me.node, *partition)
+            {
+                self.comparison.request(from, *partition, Purpose::Routine);
+            }
+        }
+        let asked: BTreeSet<Partition> = digests.iter().map(|(partition, _)| *partition).collect();
+        let is_asked = |job: &ObjectId| asked.contains(&self.records.partition_of(*job));
+        let unsaved = self.storage_queue.unsaved().filter(is_asked).collect();
+        self.send(from, Message::Differences { round, horizon, partitions: differing, unsaved });
+    }
+
+    /// Notes the records that a comparison found missing on another node. They are sent in parts, over several steps.
+    pub(in crate::protocol::peer) fn handle_fetch(&mut self, from: NodeId, round: u64, jobs: Vec<ObjectId>) {
+        // A node has one comparison with this node at a time.
+        self.fetches.retain(|fetch| fetch.from != from || fetch.round >= round);
+        self.fetches.push_back(OpenFetch { from, round, jobs: jobs.into() });
+    }
+
+    /// Sends the next part of the oldest fetch. Returns `false` if there is none.
+    pub(in crate::protocol::peer) fn continue_fetch(&mut self, now: Moment) -> bool {
+        let Some(fetch) = self.fetches.front_mut() else { return false };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        while records.len() < MAX_FETCHED_RECORDS
+            && bytes < MAX_PUSH_BYTES
+            && let Some(job) = fetch.jobs.pop_front()
+        {
+            let Some(held) = self.records.get(job) else { continue };
+            records.push(held.record());
+            bytes += held.load_bytes();
+            self.work += held.weight();
+        }
+        let (to, round, last) = (fetch.from, fetch.round, fetch.jobs.is_empty());
+        self.fetches.pop_front_if(|_| last);
+        let known_for = self.records.known_for(now, &records);
+        self.send(to, Message::Fetched { round, records, known_for, last });
+        true
+    }
+
+    /// Applies what a comparison found in the partitions that differ: notes the equal copies, and which blobs the other
+    /// node has.
+    pub(in crate::protocol::peer) fn apply_difference(&mut self, now: Now, peer: NodeId, difference: &Difference) {
+        for (job, version) in &difference.same {
+            let is_misplaced = !self.ring.is_replica(self.records.partition_of(*job));
+            if let Some(held) = self.records.get(*job).filter(|held| !is_misplaced && held.compared() == *version) {
+                self.replication.note_copy(*job, peer, held.revision, *version);
+                self.check_copies(now, *job);
+            }
+        }
+        for job in &difference.has_blobs_of {
+            if let Some(held) = self.records.get(*job) {
+                held.record().blobs().iter().for_each(|name| self.blobs.note_holder(name.id, peer));
+            }
+        }
+    }
+
+    /// Applies the result of a comparison: confirms equal copies, repeats the comparison if copies differed, and
+    /// continues takeovers.
+    pub(in crate::protocol::peer) fn finish_comparison(&mut self, now: Now, compared: ComparisonResult) {
+        let ComparisonResult { peer, purpose, asked_at, horizon, same, differed, unsaved } = compared;
+        self.counters.comparisons += 1;
+        self.counters.differing_partitions += differed.len() as u64;
+        for (partition, digest) in &same {
+            // If this node will hand off its copy, it needs acknowledgements: an equal copy alone is no promise to keep
+            // the record. Also, the answer does not cover records that changed here after the question was sent.
+            if !self.ring.is_replica(*partition) || self.records.digest(*partition, horizon) != *digest {
+                continue;
+            }
+            let is_pushed = |job: &ObjectId| self.replication.is_spreading(*job) && !unsaved.contains(job);
+            let held = self.records.in_partition(*partition);
+            let confirmed = held.filter(|(job, held)| is_pushed(job) && held.counts_at(horizon));
+            let confirmed: Vec<_> = confirmed.map(|(job, held)| (job, held.revision, held.version)).collect();
+            for (job, revision, version) in confirmed {
+                self.replication.note_copy(job, peer, revision, version);
+                self.check_copies(now, job);
+            }
+        }
+        let shown = same.iter().map(|(p, _)| (*p, true)).chain(differed.iter().map(|p| (*p, false)));
+        for (partition, agrees) in shown {
+            // Ignore nodes that are no active replicas, because they will drop their copies.
+            let acts = self.ring.active_replicas(partition).contains(&peer);
+            let is_news = acts && self.in_sync_replicas.note(partition, peer, agrees);
+            if let Some(leaving) = &mut self.leaving {
+                leaving.handle_compared(partition, peer, agrees, asked_at);
+            }
+            if is_news && self.ring.should_keep(peer, partition) {
+                // This node has fetched what it was missing. A second comparison shows whether the copies are equal now.
+                self.comparison.request(peer, partition, Purpose::Routine);
+            }
+            if purpose == Purpose::Takeover && self.ownership.handle_answer(partition, peer) {
+                self.reconcile_partition(partition);
+            }
+        }
+    }
+
+    /// Pushes records again that have waited for confirmation for longer than `compare_interval`. A comparison does not
+    /// confirm a record that changed meanwhile, so such records remain.
+    pub(in crate::protocol::peer) fn resend_overdue_objects(&mut self, now: Moment) {
+        let overdue = self.replication.take_overdue(now, self.config.timing.compare_interval);
+        for job in &overdue {
+            self.retarget(*job);
+            self.jobs_to_reconcile.insert(*job);
+        }
+        self.replication.push_again(&overdue);
+    }
+}

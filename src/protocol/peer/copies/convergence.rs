@@ -1,0 +1,125 @@
+//! `Peer` measures whether the cluster has converged, for the API and the debug pages.
+//!
+//! The cluster has converged, as this node sees it, if all of these have held for a moment:
+//!
+//! - All live members see the same ring as this node, and none is suspect.
+//! - This node serves, and it has no misplaced copy.
+//! - No partition of this node is behind: its copies are equal, its owner is caught up, and no push is overdue.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::model::id::{NodeId, Partition};
+use crate::model::member::{MemberState, PartitionSet, Status};
+use crate::model::time::{Moment, Now};
+
+use crate::protocol::membership::wall_time;
+use crate::protocol::peer::Peer;
+use crate::protocol::snapshot::{Convergence, MissingCopies};
+
+/// A partition is behind if one of its records has waited for confirmation for longer than this. Shorter delays are
+/// normal.
+const MAX_PUSH_DELAY: Duration = Duration::from_secs(5);
+
+impl Peer {
+    /// Returns how far the cluster has converged, as this node sees it.
+    pub(in crate::protocol::peer) fn convergence(&self, now: Now) -> Convergence {
+        let live = self.membership.view().values().filter(|member| member.is_live());
+        let replicated_partitions = self.ring.replicated().count() as u32;
+        let behind = self.partitions_behind(now.moment);
+        let (converged, since) = self.convergence.state(now, self.is_converged_now(&behind));
+        Convergence {
+            converged,
+            since: since.wall,
+            since_moment: since.moment,
+            fingerprints: live.map(|member| (member.info.node, member.info.ring)).collect(),
+            replicated_partitions,
+            in_sync: replicated_partitions - behind.len() as u32,
+            behind: behind.into_iter().collect(),
+            misplaced_copies: self.count_misplaced_copies() as u32,
+            missing_copies: self.missing_copies(now),
+            moving: self.rebalance.progress(self.replication.handoffs_waiting()),
+        }
+    }
+
+    /// Updates since when the cluster has been converged, and how many records are left to move.
+    pub(in crate::protocol::peer) fn update_convergence(&mut self, now: Now) {
+        let behind = self.partitions_behind(now.moment);
+        self.convergence.update(now, self.is_converged_now(&behind));
+        self.rebalance.update(self.count_misplaced_copies(), behind.len() as u32);
+    }
+
+    /// Returns whether all conditions hold at this moment.
+    fn is_converged_now(&self, behind: &BTreeSet<Partition>) -> bool {
+        let mine = self.ring.fingerprint();
+        let agreed = self.membership.view().values().all(|member| match member.state {
+            MemberState::Alive => member.info.ring == mine,
+            MemberState::Suspect => false,
+            MemberState::Down | MemberState::Left => true,
+        });
+        agreed && self.status() == Status::Serving && behind.is_empty() && self.misplaced_copies().next().is_none()
+    }
+
+    /// Returns the partitions of this node whose copies, as far as it knows, are not equal everywhere.
+    pub(super) fn partitions_behind(&self, now: Moment) -> BTreeSet<Partition> {
+        let spreading = self.replication.spreading();
+        let lagging = spreading.filter(|(_, since)| now.since(*since) > MAX_PUSH_DELAY);
+        let lagging: PartitionSet = lagging.map(|(job, _)| self.records.partition_of(job)).collect();
+        let lagging = lagging.iter().filter(|partition| self.ring.is_replica(*partition));
+        let not_caught_up = self.ring.owned().filter(|partition| !self.ownership.is_caught_up(*partition));
+        let differing = self.in_sync_replicas.differing();
+        // A temporary replica receives only new writes at first. The older records count as missing copies, not as
+        // differences.
+        let is_permanent_replica = |node: NodeId, partition| {
+            self.ring.should_keep(node, partition) && self.ring.preference_list(partition).contains(&node)
+        };
+        let differing = differing.filter(|(partition, peer)| {
+            is_permanent_replica(*peer, *partition)
+                && is_permanent_replica(self.me.node, *partition)
+                && !self.is_busy(*partition)
+        });
+        let differing = differing.map(|(partition, _)| partition);
+        lagging.chain(not_caught_up).chain(differing).collect()
+    }
+
+    /// Returns whether the partition has open jobs. Their records change often, so copies differ for a moment.
+    fn is_busy(&self, partition: Partition) -> bool {
+        self.records.in_partition(partition).any(|(_, held)| !held.state().is_terminal())
+    }
+
+    pub(in crate::protocol::peer) fn has_no_pending_push(&self) -> bool {
+        self.replication.spreading().next().is_none()
+    }
+
+    /// Returns how many records of this node have fewer copies than wanted because members are down.
+    fn missing_copies(&self, now: Now) -> MissingCopies {
+        let mut missing = MissingCopies::default();
+        let mut copied_from = None;
+        for partition in self.ring.replicated() {
+            let (preferred, active) = (self.ring.preference_list(partition), self.ring.active_replicas(partition));
+            let objects = u64::from(self.records.count_in(partition));
+            if objects == 0 || active.iter().filter(|node| self.has_all(**node, partition)).count() >= preferred.len() {
+                continue;
+            }
+            missing.objects += objects;
+            if active.iter().any(|node| !preferred.contains(node)) {
+                let from = self.ring.repaired_from(partition).unwrap_or(now.moment);
+                copied_from =
+                    copied_from.max(Some(if self.ring.is_delayed(partition) { from } else { from.min(now.moment) }));
+            }
+        }
+        missing.copied_from = copied_from.map(|at| wall_time(now, at));
+        missing
+    }
+
+    /// Returns whether an active replica has a copy of every record in the partition. A temporary replica has one as
+    /// soon as a comparison found it equal to a node of the preference list.
+    fn has_all(&self, node: NodeId, partition: Partition) -> bool {
+        let preferred = self.ring.preference_list(partition);
+        let has_copied = || match node == self.me.node {
+            true => preferred.iter().any(|other| self.in_sync_replicas.agrees(partition, *other)),
+            false => self.in_sync_replicas.agrees(partition, node),
+        };
+        self.ring.should_keep(node, partition) && (preferred.contains(&node) || has_copied())
+    }
+}

@@ -1,0 +1,9 @@
+//! `Peer` sends, receives, compares and finally deletes the copies of records.
+
+mod blobs;
+pub(super) mod comparing;
+mod convergence;
+mod pushes;
+pub(super) mod quarantine;
+mod replica_roles;
+mod retention;

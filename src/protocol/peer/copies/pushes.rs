@@ -1,0 +1,132 @@
+//! `Peer` stores the records that other nodes push, and acknowledges them.
+//!
+//! The sender of a push may drop its own copy when the push is acknowledged. An acknowledgement is therefore a promise
+//! to keep the record. This node sends it only when all of these hold:
+//!
+//! - The record is on its disk.
+//! - Its blobs have arrived, or no live node has them.
+//! - This node keeps the record by its own view of the ring. So two nodes that each expect the other to keep a record
+//!   cannot both drop it.
+//!
+//! Otherwise this node remembers the sender, and asks it to push the record again when the conditions hold.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::model::attempt::Attempt;
+use crate::model::id::{NodeId, ObjectId};
+use crate::model::job::Job;
+use crate::model::member::Status;
+use crate::model::time::Now;
+use crate::model::wire::Message;
+
+use crate::protocol::effect::Effect;
+use crate::protocol::peer::Peer;
+use crate::protocol::sabotage::Bug;
+use crate::protocol::storage_queue::{Outgoing, StoredHere};
+
+impl Peer {
+    /// Merges pushed records and acknowledges them when they are on disk. Records that miss blobs, or that this node
+    /// would not keep, are acknowledged later: see [`handle_request_push`](Self::handle_request_push).
+    ///
+    /// A full disk can delay the acknowledgement for long. `acknowledge` leaves out the records that were dropped in
+    /// the meantime.
+    pub(in crate::protocol::peer) fn handle_push(&mut self, now: Now, from: NodeId, push: Message) {
+        let Message::Push { seq, records, blobs, lacking, known_for } = push else { return };
+        let (lacking, known_for) = (BTreeSet::from_iter(lacking), BTreeMap::from_iter(known_for));
+        let came = self.blobs.add_content(blobs);
+        self.save_received_blobs(now, &came);
+        let mut copies = Vec::with_capacity(records.len());
+        for record in records {
+            let job = record.id;
+            if self.refuses_new_copies(&record) {
+                copies.push(None);
+                continue;
+            }
+            let merged = match lacking.contains(&job) {
+                true => Arc::clone(&record),
+                false => self.keep_checkpoint_until_fetched(now, from, Arc::clone(&record)),
+            };
+            let version = self.absorb_known(now, from, merged, known_for.get(&job));
+            // The sender may drop its copy after the acknowledgement. So its latest statement that it has the blobs
+            // replaces an earlier one that it has not.
+            if self.blobs.missing_count() > 0 && !lacking.contains(&job) {
+                record.blobs().iter().for_each(|name| self.blobs.note_holder(name.id, from));
+            }
+            if version.is_some() && (self.expects_blobs(job) || !self.keeps_record(job)) {
+                self.unacknowledged_pushes.entry(job).or_default().insert(from);
+                copies.push(None);
+            } else {
+                let held = self.records.get(job).map(|_| job);
+                copies.push(version.map(|version| StoredHere { version, job: held }));
+            }
+        }
+        self.blobs.drop_unreferenced_content();
+        let stored = Outgoing::Stored { to: from, seq, copies };
+        if self.sabotage.has(Bug::AcknowledgeBeforeSync) {
+            return self.storage_queue.send(stored);
+        }
+        self.storage_queue.send_when_stored(stored);
+    }
+
+    /// Returns the acknowledgement of a push that is on disk now. It covers the records that this node still has and
+    /// will keep.
+    pub(in crate::protocol::peer) fn acknowledge(
+        &mut self,
+        to: NodeId,
+        seq: u64,
+        copies: Vec<Option<StoredHere>>,
+    ) -> Effect {
+        let mut versions = Vec::with_capacity(copies.len());
+        for copy in copies {
+            let job = copy.and_then(|copy| copy.job);
+            let is_gone = job.is_some_and(|job| self.records.get(job).is_none());
+            let moves_on = job.filter(|job| !self.keeps_record(*job));
+            if let Some(job) = moves_on {
+                self.unacknowledged_pushes.entry(job).or_default().insert(to);
+            }
+            versions.push(copy.filter(|_| !is_gone && moves_on.is_none()).map(|copy| copy.version));
+        }
+        Effect::Send { to, message: Message::Stored { seq, versions } }
+    }
+
+    /// Pushes records again to `from`, which could not acknowledge them the first time and asks for them now.
+    pub(in crate::protocol::peer) fn handle_request_push(&mut self, from: NodeId, jobs: &[ObjectId]) {
+        for job in jobs {
+            if self.targets(*job).contains(&from) {
+                self.replication.push_once(*job, from);
+            }
+        }
+    }
+
+    /// After a ring change: asks for the records that were not acknowledged and that this node would keep now.
+    pub(in crate::protocol::peer) fn request_unacknowledged_pushes(&mut self) {
+        let kept: Vec<ObjectId> = self
+            .unacknowledged_pushes
+            .keys()
+            .copied()
+            .filter(|job| self.keeps_record(*job) && !self.expects_blobs(*job))
+            .collect();
+        for job in kept {
+            self.request_push(job);
+        }
+    }
+
+    pub(super) fn request_push(&mut self, job: ObjectId) {
+        for node in self.unacknowledged_pushes.remove(&job).unwrap_or_default() {
+            self.send(node, Message::RequestPush { jobs: vec![job] });
+        }
+    }
+
+    /// Returns whether this node declines a record that is new to it. A draining node would only hand it off again. The
+    /// sender keeps its copy and soon sees in the ring which node should have it.
+    fn refuses_new_copies(&self, record: &Job) -> bool {
+        let active = self.ring.active_replicas(self.records.partition_of(record.id));
+        let runs_it = |attempt: &Attempt| attempt.is_live() && attempt.claim.executor.node == self.me.node;
+        self.status() == Status::Draining
+            && self.records.get(record.id).is_none()
+            && !active.is_empty()
+            && !active.contains(&self.me.node)
+            && !record.attempts.values().any(|attempt| runs_it(attempt))
+    }
+}

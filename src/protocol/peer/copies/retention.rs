@@ -1,0 +1,246 @@
+//! `Peer` seals ended job records that cannot change any more, and deletes them after their retention.
+//!
+//! An ended record can still change. Another replica may know of a further attempt, an executor that was marked lost
+//! may report after all, or a node behind a network partition may have started its own attempt. A seal ends all
+//! changes, and what a sealed record lacks is lost. Therefore:
+//!
+//! - **The owner asks every node that may know more:** the preference list of the submit and today's, the active
+//!   replicas, all executors, the coordinator, and every node that gossips that it holds records of the partition.
+//! - Each of them must have the same version on disk, or have none and need none.
+//! - Each attempt's outcome must have been reported by its own executor.
+//! - A node that has left or was forgotten is not asked. A node that is down is waited for: it may only be cut off and
+//!   still run jobs.
+//! - The owner asks twice: see [`Agreement`](crate::protocol::agreement::Agreement).
+//! - A coordinator does not agree while it has not answered the submit. If it loses contact with the owner, it has the
+//!   job created a second time on its own side of the network partition, and only the coordinator knows about this.
+//! - A node that received its first record of the partition a moment ago has not gossiped this yet. The nodes that
+//!   exchanged records with it do not agree until it has: see `unlisted_holders`.
+//!
+//! **Expiry.** A seal names the hour after which the record expires. Each node deletes the record by its own clock. A
+//! comparison ignores records that have expired by the clock of either node, so a clock difference does not bring them
+//! back. The expiry is postponed while other jobs need the record: see `needed_jobs`.
+//!
+//! **Absent nodes.** A node that was not asked, because it had left or was forgotten, may return with an older copy in
+//! which the job has yet to run. This node cannot tell such a copy from a job that the absent node acknowledged alone
+//! during a network partition. The first must not run again, and the second must not be lost. So a returning copy is
+//! never ignored because of its age. Instead, records that were sealed without a possible holder are kept for 30 times
+//! `forget_after` beyond their retention, about a month by default. An older copy then meets the seal. This concerns
+//! only jobs that were submitted before the node went down and had not ended when it was forgotten, so about a day's
+//! jobs. If all nodes were off, none sealed anything, and all copies are as they were. A node that returns even later
+//! must start with an empty data directory. Otherwise its unfinished copies run again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::model::id::{NodeId, ObjectId, Partition};
+use crate::model::job::{Job, Seal, Version};
+use crate::model::member::{Member, MemberState};
+use crate::model::time::Now;
+use crate::model::wire::Message;
+
+use crate::protocol::membership::wall_time;
+use crate::protocol::peer::Peer;
+use crate::protocol::sabotage::Bug;
+
+/// Extra retention of a record that was sealed without a possible holder, as a multiple of `forget_after`.
+const EXTRA_RETENTION_FACTOR: u32 = 30;
+const MAX_EXPIRED_PER_ROUND: usize = 4_096;
+
+/// Answers that are looked up once for many records.
+#[derive(Debug, Default)]
+struct Lookups {
+    /// The nodes that gossip that they hold records of a partition.
+    holders: BTreeMap<Partition, Vec<NodeId>>,
+    /// Whether an array has ended, by the part of the ID that its tasks share. Unpacking each task would slow the array
+    /// down, and unpacking an array with 65,536 lines for each task would stall the node.
+    ended_arrays: BTreeMap<u128, bool>,
+}
+
+impl Peer {
+    /// Asks the nodes that may hold copies of ended records to agree to their seals. Seals the records on which all
+    /// have agreed twice.
+    pub(in crate::protocol::peer) fn ask_for_agreement(&mut self, now: Now) {
+        let mut ready = Vec::new();
+        let mut lookups = Lookups::default();
+        let submitting = self.client_requests.submitting();
+        let weight_of = |job| self.records.get(job).map_or(0, |held| held.weight());
+        for job in self.agreement.begin_round(now.moment, self.records.to_seal(), weight_of) {
+            let is_due = !submitting.contains(&job) && self.decides_for(self.records.partition_of(job));
+            let Some(held) = self.records.get(job).filter(|_| is_due) else {
+                continue;
+            };
+            let others = match self.sabotage.has(Bug::SealWithoutAsking) {
+                true => Some(BTreeSet::new()),
+                false if lookups.ended_arrays.get(&job.without_task_number()) == Some(&false) => None,
+                false => self.nodes_that_must_agree(&held.record(), &mut lookups),
+            };
+            if others.is_some_and(|others| self.agreement.ask(job, held.version, &others)) {
+                ready.push(job);
+            }
+        }
+        for (node, question) in self.agreement.take_questions(now.moment + self.config.timing.resend_after * 4) {
+            self.send(node, question);
+        }
+        for job in ready {
+            self.seal(now, job);
+        }
+    }
+
+    /// Returns the other nodes that must agree before the record is sealed. Returns `None` while it cannot be sealed:
+    /// one of these nodes is down, an outcome was not reported, the submission has a field that this version does not
+    /// know, or the array of the task, or a task of the array, can still change.
+    fn nodes_that_must_agree(&self, record: &Job, lookups: &mut Lookups) -> Option<BTreeSet<NodeId>> {
+        let view = self.membership.view();
+        let waived = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
+        let is_unknown = record.submission.first_unknown().is_some();
+        if is_unknown || record.unreported_attempts().any(|attempt| !waived(attempt.claim.executor.node)) {
+            return None;
+        }
+        // The tasks of an array expire after it has ended, because its owner would create them again.
+        let mut array_has_ended = |array: ObjectId| {
+            *lookups.ended_arrays.entry(record.id.without_task_number()).or_insert_with(|| {
+                let held = self.records.get(array);
+                held.is_none_or(|held| held.state().is_terminal() || held.record().spec().schedule.is_some())
+            })
+        };
+        if record.has_tasks() && !self.is_array_complete(record)
+            || record.submission.task_of.is_some_and(|task| !array_has_ended(task.array))
+        {
+            return None;
+        }
+        let partition = self.records.partition_of(record.id);
+        let holders = lookups.holders.entry(partition).or_insert_with(|| self.membership.holders(partition).collect());
+        let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
+        let listed = record.submission.preference_list.iter().chain(holders.iter()).copied();
+        let others: BTreeSet<NodeId> = self
+            .ring
+            .all_replicas(partition)
+            .chain(listed)
+            .chain([record.submission.coordinator])
+            .chain(self.unlisted_holders.holders(partition))
+            .chain(executors)
+            .filter(|node| *node != self.me.node && !waived(*node))
+            .collect();
+        others.iter().all(|node| self.membership.is_live(*node)).then_some(others)
+    }
+
+    /// Answers whether this node agrees to seals. It agrees to a version if all of these hold:
+    /// - It has the same version on disk with all blobs, or it has no copy and need not have one.
+    /// - It knows of no other node that may hold a copy and has not gossiped this yet.
+    /// - It is not the coordinator of an unanswered submit of the job.
+    pub(in crate::protocol::peer) fn handle_check(
+        &mut self,
+        from: NodeId,
+        round: u64,
+        versions: &[(ObjectId, Version)],
+    ) {
+        let submitting = self.client_requests.submitting();
+        let mut has_unlisted_holder: BTreeMap<Partition, bool> = BTreeMap::new();
+        let same = versions
+            .iter()
+            .map(|(job, version)| {
+                let partition = self.records.partition_of(*job);
+                let agrees = match self.records.get(*job) {
+                    Some(held) => held.version == *version && !self.expects_blobs(*job),
+                    None => !self.ring.should_keep(self.me.node, partition),
+                };
+                let has_unlisted_holder =
+                    has_unlisted_holder.entry(partition).or_insert_with(|| self.knows_unlisted_holder(partition, from));
+                // An older copy must not return from the disk either.
+                agrees && self.storage_queue.is_stored(*job) && !submitting.contains(job) && !*has_unlisted_holder
+            })
+            .collect();
+        self.send(from, Message::Checked { round, same });
+    }
+
+    /// Returns whether a node may hold records of the partition without the asker knowing it:
+    ///
+    /// - A node exchanged records of the partition and has not gossiped this since.
+    /// - The last node info of a suspect or down node lists the partition. After a restart of this node, that info also
+    ///   contains the exchanges from before the restart.
+    fn knows_unlisted_holder(&self, partition: Partition, asker: NodeId) -> bool {
+        let is_silent = |member: &Member| match member.state {
+            MemberState::Suspect | MemberState::Down => true,
+            MemberState::Alive | MemberState::Left => false,
+        };
+        let view = self.membership.view();
+        self.unlisted_holders.holders(partition).any(|node| node != asker)
+            || view.values().any(|member| is_silent(member) && member.info.held_partitions.contains(partition))
+    }
+
+    pub(in crate::protocol::peer) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
+        let (mut lookups, submitting) = (Lookups::default(), self.client_requests.submitting());
+        for ((job, version), same) in self.agreement.handle_answer(from, round).into_iter().zip(same) {
+            let partition = self.records.partition_of(job);
+            let Some(held) = self.records.get(job).filter(|held| held.version == version && !held.is_final()) else {
+                self.agreement.forget(job);
+                continue;
+            };
+            if !same {
+                // The two copies differ, and a push makes them equal. If they were found equal, the other node waits
+                // for its disk or for a third node, and a push would not help.
+                if self.targets(job).contains(&from) && !self.in_sync_replicas.agrees(partition, from) {
+                    self.replication.push_once(job, from);
+                }
+                continue;
+            }
+            self.agreement.confirm(job, version, from);
+            let is_due = !submitting.contains(&job) && self.decides_for(partition);
+            let others = self.nodes_that_must_agree(&held.record(), &mut lookups).filter(|_| is_due);
+            if others.is_some_and(|others| self.agreement.is_complete(job, version, &others)) {
+                self.seal(now, job);
+            }
+        }
+    }
+
+    fn seal(&mut self, now: Now, job: ObjectId) {
+        self.agreement.forget(job);
+        let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+        let keep = record.spec().ttl.unwrap_or(self.config.retention);
+        let keep_also = if self.absent_node_may_hold(now, job) {
+            self.config.cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
+        } else {
+            Duration::ZERO
+        };
+        let expires_hour =
+            (now.wall + keep.saturating_add(keep_also)).max(record.kept_until.unwrap_or(now.wall)).hour();
+        self.counters.sealed += 1;
+        self.write(now, job, |record, dot| record.seal(Seal { expires_hour, dot, at: now.wall }));
+    }
+
+    /// Returns whether a node that is no member now may hold a copy of the record. Such a node was on the preference
+    /// list of the submit, was the coordinator or an executor, or held records of the partition when it was stopped or forgotten.
+    fn absent_node_may_hold(&self, now: Now, job: ObjectId) -> bool {
+        let Some(held) = self.records.get(job) else {
+            return false;
+        };
+        let (record, view) = (held.record(), self.membership.view());
+        let is_absent = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
+        let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
+        let submission = &record.submission;
+        let partition = self.records.partition_of(job);
+        let was_stopped_with_it = |member: &Member| {
+            member.state == MemberState::Left
+                && member.info.held_partitions.contains(partition)
+                && (held.known_since <= member.since || submission.submitted_at <= wall_time(now, member.since))
+        };
+        submission.preference_list.iter().copied().chain([submission.coordinator]).chain(executors).any(is_absent)
+            || view.values().any(was_stopped_with_it)
+            || self.membership.has_forgotten_a_holder(partition, held.known_since)
+    }
+
+    /// Deletes the sealed records that have expired by this node's clock.
+    pub(in crate::protocol::peer) fn expire_objects(&mut self, now: Now) {
+        if self.sabotage.has(Bug::DropBeforeSealed) {
+            for job in self.records.to_seal().clone() {
+                self.drop_record(job);
+            }
+        }
+        let hour = if self.sabotage.has(Bug::ExpireTooEarly) { u32::MAX } else { now.wall.hour() };
+        let with_files = self.may_drop_files(now.moment);
+        for job in self.records.expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
+            self.counters.expired += 1;
+            self.drop_record(job);
+        }
+    }
+}

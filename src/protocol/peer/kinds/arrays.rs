@@ -1,0 +1,140 @@
+//! `Peer` creates, stops and counts the tasks of the arrays that it owns.
+//!
+//! [`Arrays`](crate::protocol::arrays::Arrays) decides, and this file carries it out. It runs again when the record of
+//! the array or one of its tasks has changed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::model::id::ObjectId;
+use crate::model::job::{Job, JobState};
+use crate::model::member::{Member, majority_in_reach};
+use crate::model::time::Now;
+
+use crate::protocol::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop, have_expired};
+use crate::protocol::peer::{MAX_WORK_PER_STEP, Peer};
+use crate::protocol::records::Held;
+
+/// While more changed records wait for the disk, the replicas or a decision, no new tasks are created. For heavy tasks, this
+/// number is divided by their weight.
+const MAX_BACKLOG: usize = 1_024;
+
+/// A backlog of this length holds no array, however heavy its tasks are.
+const MIN_BACKLOG: usize = 16;
+
+/// The time until the backlog is checked again.
+const BACKLOG_DELAY: Duration = Duration::from_millis(100);
+
+impl Peer {
+    /// Runs an array whose first task is due.
+    pub(in crate::protocol::peer) fn run_array(&mut self, now: Now, array: ObjectId) {
+        let view = self.membership.view();
+        let slots = view.values().filter(|member| Member::takes_work(member)).map(|member| member.info.capacity.slots);
+        let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.slots_of(node));
+        let context = ArrayContext {
+            slots: slots.sum::<u32>().saturating_add(early_claims as u32),
+            has_majority: majority_in_reach(view),
+            hold_for: self.delay_of_new_tasks(array),
+        };
+        let (tasks, exists) = (self.records.task_counts(array), |task| self.records.get(task).is_some());
+        let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
+        for (id, submission) in create {
+            let dot = self.next_dot();
+            self.save_and_push(now, Job::new(id, Arc::new(submission), dot));
+            self.count_work(id);
+        }
+        if let Some(stop) = stop {
+            self.stop_tasks(now, array, &stop);
+        }
+        if let Some(progress) = count {
+            self.write(now, array, |record, dot| record.count_tasks(dot, progress));
+        }
+        if let Some(at) = again_at {
+            let review = self.records.review_at(array);
+            self.records.schedule_review(array, Some(review.map_or(at, |review| review.min(at))));
+        } else {
+            self.arrays.remove_if_ended(array);
+        }
+    }
+
+    /// Returns for how long an array or a schedule must create no tasks. `None` if it may create some now.
+    ///
+    /// Tasks can end without running, for example by their `queue_timeout`. Their owner would then create them faster than the
+    /// disks store them, and the records of other jobs would wait behind them.
+    pub(super) fn delay_of_new_tasks(&self, array: ObjectId) -> Option<Duration> {
+        // The fastest replica counts, so that one which does not answer stops no array.
+        let replicas = self.ring.other_replicas(self.records.partition_of(array));
+        let unsent = replicas.map(|node| self.replication.unsent_to(node)).min().unwrap_or_default();
+        let backlog = unsent.max(self.storage_queue.uncommitted()).max(self.jobs_to_reconcile.len());
+        let weight = self.newest_task(array).map_or(1, |task| task.weight());
+        if backlog > (MAX_BACKLOG / weight).max(MIN_BACKLOG) {
+            return Some(BACKLOG_DELAY);
+        }
+        self.reason_to_hold_tasks(array).map(|_| MEMORY_CHECK_INTERVAL)
+    }
+
+    /// Returns the task of an array or a schedule that has the highest number.
+    pub(in crate::protocol::peer) fn newest_task(&self, array: ObjectId) -> Option<Held<'_>> {
+        self.records.get(array.of_task(self.records.newest_task(array)?.0))
+    }
+
+    /// Stops as many waiting tasks as one step allows. Their changes cause another call. The running tasks are stopped
+    /// last, so that no waiting task gets their slots.
+    pub(super) fn stop_tasks(&mut self, now: Now, array: ObjectId, stop: &TasksToStop) {
+        let is_waiting =
+            |task: &ObjectId| self.records.get(*task).is_some_and(|held| held.state() == JobState::Pending);
+        let (waiting, running): (Vec<_>, Vec<_>) = self.records.open_tasks(array).partition(is_waiting);
+        let most_work = self.work + MAX_WORK_PER_STEP;
+        for task in waiting {
+            if self.work >= most_work {
+                return;
+            }
+            self.count_work(task);
+            self.stop_job(now, task, stop.kind, stop.reason.to_owned(), false);
+        }
+        for task in running.into_iter().filter(|_| stop.running) {
+            self.stop_job(now, task, stop.kind, stop.reason.to_owned(), false);
+        }
+    }
+
+    /// Runs the arrays whose tasks have changed. Returns whether there were any.
+    pub(in crate::protocol::peer) fn run_changed_arrays(&mut self, now: Now) -> bool {
+        let mut has_run = false;
+        while let Some(array) = self.arrays.poll_changed() {
+            has_run = true;
+            if self.work < MAX_WORK_PER_STEP {
+                self.run_array(now, array);
+            } else {
+                self.jobs_to_reconcile.insert(array);
+            }
+        }
+        has_run
+    }
+
+    /// Notes that a task of an array has changed, if this node owns the array.
+    pub(in crate::protocol::peer) fn handle_task_change(&mut self, task: &Job) {
+        if let Some(task_of) = &task.submission.task_of
+            && !self.arrays.handle_task_change(task_of.array)
+            && self.decides_for(self.records.partition_of(task.id))
+        {
+            self.jobs_to_reconcile.insert(task_of.array);
+        }
+    }
+
+    /// Whether an array or a schedule can be sealed: all its tasks are sealed, and its record has their present states.
+    pub(in crate::protocol::peer) fn is_array_complete(&self, array: &Job) -> bool {
+        if array.spec().schedule.is_some() {
+            return !self.records.has_unsealed_tasks(array.id);
+        }
+        let tasks = self.records.task_counts(array.id);
+        let has_counted = array.tasks.as_ref().is_some_and(|stored| {
+            if have_expired(&stored.tasks, &tasks) {
+                return true;
+            }
+            let uncreated = stored.tasks.total().saturating_sub(tasks.total());
+            (stored.tasks.succeeded, stored.tasks.failed, stored.tasks.cancelled)
+                == (tasks.succeeded, tasks.failed, tasks.cancelled.saturating_add(uncreated))
+        });
+        has_counted && !self.records.has_unsealed_tasks(array.id)
+    }
+}

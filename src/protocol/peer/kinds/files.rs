@@ -1,0 +1,240 @@
+//! `Peer` stores files, and keeps them as long as jobs refer to them.
+//!
+//! A file is a record that refers to a blob or to other files (see `model/file.rs`). The record has an expiry time.
+//! Every node deletes it after that time, by its own clock.
+//!
+//! - **Postponing.** While a job exists, its owner postpones the expiry of the files to which the job refers, several
+//!   times within [`Config::file_retention`](crate::model::config::Config::file_retention). If a file refers to other
+//!   files, their expiry is postponed too.
+//! - **Delayed deletion.** After a long power failure, all expiry times have passed before the owners can postpone
+//!   them. So a node deletes no file in the first half of the retention after its start, or after it could not reach a
+//!   majority.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::model::blob::Blob;
+use crate::model::file::FileContent;
+use crate::model::id::{NodeId, ObjectId};
+use crate::model::job::{Job, Submission};
+use crate::model::spec::Durability;
+use crate::model::time::{Moment, Now, Timestamp};
+use crate::model::wire::{MAX_KEPT_FILES, Message};
+
+use crate::protocol::peer::Peer;
+use crate::protocol::peer::serve::CreatedJob;
+use crate::protocol::records::Held;
+use crate::protocol::sabotage::Bug;
+
+/// How many times an owner postpones the end of a file within its retention. Single messages may be lost.
+const ROUNDS_PER_RETENTION: u32 = 4;
+
+/// How fast large directories are written again with their new time. Other records would wait behind a burst of them.
+const HEAVY_BYTES_PER_SECOND: f64 = 4e6;
+
+/// The jobs of this node that need files.
+#[derive(Debug)]
+pub(in crate::protocol::peer) struct KeptFiles {
+    /// When the files of all jobs are kept for longer again.
+    next_round: Moment,
+    /// Jobs that refer to files since the last round.
+    new: BTreeSet<ObjectId>,
+    /// The files that this node has yet to keep for longer, with the new time. The flag is true for a part of another file.
+    to_keep: BTreeMap<(ObjectId, bool), Timestamp>,
+    /// The entries of `to_keep` that were carried out since `recent` was last cleared. They are not repeated: each new job
+    /// would otherwise write and push all its directories again.
+    recent: BTreeSet<(ObjectId, bool)>,
+    clear_recent_at: Moment,
+    /// Until when no further file is kept, after a heavy one.
+    paused_until: Option<Moment>,
+}
+
+impl KeptFiles {
+    /// Begins the first round soon after the start, when the node knows what it owns.
+    pub(in crate::protocol::peer) fn new(now: Moment, retention: Duration) -> Self {
+        Self {
+            next_round: now + retention / (8 * ROUNDS_PER_RETENTION),
+            new: BTreeSet::new(),
+            to_keep: BTreeMap::new(),
+            recent: BTreeSet::new(),
+            clear_recent_at: now,
+            paused_until: None,
+        }
+    }
+
+    pub(in crate::protocol::peer) fn has_work(&self) -> bool {
+        !self.to_keep.is_empty() && self.paused_until.is_none()
+    }
+
+    /// Returns when the pause after a heavy file ends.
+    pub(in crate::protocol::peer) fn poll_timeout(&self) -> Option<Moment> {
+        self.paused_until
+    }
+}
+
+impl Peer {
+    /// Stores the record of a file, with the bytes of a piece. If the file exists, keeps it for longer.
+    pub(in crate::protocol::peer) fn store_file(
+        &mut self,
+        now: Now,
+        id: ObjectId,
+        submission: Arc<Submission>,
+        blob: Option<Blob>,
+    ) -> CreatedJob {
+        let until = now.wall + self.config.file_retention;
+        let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
+        self.save_received_blobs(now, &came);
+        let existed = self.records.get(id).is_some();
+        if existed {
+            self.write(now, id, |record, dot| record.keep_until(dot, until));
+        } else {
+            let mut record = Job::new(id, submission, self.next_dot());
+            record.kept_until = Some(until);
+            self.save_and_push(now, record);
+        }
+        self.blobs.drop_unreferenced_content();
+        let revision = self.records.get(id).map_or(0, |held| held.revision);
+        if !self.replication.is_spreading(id) {
+            let targets = self.targets(id);
+            self.replication.spread(now.moment, id, revision, targets);
+        }
+        CreatedJob {
+            id,
+            revision,
+            wanted: self.copies_wanted(Durability::Majority, self.records.partition_of(id)),
+            existed,
+        }
+    }
+
+    /// Whether this is a piece of a file whose bytes are not on disk yet.
+    pub(super) fn is_unstored_piece(&self, file: ObjectId) -> bool {
+        let held = self.records.get(file).filter(|held| held.summary.is_file() && held.summary.names_blobs());
+        held.is_some_and(|held| held.record().blobs().iter().any(|blob| self.blobs.unstored(blob.id).is_some()))
+    }
+
+    /// Gives up the pieces in commit `number`, because they would fill the disk. The other writes of the commit are
+    /// repeated.
+    pub fn refuse_pieces(&mut self, now: Now, number: u64) {
+        self.storage_queue.handle_commit_failed(number);
+        self.storage_queue.resume();
+        self.full_disk.handle_nearly_full(now.moment);
+        // The requests that wait for copies of these pieces get their answers at once.
+        let deadline = Now { moment: now.moment + self.config.timing.acknowledge_within, ..now };
+        let pieces: Vec<ObjectId> = self.storage_queue.unsaved().filter(|file| self.is_unstored_piece(*file)).collect();
+        for file in pieces {
+            self.check_copies(deadline, file);
+            self.drop_record(file);
+        }
+    }
+
+    /// For a while, this node takes no new files.
+    pub fn note_nearly_full_disk(&mut self, now: Now) {
+        self.full_disk.handle_nearly_full(now.moment);
+    }
+
+    /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
+    pub fn handle_free_disk(&mut self, bytes: u64) {
+        self.full_disk.free_bytes_for_people = Some(bytes);
+    }
+
+    /// Whether this node may delete files whose time has passed.
+    pub(in crate::protocol::peer) fn may_drop_files(&self, now: Moment) -> bool {
+        let calm_since = self.ring.majority_since().unwrap_or(now).max(self.started);
+        self.sabotage.has(Bug::DropFilesAtStart) || now.since(calm_since) >= self.config.file_retention / 2
+    }
+
+    /// Notes a job that refers to files, so that its owner soon keeps them for longer.
+    pub(in crate::protocol::peer) fn note_new_files(&mut self, record: &Job) {
+        let names_any = !record.is_file() && record.files().next().is_some();
+        let known = self.records.get(record.id).map_or(0, |held| match held.summary.names_files() {
+            true => held.record().files().count(),
+            false => 0,
+        });
+        if names_any && known != record.files().count() {
+            self.kept_files.new.insert(record.id);
+        }
+    }
+
+    /// Postpones the end of the files to which this node's jobs refer: for new jobs at once, for all from time to time.
+    pub(in crate::protocol::peer) fn keep_needed_files(&mut self, now: Now) {
+        if self.sabotage.has(Bug::ForgetNeededFiles) {
+            return;
+        }
+        let retention = self.config.file_retention;
+        let mut jobs = std::mem::take(&mut self.kept_files.new);
+        if self.kept_files.next_round <= now.moment {
+            self.kept_files.next_round = now.moment + retention / ROUNDS_PER_RETENTION;
+            let needs = self.records.iter().filter(|(_, held)| held.summary.names_files() && !held.summary.is_file());
+            jobs.extend(needs.map(|(job, _)| job));
+        }
+        let owned = jobs.into_iter().filter(|job| self.decides_for(self.records.partition_of(*job)));
+        let records = owned.filter_map(|job| self.records.get(job)).map(|held| held.record());
+        let files = records.flat_map(|record| record.files().map(|file| file.id).collect::<Vec<_>>()).collect();
+        self.keep_files(now, files, now.wall + retention, false);
+    }
+
+    /// Tells the owners of these files to keep them. `are_parts` is true if the files are parts of other files.
+    fn keep_files(&mut self, now: Now, files: BTreeSet<ObjectId>, until: Timestamp, are_parts: bool) {
+        let mut by_owner: BTreeMap<NodeId, Vec<ObjectId>> = BTreeMap::new();
+        for file in files {
+            if let Some(owner) = self.ring.owner(self.records.partition_of(file)) {
+                by_owner.entry(owner).or_default().push(file);
+            }
+        }
+        for (owner, files) in by_owner {
+            for files in files.chunks(MAX_KEPT_FILES) {
+                if owner == self.me.node {
+                    self.handle_keep_files(now, files, until, are_parts);
+                } else {
+                    self.send(owner, Message::KeepFiles { files: files.to_vec(), until, are_parts });
+                }
+            }
+        }
+    }
+
+    /// Notes files that must be kept until a later time. Directories can be large, so this takes several steps.
+    pub(in crate::protocol::peer) fn handle_keep_files(
+        &mut self,
+        now: Now,
+        files: &[ObjectId],
+        until: Timestamp,
+        are_parts: bool,
+    ) {
+        // A sender with a wrong clock must not keep files for ever.
+        let until = until.min(now.wall + self.config.file_retention);
+        if self.kept_files.clear_recent_at <= now.moment {
+            self.kept_files.recent.clear();
+            self.kept_files.clear_recent_at = now.moment + self.config.file_retention / (4 * ROUNDS_PER_RETENTION);
+        }
+        let is_file = |file: &&ObjectId| self.records.get(**file).is_some_and(|held| held.summary.is_file());
+        for file in files.iter().filter(is_file).filter(|file| !self.kept_files.recent.contains(&(**file, are_parts))) {
+            let latest = self.kept_files.to_keep.entry((*file, are_parts)).or_insert(until);
+            *latest = until.max(*latest);
+        }
+    }
+
+    /// Keeps one of the noted files for longer, with the files to which it refers. Returns `false` if none is left.
+    ///
+    /// A directory in a directory is kept, but not its files. No client needs that, and the work for deeply nested
+    /// directories would have no limit.
+    pub(in crate::protocol::peer) fn keep_next_file(&mut self, now: Now) -> bool {
+        self.kept_files.paused_until.take_if(|until| *until <= now.moment);
+        if self.kept_files.paused_until.is_some() {
+            return false;
+        }
+        let Some(((file, is_part), until)) = self.kept_files.to_keep.pop_first() else { return false };
+        self.kept_files.recent.insert((file, is_part));
+        self.count_work(file);
+        let heavy_bytes = self.records.get(file).filter(Held::is_heavy).map(|held| held.load_bytes() as f64);
+        self.kept_files.paused_until =
+            heavy_bytes.map(|bytes| now.moment + Duration::from_secs_f64(bytes / HEAVY_BYTES_PER_SECOND));
+        let record = self.records.get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
+        let content = record.as_ref().and_then(|record| record.submission.file.as_deref());
+        if let Some(content) = content.filter(|content| !(is_part && matches!(content, FileContent::Directory(_)))) {
+            self.keep_files(now, content.parts().map(|part| part.id).collect(), until, true);
+        }
+        self.write(now, file, |record, dot| record.keep_until(dot, until));
+        true
+    }
+}

@@ -1,0 +1,9 @@
+//! `Peer` handles the records that are more than one command, and the jobs that wait for others.
+
+mod arrays;
+mod dependencies;
+pub(super) mod files;
+mod flows;
+pub(super) mod needed_jobs;
+mod schedules;
+mod uncreated_tasks;
