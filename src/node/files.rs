@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
@@ -159,7 +160,7 @@ impl ClusterFiles {
     /// # Errors
     /// There is no such file, its attributes are invalid, or no node that has it can be reached.
     pub async fn tree(&self, directory: FileRef) -> Result<Option<Arc<Tree>>, RequestError> {
-        let recent = || self.recent_trees.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = || self.recent_trees.lock();
         let known = recent().iter().find(|(id, _)| *id == directory.id).map(|(_, tree)| Arc::clone(tree));
         let tree = match known {
             Some(tree) => tree,

@@ -202,7 +202,7 @@ async fn frame_cannot_use_much_more_memory_than_its_size() {
     assert!(more < 150 << 20, "the frame used {} MiB of memory", more >> 20);
 }
 
-/// A gossip message that names nodes at `addr`, as `io/net/gossip/guard.rs` describes it.
+/// A gossip message that names nodes at `addr`, as `io/net/gossip/message_check.rs` describes it.
 fn naming(nodes: std::ops::Range<u32>, addr: std::net::SocketAddrV4) -> Vec<u8> {
     let mut datagram = vec![WIRE_VERSION as u8, 1, 0];
     datagram.extend([&45_139_u16.to_le_bytes()[..], &[0, 1], &(nodes.len() as u16).to_le_bytes()].concat());

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use axum::Json;
@@ -15,6 +14,7 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::counter_help;
@@ -54,7 +54,7 @@ impl Counts {
 
     fn requests(&self) -> MutexGuard<'_, Requests> {
         // After a panic with the lock held, the maps are still valid: they have only numbers.
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requests.lock()
     }
 }
 

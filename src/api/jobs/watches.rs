@@ -3,11 +3,11 @@
 //! Each answer is a whole record, which can have a megabyte. Hundreds of answers for each change would stall the owner.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::Mutex;
 
 use crate::model::id::ObjectId;
 use crate::model::job::Version;
@@ -44,7 +44,7 @@ impl Watches {
     /// Returns the open question with this key. If there is none, `own` becomes that question.
     fn join_or_insert(&self, key: (ObjectId, Version), own: &Shared<Watch>) -> Option<Shared<Watch>> {
         let if_open = |watch: &WeakShared<Watch>| watch.upgrade().filter(|watch| watch.peek().is_none());
-        let mut watches = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watches = self.0.lock();
         let earlier = watches.get(&key).and_then(if_open);
         if earlier.is_none() {
             watches.retain(|_, watch| if_open(watch).is_some());

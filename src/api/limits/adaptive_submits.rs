@@ -14,8 +14,9 @@
 //! Requests that submit several jobs do not count. They take as long as they are large, and the limits for request
 //! bodies apply to them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Lowest limit, however slow the answers are. With fewer submits at once, each commit to the disk would contain too
 /// few.
@@ -92,7 +93,7 @@ impl Admission {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -11,8 +11,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::turns::Turns;
@@ -106,7 +107,7 @@ impl Remotes {
 
     /// Returns the share that is in use, or a new one.
     fn share(&self, remote: Remote, connections: usize, body_bytes: usize) -> Arc<Share> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         shares.retain(|_, share| share.strong_count() > 0);
         if let Some(share) = shares.get(&remote).and_then(Weak::upgrade) {
             return share;
@@ -142,6 +143,6 @@ mod tests {
         drop((ana, job));
         drop((first, v6, closed));
         let _other = share_of("10.0.0.3");
-        assert_eq!(remotes.shares.lock().unwrap().len(), 1, "addresses without a connection are dropped");
+        assert_eq!(remotes.shares.lock().len(), 1, "addresses without a connection are dropped");
     }
 }

@@ -6,7 +6,9 @@
 //!
 //! A connection without a token uses the turn of its address. Administrators need no turn.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::client_shares::Share;
 use super::turns::{Turn, Work};
@@ -37,7 +39,7 @@ impl ProcessorTurns {
     }
 
     fn share(&self) -> MutexGuard<'_, Option<Arc<Share>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -14,10 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -346,15 +347,15 @@ impl JobIndex {
         let _ = timeout(MAX_WAIT, reads.wait_for(|reads| *reads >= next_read)).await;
         let _turn = app.turn(Work::ManyJobs).await;
         let _computing = self.0.computing.lock().await;
-        beside_runtime(|| compute(&self.0.jobs.read().unwrap_or_else(PoisonError::into_inner)))
+        beside_runtime(|| compute(&self.0.jobs.read()))
     }
 
     fn is_maintained(&self) -> MutexGuard<'_, bool> {
-        self.0.is_maintained.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.is_maintained.lock()
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut Jobs) -> T) -> T {
-        beside_runtime(|| change(&mut self.0.jobs.write().unwrap_or_else(PoisonError::into_inner)))
+        beside_runtime(|| change(&mut self.0.jobs.write()))
     }
 }
 

@@ -3,9 +3,10 @@
 //! The array is printed when the command ends. After an error, it has the results until then.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use clap::{ArgMatches, Args};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::render::{OutputForm, Printer};
@@ -34,13 +35,13 @@ impl Session {
     /// Prints one of several results as JSON, or adds it to the array.
     pub(crate) fn print_result(&self, result: &Value) -> io::Result<()> {
         let Some(JsonArray(results)) = &self.json_array else { return self.printer.json(result) };
-        results.lock().unwrap_or_else(PoisonError::into_inner).push(result.clone());
+        results.lock().push(result.clone());
         Ok(())
     }
 
     /// Prints the collected results, if the command has got `--json-array`.
     pub(crate) fn end_json_array(&self) -> io::Result<()> {
         let Some(JsonArray(results)) = &self.json_array else { return Ok(()) };
-        self.printer.json(&std::mem::take(&mut *results.lock().unwrap_or_else(PoisonError::into_inner)).into())
+        self.printer.json(&std::mem::take(&mut *results.lock()).into())
     }
 }

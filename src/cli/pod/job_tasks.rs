@@ -10,9 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use flockwork::model::array::{numbers_of, range_text, task_spec};
 use flockwork::model::spec::Spec;
@@ -114,7 +116,7 @@ struct Reporter {
 
 impl Reporter {
     fn ended(&self) -> MutexGuard<'_, EndedTasks> {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ended.lock()
     }
 
     /// Sends reports until the tasks have ended. Returns how many ended tasks are in the last checkpoint.

@@ -1,12 +1,12 @@
 //! Warns of valid values that people usually mean in another way, and says how they were read.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::ArgMatches;
 use flockwork::model::resources::Memory;
 use flockwork::model::spec::Spec;
+use parking_lot::Mutex;
 
 use crate::cli::output::render::{note, shortened};
 
@@ -96,7 +96,7 @@ pub(super) fn has_shell_characters(line: &str) -> bool {
 fn warn(text: String) {
     static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let warning = format!("warning: {text}");
-    if SHOWN.lock().unwrap_or_else(PoisonError::into_inner).insert(text) {
+    if SHOWN.lock().insert(text) {
         note(&warning);
     }
 }

@@ -50,9 +50,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::Pid;
@@ -585,13 +586,13 @@ impl Pod {
 
     /// Whether the pod may have left files. Checks the time stamps of its work directory without reading the directory.
     fn has_files(&self) -> bool {
-        let work_dir = self.work_dir.lock().unwrap_or_else(PoisonError::into_inner);
+        let work_dir = self.work_dir.lock();
         let is_touched = work_dir.as_ref().is_some_and(|work_dir| !work_dir.is_untouched());
         is_touched || self.log.has_files()
     }
 
     fn result_file(&self) -> Option<PathBuf> {
-        let work_dir = self.work_dir.lock().unwrap_or_else(PoisonError::into_inner);
+        let work_dir = self.work_dir.lock();
         work_dir.as_ref().map(WorkDir::result_file)
     }
 
@@ -608,7 +609,7 @@ impl Pod {
     }
 
     fn has_checkpoint_file(&self) -> bool {
-        let work_dir = self.work_dir.lock().unwrap_or_else(PoisonError::into_inner);
+        let work_dir = self.work_dir.lock();
         let found = work_dir.as_ref().map(|work_dir| fs::symlink_metadata(work_dir.checkpoint_file()));
         matches!(found, Some(Ok(found)) if found.is_file())
     }
@@ -632,7 +633,7 @@ impl Core {
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock()
     }
 
     /// Adds a pod to the registry. Returns `None` if the pod must not start.
@@ -871,7 +872,7 @@ fn collect_artifacts(core: &Core, pod: &Pod, key: AttemptKey, has_files: bool) -
     let mut left = PodArtifacts { progress, result, tails, usage, files: None, remark: String::new() };
     let mut known = Circumstances::default();
     if !has_files {
-        let work_dir = pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let work_dir = pod.work_dir.lock().take();
         work_dir.into_iter().for_each(|work_dir| core.work_dirs.give_back_untouched(work_dir));
         known.lost_output = pod.log.loss();
         return (left, known);
@@ -879,7 +880,7 @@ fn collect_artifacts(core: &Core, pod: &Pod, key: AttemptKey, has_files: bool) -
     if !pod.log.fits_into_tails() {
         pod.log.complete_files();
     }
-    let work_dir = pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let work_dir = pod.work_dir.lock().take();
     if let Some(work_dir) = work_dir {
         match read_result(pod, &work_dir.result_file()) {
             Ok(Some(result)) => left.result = Some(Blob::new(result)),

@@ -10,8 +10,9 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::membership::Protocol;
@@ -120,7 +121,7 @@ impl Faults {
 
     fn lock(&self) -> Option<MutexGuard<'_, FaultPlan>> {
         // If a thread panicked while it held the lock, the plan is still complete.
-        self.0.as_ref().map(|plan| plan.lock().unwrap_or_else(PoisonError::into_inner))
+        self.0.as_ref().map(|plan| plan.lock())
     }
 }
 

@@ -4,8 +4,8 @@
 //! limits for each OS user alone, one person could hold any number of connections.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::semaphores::Semaphores;
@@ -82,7 +82,7 @@ impl JobConnections {
 }
 
 fn owners() -> MutexGuard<'static, BTreeMap<u32, Owner>> {
-    OWNERS.lock().unwrap_or_else(PoisonError::into_inner)
+    OWNERS.lock()
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 //! Without a limit, another machine could cause thousands of lines a second. The next line that is written contains the
 //! number of lines that were omitted.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Allows one log line, and then none until the interval is over. The default interval is 10 s.
 #[derive(Debug)]
@@ -25,7 +26,7 @@ impl Throttle {
     }
 
     fn admit_at(&self, now: Instant) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.0.is_some_and(|last| now.duration_since(last) < self.every) {
             state.1 += 1;
             return None;

@@ -13,8 +13,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::time::{Moment, Now, Timestamp};
 
@@ -68,7 +69,7 @@ impl Skews {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, SkewSample>> {
         // If a thread panicked while it held the lock, the map still contains valid numbers.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

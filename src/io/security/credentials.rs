@@ -10,8 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::id::{KeyId, NodeId};
 use crate::model::invite::{Invite, Secret, Token};
@@ -149,7 +150,7 @@ impl Credentials {
     /// # Errors
     /// The file cannot be written.
     pub fn store(&self) -> Result<(), CredentialsError> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         let (version, cluster, statements) = {
             let roster = self.roster();
             (roster.version(), roster.cluster(), roster.statements().cloned().collect::<Vec<_>>())
@@ -164,7 +165,7 @@ impl Credentials {
     }
 
     fn roster(&self) -> MutexGuard<'_, Roster> {
-        self.roster.lock().unwrap_or_else(PoisonError::into_inner)
+        self.roster.lock()
     }
 
     /// Follows whether a restart would lose statements. [`store`](Self::store) changes that.
@@ -346,7 +347,7 @@ impl Credentials {
     }
 
     fn attempts(&self) -> MutexGuard<'_, BTreeMap<KeyId, AttemptToken>> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.attempts.lock()
     }
 
     /// Makes a token for an attempt that runs on this node. Only this node accepts it, until

@@ -14,9 +14,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::tls::ExportedKey;
 use crate::model::id::KeyId;
@@ -111,7 +111,7 @@ fn nonce(counter: u64) -> Nonce {
 
 impl DatagramKeys {
     fn keys(&self) -> MutexGuard<'_, Keys> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Starts to use the keys of a new connection with the node that has the key `peer` and listens at `addr`.

@@ -3,7 +3,9 @@
 //! The cache holds copies of packed records. It changes how fast a record is read, and never what is read.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::job::{Job, Version};
 
@@ -45,7 +47,7 @@ impl HeavyRecords {
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,9 +3,11 @@
 //! The kernel needs its lock for all control groups to do so, and a job can delay the holder of that lock. The caller
 //! must be able to end such a job.
 
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{io, thread};
+
+use parking_lot::Mutex;
 
 use super::open_cgroup::OpenCgroup;
 
@@ -26,7 +28,7 @@ impl Freezer {
         let (requests, received) = mpsc::channel::<(Arc<OpenCgroup>, bool)>();
         let busy_since = Arc::new(Mutex::new(None));
         let shared = Arc::clone(&busy_since);
-        let set_busy_since = move |time| *shared.lock().unwrap_or_else(PoisonError::into_inner) = time;
+        let set_busy_since = move |time| *shared.lock() = time;
         thread::Builder::new().name("freezer".to_owned()).spawn(move || {
             for (group, is_paused) in received {
                 set_busy_since(Some(Instant::now()));
@@ -45,6 +47,6 @@ impl Freezer {
 
     /// How long the current request has taken. Zero if there is none.
     pub(crate) fn busy_for(&self) -> Duration {
-        self.busy_since.lock().unwrap_or_else(PoisonError::into_inner).map(|since| since.elapsed()).unwrap_or_default()
+        self.busy_since.lock().map(|since| since.elapsed()).unwrap_or_default()
     }
 }

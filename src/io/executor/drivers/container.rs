@@ -23,7 +23,7 @@ use std::fs;
 use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::container::{AttachContainerResults, LogOutput};
@@ -424,7 +424,7 @@ fn prepare_directories(
     let checkpoint_file = work_dir.checkpoint_file();
     // `cwd` is set only here.
     let _ = pod.cwd.set(work_dir.own());
-    *pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner) = Some(work_dir);
+    *pod.work_dir.lock() = Some(work_dir);
     // Only Docker knows the container's user, so every user gets access. The parent directory keeps out other users of
     // this machine.
     let open_up = |path: &std::path::Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));

@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::models::ContainerInspectResponse;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::docker::call;
 use crate::io::executor::files::removal::Removal;
@@ -58,7 +59,7 @@ impl ContainerFiles {
         let mut unfinished = self.unfinished();
         let (files, finished) = (self.clone(), id.clone());
         let finish = move || {
-            let _turn = files.turn.lock().unwrap_or_else(PoisonError::into_inner);
+            let _turn = files.turn.lock();
             dirs.iter().for_each(|dir| drop(Removal::unlimited().empty(dir)));
             files.unfinished().remove(&finished);
         };
@@ -69,7 +70,7 @@ impl ContainerFiles {
     }
 
     fn unfinished(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unfinished.lock()
     }
 }
 

@@ -12,13 +12,14 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard::API_DEFAULT_VERSION;
 use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::container_files::ContainerFiles;
@@ -68,7 +69,7 @@ impl Docker {
 
     /// The client for the daemon, if the daemon answered the last check.
     pub(crate) fn client(&self) -> Option<bollard::Docker> {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.client.lock().clone()
     }
 
     /// Requests a check soon, because the daemon did not answer or a container is left.
@@ -110,7 +111,7 @@ impl Docker {
             }
             (Some(_), Ok(_)) => {}
         }
-        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = found.ok();
+        *self.client.lock() = found.ok();
     }
 
     /// Removes the containers of this node's directory whose marker fulfils `doomed`. Returns their markers.

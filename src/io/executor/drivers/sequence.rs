@@ -9,10 +9,11 @@
 //! each process displaces the node's code from the caches of the processor.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::process::Spawned;
 use crate::io::executor::launch;
@@ -102,5 +103,5 @@ fn conclude(core: &Arc<Core>, sequence: &Mutex<Sequence>) {
 }
 
 fn lock(sequence: &Mutex<Sequence>) -> MutexGuard<'_, Sequence> {
-    sequence.lock().unwrap_or_else(PoisonError::into_inner)
+    sequence.lock()
 }

@@ -9,8 +9,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use crate::model::file::{Attributes, DIRECTORY_MODE, MAX_INPUT_FILES, TOP, Tree, count_with_directories};
@@ -78,7 +78,7 @@ impl JobInputs {
         self.add(tree.paths())?;
         self.written.fetch_add(links.len(), Ordering::Relaxed);
         let later = Attributes { directories: directories.clone(), links: links.clone(), ..Attributes::default() };
-        self.postponed.lock().unwrap_or_else(PoisonError::into_inner).push((dir.to_owned(), later));
+        self.postponed.lock().push((dir.to_owned(), later));
         Ok(())
     }
 
@@ -104,7 +104,7 @@ impl JobInputs {
     /// Creates the directories and links, and sets the modes of directories. The job's directory `own` keeps its mode.
     pub(super) async fn complete(&self, own: PathBuf) -> Result<(), (PathBuf, io::Error)> {
         let (mut directories, mut links) = (BTreeMap::new(), Vec::new());
-        for (dir, later) in std::mem::take(&mut *self.postponed.lock().unwrap_or_else(PoisonError::into_inner)) {
+        for (dir, later) in std::mem::take(&mut *self.postponed.lock()) {
             directories.entry(dir.clone()).or_insert(DIRECTORY_MODE);
             let place = |path: String| if path == TOP { dir.clone() } else { dir.join(path) };
             directories.extend(later.directories.into_iter().map(|(path, mode)| (place(path), mode)));

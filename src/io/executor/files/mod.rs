@@ -15,7 +15,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -133,7 +133,7 @@ pub(super) async fn fetch_inputs(core: &Arc<Core>, pod: &Pod, spec: &Spec) -> Re
         let _ = pod.input_files.set(inputs.written());
         return Ok(Some(work_dir));
     }
-    *pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner) = Some(work_dir);
+    *pod.work_dir.lock() = Some(work_dir);
     let Some(Err((path, error))) = fetched else { return Err(Cause::Stopped.before_start()) };
     let reason = format!("the input `{path}` cannot be read: {error}");
     // On another node, the same input would be missing, have the same path as another one, or be too large.
@@ -340,7 +340,7 @@ impl View {
         if pod.user.get().is_none() || !PrivateMounts::are_used_for(spec) {
             return Self::OfNode;
         }
-        let work_dir = pod.work_dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let work_dir = pod.work_dir.lock();
         Self::Private(work_dir.as_ref().map(|dir| dir.path().to_owned()).unwrap_or_default())
     }
 

@@ -27,8 +27,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
 
 use super::removal::{self, Removal};
 use crate::io::executor::launch::identity::Identity;
@@ -198,7 +199,7 @@ impl WorkDirPool {
     /// If the directory cannot be created.
     pub(crate) fn take(&self) -> io::Result<WorkDir> {
         self.make_parent()?;
-        if let Some(mut work_dir) = self.spare.lock().unwrap_or_else(PoisonError::into_inner).pop() {
+        if let Some(mut work_dir) = self.spare.lock().pop() {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             work_dir.is_settled = work_dir.is_settled_at(now);
             return Ok(work_dir);
@@ -262,12 +263,12 @@ impl WorkDirPool {
 
     /// Takes back a work directory that [is untouched](WorkDir::is_untouched).
     pub(crate) fn give_back_untouched(&self, work_dir: WorkDir) {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner).push(work_dir);
+        self.spare.lock().push(work_dir);
     }
 
     /// Removes all unused work directories. Blocks.
     pub(crate) fn remove_spare(&self) {
-        let spare = std::mem::take(&mut *self.spare.lock().unwrap_or_else(PoisonError::into_inner));
+        let spare = std::mem::take(&mut *self.spare.lock());
         for work_dir in spare {
             if let Err(error) = removal::remove(&work_dir.path) {
                 tracing::warn!(dir = %work_dir.path.display(), %error, "cannot remove a work directory");

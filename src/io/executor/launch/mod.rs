@@ -20,7 +20,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::PoisonError;
 
 use rustix::io::Errno;
 use rustix::process::Pid;
@@ -104,7 +103,7 @@ pub(super) fn spawn(
     let (mut owned, checkpoint_file) = (vec![work_dir.own(), work_dir.exchange()], work_dir.checkpoint_file());
     let above = [core.work_dirs_for(spec).dir().to_owned(), work_dir.path().to_owned()];
     // From here on, the work directory is returned to the pool when the attempt ends, even after an error.
-    *pod.work_dir.lock().unwrap_or_else(PoisonError::into_inner) = Some(work_dir);
+    *pod.work_dir.lock() = Some(work_dir);
     if let Some(saved) = saved {
         private::write(&checkpoint_file, saved.bytes())
             .map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;

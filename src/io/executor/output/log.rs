@@ -19,9 +19,10 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -325,7 +326,7 @@ impl AttemptLog {
         self.index().closed = true;
         self.changed.notify_waiters();
         // If a write is running, its files are closed when the log is dropped.
-        if let Ok(mut writers) = self.writers.try_lock() {
+        if let Some(mut writers) = self.writers.try_lock() {
             *writers = [None, None];
         }
     }
@@ -676,7 +677,7 @@ fn segments_on_disk(dir: &Path, stream: Stream) -> io::Result<VecDeque<Segment>>
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

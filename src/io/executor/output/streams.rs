@@ -15,9 +15,10 @@ use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Seek, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::MemfdFlags;
 use rustix::io::{Errno, retry_on_intr};
@@ -39,7 +40,7 @@ pub(crate) struct ThreadCount(Arc<()>);
 impl OutputThreads {
     /// Returns the count for further threads of a person. `None` if the person has more than the attempts in `slots` need.
     pub(crate) fn count_of(&self, person: Option<&str>, slots: u32) -> Option<ThreadCount> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.entry(person.map(str::to_owned)).or_default();
         // An attempt has three clones while it starts.
         (Arc::strong_count(&count.0) <= 3 * slots as usize + MAX_LEFTOVER_THREADS).then(|| count.clone())

@@ -13,9 +13,10 @@ use std::fs;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::process::{Pid, WaitOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +49,7 @@ impl Children {
         if !self.adopts {
             return start();
         }
-        let _starting = self.starting.read().unwrap_or_else(PoisonError::into_inner);
+        let _starting = self.starting.read();
         let child = start()?;
         self.known().extend(id_of(&child));
         Ok(child)
@@ -100,12 +101,8 @@ impl Children {
     /// one of the node's own processes has ended, which can hide others until it is reaped.
     fn reap_adopted(&self) -> bool {
         loop {
-            let _starts_blocked = match self.starting.try_write() {
-                Ok(blocked) => blocked,
-                Err(TryLockError::Poisoned(error)) => error.into_inner(),
-                // A start can hang, and this search must not delay the others.
-                Err(TryLockError::WouldBlock) => return false,
-            };
+            // A start can hang, and this search must not delay the others.
+            let Some(_starts_blocked) = self.starting.try_write() else { return false };
             let Some(ended) = ended_child(None).map(|ended| ended.process) else { return true };
             if self.known().contains(&ended) {
                 return false;
@@ -115,7 +112,7 @@ impl Children {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 

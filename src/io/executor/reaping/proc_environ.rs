@@ -10,10 +10,10 @@ use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::num::NonZeroI32;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Pid;
 
 use super::proc_files;
@@ -147,7 +147,7 @@ fn may_have_environment(process: Pid) -> bool {
 }
 
 fn left_behind() -> MutexGuard<'static, BTreeMap<Skipped, JoinHandle<()>>> {
-    LEFT_BEHIND.lock().unwrap_or_else(PoisonError::into_inner)
+    LEFT_BEHIND.lock()
 }
 
 #[cfg(test)]

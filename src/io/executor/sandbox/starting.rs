@@ -8,8 +8,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, Signal};
 
@@ -39,18 +39,18 @@ impl StartingProcess {
         unsafe {
             command.pre_exec(in_child);
         }
-        *self.id.lock().unwrap_or_else(PoisonError::into_inner) = Some(id);
+        *self.id.lock() = Some(id);
         Ok(())
     }
 
     /// The start has ended. From now on, [`kill`](Self::kill) does nothing.
     pub(crate) fn end(&self) {
-        *self.id.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.id.lock() = None;
     }
 
     /// Kills the process, if it exists already.
     pub(crate) fn kill(&self) {
-        let reported = self.id.lock().unwrap_or_else(PoisonError::into_inner);
+        let reported = self.id.lock();
         let mut id = [0; size_of::<i32>()];
         if let Some(reported) = &*reported
             && rustix::io::read(reported, &mut id) == Ok(id.len())

@@ -5,9 +5,9 @@
 //! second) and again when a pod was killed. If the count has increased, it says so in a note, but does not claim that
 //! this pod was the victim.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::io::machine::MemoryKills;
@@ -33,7 +33,7 @@ impl MemoryWatch {
 
     /// The count for a pod that starts now. Blocks briefly.
     pub(crate) fn count_at_start(&self) -> Option<u64> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let now = Instant::now();
         match *last {
             Some((at, count)) if now.duration_since(at) < MAX_COUNT_AGE => count,

@@ -12,12 +12,13 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use chitchat::transport::Socket;
 use chitchat::{ChitchatMessage, Serializable};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -84,7 +85,7 @@ impl HandshakeQueue {
     }
 
     fn pending(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     fn add(&self, addr: SocketAddr) {
@@ -197,7 +198,7 @@ impl Wire {
     }
 
     pub(super) fn check(&self) -> MutexGuard<'_, MessageCheck> {
-        self.check.lock().unwrap_or_else(PoisonError::into_inner)
+        self.check.lock()
     }
 
     fn send(&self, to: SocketAddr, message: &ChitchatMessage) {
@@ -209,7 +210,7 @@ impl Wire {
             return self.wanted.add(to);
         };
         let plain = message.serialize_to_vec();
-        let payload = self.packer.lock().unwrap_or_else(PoisonError::into_inner).pack(&plain);
+        let payload = self.packer.lock().pack(&plain);
         if payload.len() <= datagram::SAFE_BYTES && self.datagrams.send_gossip(to, &payload) {
             return self.by_datagram.count(payload.len());
         }

@@ -11,8 +11,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 
 use crate::io::reserved_ports::RESERVED_PORTS;
@@ -74,7 +75,7 @@ impl Callers {
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<Caller, usize>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Takes a place for a connection. `None` if the caller has used all of its places.

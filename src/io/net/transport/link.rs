@@ -8,11 +8,12 @@
 //! - All new connections reach the task as an [`Arrival`], whether this node or the peer has opened them.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -67,7 +68,7 @@ struct SendQueue {
 
 impl LinkHandle {
     fn send_queue(&self) -> MutexGuard<'_, SendQueue> {
-        self.send_queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.send_queue.lock()
     }
 
     /// Whether there is a connection.
