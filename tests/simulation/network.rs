@@ -4,7 +4,7 @@
 //! - A blocked direction stops a connection in both directions, but datagrams only in its own.
 //! - A machine without a running process refuses connections. A machine that is off does not answer.
 //!
-//! Gossip works as in `io/gossip`:
+//! Gossip works as in `io/net/gossip`:
 //!
 //! - Each node holds the newest node info of all nodes. At every fourth interval it sends them to three others and gets
 //!   back what is newer there.
@@ -351,7 +351,7 @@ impl World {
     }
 
     /// Sends entries to randomly chosen nodes, as the gossip library does. While the sender knows no other node, it
-    /// calls more of them, as `io/gossip` does.
+    /// calls more of them, as `io/net/gossip` does.
     fn spread(&mut self, node: usize, known: GossipEntries, answer: bool, urgent: bool) {
         let me = self.nodes[node].id;
         let Some(process) = self.nodes[node].process.as_ref() else {

@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //! - A token is valid for one attempt, until the attempt ends or its reports are no longer accepted.
-//! - A token is signed by the node (`pod_token`), so a pod can neither guess nor change one.
+//! - A token is signed by the node (`token`), so a pod can neither guess nor change one.
 //! - A body is accepted completely or not at all.
 //! - The jobs of one person with a token use at most half of the memory for bodies, so they cannot block those of others.
 //! - Every error says what is wrong, in the JSON format of the node's other errors.
