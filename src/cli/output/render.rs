@@ -7,9 +7,10 @@
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use console::{Term, measure_text_width, truncate_str};
+pub(crate) use flockwork::io::clock::wall as now;
 use flockwork::model::attempt::Phase;
 use flockwork::model::job::JobState;
 use flockwork::model::time::Timestamp;
@@ -408,12 +409,6 @@ pub(crate) fn span_between(from: Option<Timestamp>, to: Option<Timestamp>) -> St
         (Some(from), Some(to)) => span(to.since(from)),
         _ => String::new(),
     }
-}
-
-/// Returns the present time of the system clock.
-pub(crate) fn now() -> Timestamp {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Returns the local time of day, such as `16:52:28`.

@@ -51,7 +51,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Mode, OFlags};
@@ -85,6 +85,7 @@ use self::output::log_tail_upload;
 use self::reaping::cleanup;
 use self::reaping::pod_marker;
 use self::supervision::service_checks;
+use crate::io::clock::wall as now;
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::credentials::Credentials;
 use crate::io::inherited;
@@ -939,11 +940,6 @@ fn directory_id(layout: &Layout) -> io::Result<u64> {
     let id: u64 = rand::random();
     private::write(&file, format!("{id:016x} {place}\n"))?;
     Ok(id)
-}
-
-fn now() -> Timestamp {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
@@ -50,6 +50,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::io::clock;
 use crate::model::blob::{Blob, MAX_CHECKPOINT_BYTES, MAX_RESULT_BYTES};
 use crate::model::id::AttemptKey;
 use crate::model::report::{MAX_MESSAGE_BYTES, MIN_PROGRESS_INTERVAL, Progress};
@@ -300,7 +301,7 @@ impl PodSession {
     pub(crate) fn mark_started(&self) {
         let mut activity = lock(&self.activity);
         activity.last_report_at = Instant::now();
-        activity.unreported_start = Some(now());
+        activity.unreported_start = Some(clock::wall());
         activity.has_started = true;
     }
 
@@ -434,7 +435,7 @@ impl PodSession {
         }
         let hashing = tokio::task::spawn_blocking(move || Blob::new(bytes));
         let blob = hashing.await.map_err(|_| ReportError::Unavailable)?;
-        self.upload(None, |answer, serial| PodReport::Checkpoint { answer, serial, at: now(), blob }).await
+        self.upload(None, |answer, serial| PodReport::Checkpoint { answer, serial, at: clock::wall(), blob }).await
     }
 
     /// Sends a report to the node loop and waits for the answer. `make` creates the report from the number of the
@@ -846,9 +847,4 @@ async fn discard(body: Body) {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
-}
-
-fn now() -> Timestamp {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
 }
