@@ -1,23 +1,6 @@
-//! Aliases keep the type names of version 0.1.0 for programs that contain a node.
+//! Keeps the module `record` of version 0.1.0 for programs that contain a node.
 //!
-//! Each module here has the name of the module that exports its aliases.
-
-pub(super) mod attempt {
-    #[deprecated(since = "0.2.0", note = "use `AttemptOutcome`")]
-    pub type Fate = crate::model::attempt::AttemptOutcome;
-}
-
-pub(super) mod id {
-    #[deprecated(since = "0.2.0", note = "use `ObjectId`")]
-    pub type JobId = crate::model::id::ObjectId;
-}
-
-pub(super) mod member {
-    #[deprecated(since = "0.2.0", note = "use `NodeInfo`")]
-    pub type Facts = crate::model::member::NodeInfo;
-    #[deprecated(since = "0.2.0", note = "use `ClusterView`")]
-    pub type View = crate::model::member::ClusterView;
-}
+//! Old names of single types are aliases at the end of their modules.
 
 /// The old name of [`job`](crate::model::job).
 #[deprecated(since = "0.2.0", note = "use `model::job`")]
@@ -32,27 +15,6 @@ pub mod record {
     pub type Submission = job::Submission;
     pub type Version = job::Version;
     pub const MAX_REASON_BYTES: usize = job::MAX_REASON_BYTES;
-}
-
-pub(super) mod request {
-    use crate::model::request;
-
-    #[deprecated(since = "0.2.0", note = "use `ErrorCode`")]
-    pub type Code = request::ErrorCode;
-    #[deprecated(since = "0.2.0", note = "use `ListCursor`")]
-    pub type Cursor = request::ListCursor;
-    #[deprecated(since = "0.2.0", note = "use `NodeImpact`")]
-    pub type Dependents = request::NodeImpact;
-    #[deprecated(since = "0.2.0", note = "use `JobDraft`")]
-    pub type Draft = request::JobDraft;
-    #[deprecated(since = "0.2.0", note = "use `JobFilter`")]
-    pub type Filter = request::JobFilter;
-    #[deprecated(since = "0.2.0", note = "use `JobSnapshot`")]
-    pub type JobAnswer = request::JobSnapshot;
-    #[deprecated(since = "0.2.0", note = "use `JobToCreate`")]
-    pub type NewJob = request::JobToCreate;
-    #[deprecated(since = "0.2.0", note = "use `RequestError`")]
-    pub type Refusal = request::RequestError;
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use super::blob::BlobRef;
 use super::id::ObjectId;
-use super::spec::InvalidField;
-use super::wire::Stream;
+use super::invalid_field::InvalidField;
+use super::stream::Stream;
 
 pub use tree::{Attributes, DIRECTORY_MODE, MODE_BITS, Tree, link_destination, usual_mode};
 

@@ -9,8 +9,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-pub use super::deprecated::id::*;
-
 /// The error for a text that is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not {expected}")]
@@ -313,6 +311,10 @@ pub struct AttemptKey {
     pub job: ObjectId,
     pub claim: Dot,
 }
+
+// The names of version 0.1.0.
+#[deprecated(since = "0.2.0", note = "use `ObjectId`")]
+pub type JobId = ObjectId;
 
 #[cfg(test)]
 mod tests {

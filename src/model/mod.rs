@@ -7,12 +7,16 @@ pub mod blob;
 mod capacity;
 mod cluster;
 mod deprecated;
+mod encoding;
 pub mod file;
 pub mod id;
+mod invalid_field;
 mod jobs;
 mod messages;
+mod stream;
 pub mod time;
 pub mod unknown;
+mod version;
 
 #[expect(deprecated, reason = "exports the old name")]
 pub use self::deprecated::record;

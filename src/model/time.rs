@@ -11,6 +11,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
+/// The maximum of every duration in a spec: 100 years. The limit keeps sums of durations in range.
+pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+
 /// A point of the monotonic clock, relative to the start of this process or simulation.
 ///
 /// [`START`](Self::START) is far above zero, so that moments before the start can be represented too.

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::member::ClusterSettings;
 use crate::model::gpu::{Gpu, MAX_GPU_TEXT_BYTES, MAX_GPUS};
+use crate::model::invalid_field::InvalidField;
+use crate::model::jobs::driver::Driver;
 use crate::model::resources::{Resources, invalid_named_resources};
-use crate::model::spec::{Driver, InvalidField};
 
 /// The distance between the nodes. It sets the default of every timing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -306,7 +307,7 @@ impl Config {
                 "must be at least 10m, because a delayed copy could otherwise start the job again",
             );
         }
-        if self.retention > crate::model::spec::MAX_DURATION {
+        if self.retention > crate::model::time::MAX_DURATION {
             return wrong("retention", "must be at most 100 years");
         }
         if self.capacity.slots == 0 {

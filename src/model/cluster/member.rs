@@ -7,15 +7,14 @@ use std::time::Duration;
 use serde::de::{self, IntoDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::model::encoding::at_most;
 use crate::model::gpu::{Gpu, MAX_GPUS};
 use crate::model::id::{Generation, Incarnation, NodeId, Partition};
+use crate::model::jobs::driver::Driver;
+use crate::model::messages::limits::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS};
 use crate::model::resources::Resources;
 use crate::model::service::ServiceInstance;
-use crate::model::spec::Driver;
 use crate::model::time::{Moment, Timestamp};
-use crate::model::wire::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS, at_most};
-
-pub use crate::model::deprecated::member::*;
 
 /// The version of the wire format between nodes.
 pub const WIRE_VERSION: u16 = 1;
@@ -400,6 +399,12 @@ pub fn majority_in_reach(view: &ClusterView) -> bool {
     let alive = view.values().filter(|member| member.state == MemberState::Alive).count();
     alive * 2 > members
 }
+
+// The names of version 0.1.0.
+#[deprecated(since = "0.2.0", note = "use `NodeInfo`")]
+pub type Facts = NodeInfo;
+#[deprecated(since = "0.2.0", note = "use `ClusterView`")]
+pub type View = ClusterView;
 
 #[cfg(test)]
 mod tests {

@@ -35,8 +35,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::id::{KeyId, NodeId};
-use crate::model::job::Version;
 use crate::model::time::Timestamp;
+use crate::model::version::Version;
 
 /// A signed statement, as it is stored and sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

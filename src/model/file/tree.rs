@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ATTRIBUTES_FILE, FileContent, FileRef, MAX_INPUT_FILES, MAX_PATH_BYTES, PIECE_BYTES, TOP, check_path};
 use crate::model::blob::Blob;
-use crate::model::spec::InvalidField;
+use crate::model::invalid_field::InvalidField;
 
 /// The bits of a mode that are stored. Setuid, setgid and the sticky bit are left out.
 pub const MODE_BITS: u32 = 0o777;

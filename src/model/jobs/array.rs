@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::dependency::{Condition, Dependency};
-use super::job::JobState;
 use super::spec::{Driver, InvalidField, MAX_NAME_BYTES, MAX_SPEC_BYTES, Spec};
+use super::state::JobState;
 use crate::model::id::ObjectId;
 use crate::model::time::Timestamp;
 use crate::model::unknown::Extensible;

@@ -17,8 +17,6 @@ use crate::model::id::{Actor, Clock, Dot, Fence};
 use crate::model::time::Timestamp;
 use crate::model::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
-pub use crate::model::deprecated::attempt::*;
-
 /// The beginning of a reason that names a circumstance of a failure, and not its cause.
 pub const NOTE_PREFIX: &str = "note: ";
 
@@ -367,3 +365,7 @@ pub struct Overlap {
     /// started, or may never have started.
     pub certain: bool,
 }
+
+// The names of version 0.1.0.
+#[deprecated(since = "0.2.0", note = "use `AttemptOutcome`")]
+pub type Fate = AttemptOutcome;

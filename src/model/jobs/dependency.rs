@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::job::{Job, JobState};
 use crate::model::id::ObjectId;
 
 /// The maximum number of jobs for which one job can wait.
@@ -53,16 +52,6 @@ impl FromStr for Condition {
 }
 
 impl Dependency {
-    /// Returns whether the dependency holds, or `None` if its job has not ended.
-    pub fn holds(&self, job: &Job) -> Option<bool> {
-        let state = job.state();
-        state.is_terminal().then(|| match self.condition {
-            Condition::Succeeded => state == JobState::Succeeded,
-            Condition::Failed => state == JobState::Failed,
-            Condition::Ended => true,
-        })
-    }
-
     /// The condition as a part of a sentence, such as `succeeds`.
     pub fn verb(&self) -> &'static str {
         match self.condition {

@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use self::records::ExportedJob;
 use crate::model::blob::{Blob, BlobId};
+use crate::model::encoding::read_untrusted;
 use crate::model::file::FileContent;
 use crate::model::time::Timestamp;
-use crate::model::wire::read_untrusted;
 
 /// The first bytes of every export. The version of the format and a line end follow.
 pub const SIGNATURE: &str = "flockwork export ";

@@ -1,6 +1,7 @@
 //! Tells what a record stands for: work, a setting, or a stored file.
 //!
 //! All records have the type [`Job`]. Their kind follows from the submission, so it is not stored and never changes.
+//! Rules that differ by kind match on [`Kind`] without a wildcard. So the compiler lists them for a new kind.
 
 use serde::Serialize;
 
@@ -36,7 +37,10 @@ impl Kind {
     /// Whether lists and counts of jobs have the record. Queues and files have routes of their own, and the steps of a flow
     /// stand for it.
     pub fn is_listed(self) -> bool {
-        matches!(self, Self::Job | Self::Array | Self::Schedule)
+        match self {
+            Self::Job | Self::Array | Self::Schedule => true,
+            Self::Flow | Self::QueueSetting | Self::File => false,
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 pub mod array;
 pub mod attempt;
 pub mod dependency;
+pub(super) mod driver;
 pub mod export;
 pub mod flow;
 pub mod job;
@@ -15,5 +16,6 @@ mod rivals;
 pub mod schedule;
 pub mod service;
 pub mod spec;
+mod state;
 mod task;
 pub mod trace;

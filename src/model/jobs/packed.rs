@@ -20,10 +20,10 @@ use std::time::Duration;
 use super::attempt::{AttemptOutcome, Exit, Phase};
 use super::job::{Job, JobState, Seal, StopKind, StopRequest, Submission, Version};
 use super::spec::{Driver, Spec};
+use crate::model::encoding::memory_for;
 use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
 use crate::model::request::JobFilter;
 use crate::model::time::Timestamp;
-use crate::model::wire::memory_for;
 
 /// The values of a record that can be read without unpacking it. A summary takes six bytes, because there may be
 /// millions.

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::spec::InvalidField;
 use crate::model::id::ObjectId;
+use crate::model::invalid_field::InvalidField;
 use crate::model::time::{Timestamp, duration};
 
 /// The maximum length of a queue's name, in bytes.

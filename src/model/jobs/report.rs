@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::spec::InvalidField;
 use crate::model::blob::{BlobId, BlobRef, MAX_CHECKPOINT_BYTES};
 use crate::model::id::{Dot, NodeId};
+use crate::model::invalid_field::InvalidField;
+use crate::model::stream::Stream;
 use crate::model::time::Timestamp;
 use crate::model::unknown::Extensible;
-use crate::model::wire::Stream;
 
 /// The maximum length of a progress message, in bytes.
 pub const MAX_MESSAGE_BYTES: usize = 256;

@@ -3,30 +3,36 @@
 //! - A spec never changes after the submit.
 //! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
 
+mod backoff;
+mod stdin;
+mod validation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Serialize};
 
-use super::array::{self, Array};
-use super::dependency::{Dependency, MAX_DEPENDENCIES};
+use super::array::Array;
+use super::dependency::Dependency;
 use super::flow::{self, Step};
 use super::queue::Queue;
-use super::schedule::{self, Schedule};
-use super::service::{self, Service};
-use crate::model::config::MIN_RETENTION;
-use crate::model::file::{FileRef, TOP, check_path};
-use crate::model::gpu::{GpuShares, MAX_GPUS};
+use super::schedule::Schedule;
+use super::service::Service;
+use crate::model::encoding::{is_default, memory_for};
+use crate::model::file::FileRef;
+use crate::model::gpu::GpuShares;
 use crate::model::id::{KeyId, ObjectId};
 use crate::model::ports::Ports;
-use crate::model::resources::{Cpus, Gpus, Memory, Resources, invalid_named_resources};
-use crate::model::roster::{Role, check_secret_name};
+use crate::model::resources::{Cpus, Gpus, Memory, Resources};
+use crate::model::roster::Role;
 use crate::model::time::duration;
 use crate::model::unknown::{Extensible, UnknownFields, keep_unknown_fields};
-use crate::model::wire::memory_for;
 
-/// The maximum of every duration in a spec: 100 years. The limit keeps sums of durations in range.
-pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+pub use self::backoff::Backoff;
+pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
+pub use super::driver::{Driver, Pull};
+pub use crate::model::invalid_field::InvalidField;
+pub use crate::model::time::MAX_DURATION;
 
 /// The variables that [`Spec::submitter_env`] may hold.
 pub const SUBMITTER_VARIABLES: [&str; 3] = ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX"];
@@ -58,12 +64,6 @@ pub const ISOLATED_USER: &str = "isolated";
 /// How many bytes of each output outlive their node if the job does not say more.
 const DEFAULT_KEPT_OUTPUT_BYTES: u64 = 1 << 20;
 
-/// The maximum length of all patterns in `files_out`. Comparing files with long patterns needs much memory.
-const MAX_PATTERNS_BYTES: usize = 16 << 10;
-
-/// The maximum number of entries in `files_in` and in `files_out`.
-const MAX_FILES: usize = 1_000;
-
 /// The maximum length of the name of a job.
 pub(super) const MAX_NAME_BYTES: usize = 256;
 
@@ -72,64 +72,6 @@ const MAX_TITLE_BYTES: usize = 1 << 10;
 
 /// The maximum size of a spec as JSON, standard input included, in bytes.
 pub const MAX_SPEC_BYTES: usize = 1 << 20;
-
-/// The error for a field with an invalid value.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {message}")]
-pub struct InvalidField {
-    /// The name of the field, as users write it.
-    pub field: String,
-    /// The allowed values, or what is wrong with the value.
-    pub message: String,
-}
-
-impl InvalidField {
-    /// Creates an error for `field`.
-    pub fn new(field: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { field: field.into(), message: message.into() }
-    }
-}
-
-/// How the attempts of a job run: as a process of the machine, as a Docker container, or as a handler, which is a Rust
-/// function of the program that embeds the node.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, utoipa::ToSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum Driver {
-    /// A program of the machine, as a process group.
-    #[default]
-    Process,
-    /// A container of the machine's Docker daemon.
-    Container,
-    /// An async Rust function that the embedding program registered.
-    Handler,
-}
-
-impl Driver {
-    /// The name, as users write it.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Process => "process",
-            Self::Container => "container",
-            Self::Handler => "handler",
-        }
-    }
-}
-
-/// When a node fetches a container's image from its registry: `missing`, if the node does not have the image yet;
-/// `always`, before every attempt; `never`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Pull {
-    /// If the node does not have the image yet.
-    #[default]
-    Missing,
-    /// Before every attempt, so that a tag means its newest image.
-    Always,
-    /// Never: the attempt fails if the node does not have the image.
-    Never,
-}
 
 /// How many nodes have the job on disk before a submit is answered: one, a majority of the replicas, or all replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
@@ -192,54 +134,6 @@ impl Limit {
         }
     }
 }
-
-/// The waiting time between a failed attempt and the next one. It grows by `factor` after each failure, up to `max`. A
-/// random part of up to a quarter is subtracted, so that jobs that failed together do not start again together.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(default)]
-pub struct Backoff {
-    /// The waiting time after the first failure.
-    #[serde(with = "duration")]
-    #[schema(value_type = String, default = "1s")]
-    pub initial: Duration,
-    /// The factor by which the waiting time grows after each further failure, from 1 to 1000.
-    pub factor: f64,
-    /// The maximum waiting time.
-    #[serde(with = "duration")]
-    #[schema(value_type = String, default = "1m")]
-    pub max: Duration,
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self { initial: Duration::from_secs(1), factor: 2.0, max: Duration::from_secs(60) }
-    }
-}
-
-/// The number of failures after which a job must wait before each retry, even without a backoff. The record of a job grows
-/// with its attempts, so a job that failed again and again without a pause would keep its nodes busy.
-const FAILURES_WITHOUT_WAIT: u32 = 100;
-/// How much the shortest waiting time grows with each further failure.
-const WAIT_PER_FAILURE: Duration = Duration::from_millis(10);
-/// The highest value of the shortest waiting time.
-const MAX_SHORTEST_WAIT: Duration = Duration::from_secs(60);
-
-impl Backoff {
-    /// The waiting time after `failures` failed attempts, before the random part is subtracted.
-    pub fn wait_after(&self, failures: u32) -> Duration {
-        let further = failures.saturating_sub(FAILURES_WITHOUT_WAIT);
-        let shortest = WAIT_PER_FAILURE.saturating_mul(further).min(MAX_SHORTEST_WAIT);
-        let grown = self.initial.as_secs_f64() * self.factor.powi(failures.saturating_sub(1).min(1_000) as i32);
-        // A newer version may allow factors that would overflow here.
-        let wanted =
-            if grown.is_finite() { self.max.min(Duration::from_secs_f64(grown.clamp(0.0, 1e9))) } else { self.max };
-        wanted.max(shortest)
-    }
-}
-
-/// The standard input of a job. JSON has it as text if it is UTF-8, else as `{"base64": …}`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct Stdin(pub Vec<u8>);
 
 /// The command of a job, and the conditions under which it runs. `command` is required, except for containers and
 /// handlers.
@@ -598,218 +492,6 @@ impl Spec {
     pub fn has_input_files(&self) -> bool {
         !(self.files_in.is_empty() && self.files_from.is_empty())
     }
-
-    fn validate_resources(&self) -> Result<(), InvalidField> {
-        if self.gpus.millis > 1_000 && !self.gpus.millis.is_multiple_of(1_000) {
-            let message = "must be a whole number if it is above 1: a job gets whole GPUs, or a part of one";
-            return Err(InvalidField::new("gpus", message));
-        }
-        if self.gpus.millis as usize > MAX_GPUS * 1_000 {
-            return Err(InvalidField::new("gpus", format!("must be at most {MAX_GPUS}, the maximum of a node")));
-        }
-        invalid_named_resources(&self.resources).map_or(Ok(()), |wrong| Err(InvalidField::new("resources", wrong)))
-    }
-
-    fn validate_files(&self) -> Result<(), InvalidField> {
-        let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
-        if self.kept_output_bytes().is_none() {
-            return wrong("keep_output", "must be a size such as 10MiB, or all");
-        }
-        if self.driver == Driver::Handler && (self.has_input_files() || !self.files_out.is_empty()) {
-            return wrong("files_in", "must be absent with \"driver\": \"handler\", and so must files_out");
-        }
-        if self.has_input_files() && self.cwd.is_some() {
-            return wrong("files_in", "must be absent with cwd: the job finds its files in a directory of its own");
-        }
-        if self.files_in.len() > MAX_FILES || self.files_out.len() > MAX_FILES {
-            let message = format!("must have at most {MAX_FILES} entries; a stored directory counts as one");
-            return Err(InvalidField::new("files_in", message));
-        }
-        let mut paths = self.files_in.keys().map(|path| path.strip_suffix('/').unwrap_or(path));
-        paths.try_for_each(|path| if path == TOP { Ok(()) } else { check_path("files_in", path) })?;
-        self.files_from.keys().try_for_each(|path| check_path("files_from", path))?;
-        if !self.files_from.values().all(|job| self.after.iter().any(|after| after.job == *job)) {
-            return wrong("files_from", "must name only jobs that are in `after`, because their files must exist");
-        }
-        if self.files_out.iter().map(String::len).sum::<usize>() > MAX_PATTERNS_BYTES {
-            return wrong("files_out", "must have at most 16 KiB: use patterns such as *.png, or a whole directory");
-        }
-        self.files_out.iter().try_for_each(|pattern| check_path("files_out", pattern))
-    }
-
-    /// Checks whether the patterns in `files_out` can be read. [`validate`](Self::validate) leaves this out, because it
-    /// takes too long for the loop of a node.
-    ///
-    /// # Errors
-    /// A pattern is invalid.
-    pub fn validate_patterns(&self) -> Result<(), InvalidField> {
-        self.files_out.iter().try_for_each(|pattern| match globset::Glob::new(pattern) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(InvalidField::new("files_out", error.to_string())),
-        })
-    }
-
-    /// Checks everything that can be checked without knowing the cluster.
-    ///
-    /// # Errors
-    /// The first invalid field, with its allowed values.
-    pub fn validate(&self) -> Result<(), InvalidField> {
-        if !self.unknown.is_empty() {
-            // A newer node has checked this spec, by rules that this version does not know. This node only stores the
-            // job.
-            return Ok(());
-        }
-        if !self.steps.is_empty() {
-            return flow::validate(self);
-        }
-        let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
-        match self.driver {
-            Driver::Process => {
-                if self.command.first().is_none_or(String::is_empty) {
-                    return wrong("command", "must name a program, for instance [\"echo\", \"hi\"]");
-                }
-                if self.handler.is_some() || self.payload.is_some() {
-                    return wrong("handler", "is allowed only with \"driver\": \"handler\", and so is payload");
-                }
-            }
-            Driver::Container => {
-                let image = self.image.as_deref().unwrap_or_default();
-                if image.is_empty() || image.len() > 512 || !image.bytes().all(|byte| byte.is_ascii_graphic()) {
-                    return wrong("image", "must name the image to run, for instance \"debian:bookworm-slim\"");
-                }
-                if self.command.first().is_some_and(String::is_empty) {
-                    return wrong(
-                        "command",
-                        "must name a program of the image, or be absent to run the image's own command",
-                    );
-                }
-                if self.handler.is_some() || self.payload.is_some() {
-                    return wrong("handler", "is allowed only with \"driver\": \"handler\", and so is payload");
-                }
-                if self.umask.is_some() {
-                    return wrong(
-                        "umask",
-                        "is allowed only with \"driver\": \"process\", because Docker cannot set it",
-                    );
-                }
-            }
-            Driver::Handler => {
-                if self.handler.as_ref().is_none_or(String::is_empty) {
-                    return wrong("handler", "must name the function to run");
-                }
-                if !self.command.is_empty() {
-                    return wrong("command", "must be absent with \"driver\": \"handler\"");
-                }
-            }
-        }
-        if self.driver != Driver::Container && (self.image.is_some() || self.pull != Pull::default()) {
-            return wrong("image", "is allowed only with \"driver\": \"container\", and so is pull");
-        }
-        if self.command.iter().any(|argument| argument.contains('\0')) {
-            return wrong("command", "must not contain a NUL character");
-        }
-        for (name, value) in &self.env {
-            if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
-                return wrong("env", "must have names without '=' that are not empty, and no NUL character");
-            }
-        }
-        if self.cwd.as_ref().is_some_and(|cwd| !cwd.starts_with('/') || cwd.contains('\0')) {
-            return wrong("cwd", "must be an absolute path, because the job may run on any node");
-        }
-        if self.cwd_optional && (self.cwd.is_none() || self.driver != Driver::Process) {
-            return wrong("cwd_optional", "is allowed only with cwd and \"driver\": \"process\"");
-        }
-        if !self.submitter_env.is_empty() && self.driver != Driver::Process {
-            return wrong("submitter_env", "is allowed only with \"driver\": \"process\"");
-        }
-        if !self.submitter_env.keys().all(|name| SUBMITTER_VARIABLES.contains(&name.as_str())) {
-            return wrong("submitter_env", "must hold only PATH, VIRTUAL_ENV and CONDA_PREFIX; others go into env");
-        }
-        if self.submitter_env.values().any(|value| value.contains('\0')) {
-            return wrong("submitter_env", "must not contain a NUL character");
-        }
-        if let Some(Err(message)) = self.user.as_deref().map(check_user) {
-            return Err(InvalidField::new("user", message));
-        }
-        for name in &self.secrets {
-            check_secret_name(name).map_err(|message| InvalidField::new("secrets", message))?;
-            if self.env.contains_key(name) {
-                return wrong("secrets", "must not contain a name that env has, too");
-            }
-        }
-        if self.api == Some(Role::Admin) {
-            return wrong("api", "must be read or submit");
-        }
-        if self.driver == Driver::Handler && (self.api.is_some() || !self.secrets.is_empty()) {
-            return wrong("secrets", "must be absent with \"driver\": \"handler\", and so must api");
-        }
-        if self.umask.is_some() && self.umask_bits().is_none() {
-            return wrong("umask", "must be up to four octal digits, for instance 027");
-        }
-        if self.driver == Driver::Handler && (self.user.is_some() || self.umask.is_some() || !self.limits.is_empty()) {
-            return wrong(
-                "limits",
-                "must be absent with \"driver\": \"handler\", as user and umask: a handler runs inside its node",
-            );
-        }
-        if self.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME_BYTES) {
-            return wrong("name", "must have 1 to 256 bytes");
-        }
-        if self.key.as_ref().is_some_and(|key| key.is_empty() || key.len() > 256) {
-            return wrong("key", "must have 1 to 256 bytes");
-        }
-        if self.slots == 0 {
-            return wrong("slots", "must be 1 or more");
-        }
-        if self.retries > 1_000_000 {
-            return wrong("retries", "must be at most 1000000");
-        }
-        for (field, value) in [
-            ("timeout", self.timeout),
-            ("heartbeat_timeout", self.heartbeat_timeout),
-            ("queue_timeout", self.queue_timeout),
-            ("total_timeout", self.total_timeout),
-        ] {
-            if value.is_some_and(|timeout| timeout.is_zero()) {
-                return wrong(field, "must be longer than zero");
-            }
-        }
-        for (field, value) in [
-            ("timeout", self.timeout),
-            ("heartbeat_timeout", self.heartbeat_timeout),
-            ("queue_timeout", self.queue_timeout),
-            ("total_timeout", self.total_timeout),
-            ("lost_after", self.lost_after),
-            ("delay", self.delay),
-            ("ttl", self.ttl),
-            ("backoff.initial", Some(self.backoff.initial)),
-            ("backoff.max", Some(self.backoff.max)),
-        ] {
-            if value.is_some_and(|duration| duration > MAX_DURATION) {
-                return wrong(field, "must be at most 100 years");
-            }
-        }
-        if self.ttl.is_some_and(|ttl| ttl < MIN_RETENTION) {
-            return wrong("ttl", "must be at least 10m, because a delayed copy could otherwise start the job again");
-        }
-        if self.no_retry_on.iter().any(|code| !(0..=255).contains(code)) {
-            return wrong("no_retry_on", "must contain exit codes from 0 to 255");
-        }
-        if !(1.0..=1_000.0).contains(&self.backoff.factor) {
-            return wrong("backoff.factor", "must be from 1 to 1000");
-        }
-        if let Some(queue) = &self.queue {
-            queue.validate()?;
-        }
-        self.validate_resources()?;
-        self.validate_files()?;
-        if self.after.len() > MAX_DEPENDENCIES {
-            return Err(InvalidField::new("after", format!("must name at most {MAX_DEPENDENCIES} jobs")));
-        }
-        service::validate(&self.serve)?;
-        schedule::validate(self)?;
-        array::validate(self)
-    }
 }
 
 /// Checks the form of [`Spec::user`].
@@ -819,55 +501,6 @@ impl Spec {
 pub fn check_user(user: &str) -> Result<(), String> {
     let is_valid = !user.is_empty() && user.len() <= 256 && !user.contains(['\0', '\n']);
     is_valid.then_some(()).ok_or_else(|| "must be the name of a user, or UID or UID:GID as numbers".to_owned())
-}
-
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-impl Serialize for Stdin {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if !serializer.is_human_readable() {
-            return serializer.serialize_bytes(&self.0);
-        }
-        match std::str::from_utf8(&self.0) {
-            Ok(text) => serializer.serialize_str(text),
-            Err(_) => Base64Bytes { base64: data_encoding::BASE64.encode(&self.0) }.serialize(serializer),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Stdin {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if !deserializer.is_human_readable() {
-            return serde_bytes::ByteBuf::deserialize(deserializer).map(|bytes| Self(bytes.into_vec()));
-        }
-        match TextOrBytes::deserialize(deserializer)? {
-            TextOrBytes::Text(text) => Ok(Self(text.into_bytes())),
-            TextOrBytes::Bytes(Base64Bytes { base64 }) => data_encoding::BASE64
-                .decode(base64.as_bytes())
-                .map(Self)
-                .map_err(|error| de::Error::custom(format!("not base64: {error}"))),
-        }
-    }
-}
-
-/// Bytes in JSON: a text if they are UTF-8, else an object with their Base64 form.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(untagged, expecting = "text, or {\"base64\": \"…\"} for bytes")]
-pub enum TextOrBytes {
-    /// Bytes that are UTF-8.
-    Text(String),
-    /// Any bytes.
-    Bytes(Base64Bytes),
-}
-
-/// Bytes that are not UTF-8.
-#[derive(Debug, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Base64Bytes {
-    /// The bytes in Base64.
-    base64: String,
 }
 
 /// Stores a JSON value as text inside a MessagePack document, because MessagePack cannot tell all JSON values apart.
@@ -900,35 +533,6 @@ mod tests {
         Spec { command: vec!["echo".into(), "hi".into()], ..Spec::default() }
     }
 
-    #[track_caller]
-    fn refused_field(spec: &Spec) -> String {
-        spec.validate().unwrap_err().field
-    }
-
-    #[test]
-    fn invalid_spec_is_refused_by_field() {
-        assert_eq!(echo().validate(), Ok(()));
-        assert_eq!(refused_field(&Spec::default()), "command");
-        assert_eq!(refused_field(&Spec { slots: 0, ..echo() }), "slots");
-        assert_eq!(refused_field(&Spec { timeout: Some(Duration::ZERO), ..echo() }), "timeout");
-        assert_eq!(refused_field(&Spec { cwd: Some("here".into()), ..echo() }), "cwd");
-        assert_eq!(refused_field(&Spec { cwd_optional: true, ..echo() }), "cwd_optional");
-        let submitter_env = [("HOME".into(), "/root".into())].into();
-        assert_eq!(refused_field(&Spec { submitter_env, ..echo() }), "submitter_env");
-        assert_eq!(refused_field(&Spec { env: [("a=b".into(), String::new())].into(), ..echo() }), "env");
-        assert_eq!(refused_field(&Spec { driver: Driver::Handler, ..echo() }), "handler");
-        assert_eq!(refused_field(&Spec { driver: Driver::Container, ..echo() }), "image");
-        assert_eq!(refused_field(&Spec { image: Some("box:1".into()), ..echo() }), "image");
-        assert_eq!(refused_field(&Spec { pull: Pull::Never, ..echo() }), "image");
-        let boxed = Spec { driver: Driver::Container, image: Some("box:1".into()), ..echo() };
-        assert_eq!(boxed.validate(), Ok(()));
-        assert_eq!(Spec { command: Vec::new(), ..boxed.clone() }.validate(), Ok(()), "the image has a command");
-        assert_eq!(refused_field(&Spec { umask: Some("027".into()), ..boxed.clone() }), "umask");
-        assert_eq!(refused_field(&Spec { image: Some("a box".into()), ..boxed }), "image");
-        let backoff = Backoff { factor: f64::NAN, ..Backoff::default() };
-        assert_eq!(refused_field(&Spec { backoff, ..echo() }), "backoff.factor");
-    }
-
     #[test]
     fn spec_is_equal_after_json_and_messagepack() {
         let spec = Spec {
@@ -953,23 +557,5 @@ mod tests {
         assert_eq!(here.without_submitter_context(), echo());
         let strict = Spec { cwd: Some("/home/ana".into()), ..echo() };
         assert_eq!(strict.without_submitter_context(), strict, "a directory that the user named counts");
-    }
-
-    #[test]
-    fn job_gets_whole_gpus_or_a_part_of_one() {
-        for (millis, is_valid) in [(0, true), (500, true), (2_000, true), (1_500, false), (65_000, false)] {
-            assert_eq!(Spec { gpus: Gpus { millis }, ..echo() }.validate().is_ok(), is_valid, "{millis}");
-        }
-        assert_eq!(refused_field(&Spec { resources: [("License".into(), 1)].into(), ..echo() }), "resources");
-    }
-
-    #[test]
-    fn backoff_grows_to_its_maximum() {
-        let backoff = Backoff::default();
-        assert_eq!(backoff.wait_after(1), Duration::from_secs(1));
-        assert_eq!(backoff.wait_after(3), Duration::from_secs(4));
-        assert_eq!(backoff.wait_after(u32::MAX), backoff.max);
-        let none = Backoff { initial: Duration::ZERO, ..backoff };
-        assert_eq!([100, 101, 1_100].map(|failures| none.wait_after(failures).as_millis()), [0, 10, 10_000]);
     }
 }

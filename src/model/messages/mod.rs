@@ -1,4 +1,5 @@
 //! Defines the messages between nodes, and the requests of clients.
 
+pub(super) mod limits;
 pub mod request;
 pub mod wire;

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::{
-    MAX_EVENTS, MAX_LIST_RECORDS, MAX_NODES, MAX_SUBMIT_JOBS, TYPICAL_RECORD_BYTES, at_most, read_untrusted,
-};
+use super::limits::{MAX_EVENTS, MAX_LIST_RECORDS, MAX_NODES, MAX_SUBMIT_JOBS, TYPICAL_RECORD_BYTES};
 use crate::model::array::TaskOf;
 use crate::model::blob::Blob;
+use crate::model::encoding::{at_most, read_untrusted};
 use crate::model::export::records::ExportedJob;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::{Job, JobState, Submission, Version};
@@ -22,8 +21,6 @@ use crate::model::queue::QueueStatus;
 use crate::model::schedule::ScheduleAction;
 use crate::model::spec::{InvalidField, Spec};
 use crate::model::time::Timestamp;
-
-pub use crate::model::deprecated::request::*;
 
 /// A job that a client submits, before it has an id.
 #[derive(Debug, Clone, PartialEq)]
@@ -740,6 +737,24 @@ impl From<InvalidField> for RequestError {
         Self { code: ErrorCode::Invalid, message: format!("{field}: {message}"), hint: None, field: Some(field) }
     }
 }
+
+// The names of version 0.1.0.
+#[deprecated(since = "0.2.0", note = "use `ErrorCode`")]
+pub type Code = ErrorCode;
+#[deprecated(since = "0.2.0", note = "use `ListCursor`")]
+pub type Cursor = ListCursor;
+#[deprecated(since = "0.2.0", note = "use `NodeImpact`")]
+pub type Dependents = NodeImpact;
+#[deprecated(since = "0.2.0", note = "use `JobDraft`")]
+pub type Draft = JobDraft;
+#[deprecated(since = "0.2.0", note = "use `JobFilter`")]
+pub type Filter = JobFilter;
+#[deprecated(since = "0.2.0", note = "use `JobSnapshot`")]
+pub type JobAnswer = JobSnapshot;
+#[deprecated(since = "0.2.0", note = "use `JobToCreate`")]
+pub type NewJob = JobToCreate;
+#[deprecated(since = "0.2.0", note = "use `RequestError`")]
+pub type Refusal = RequestError;
 
 #[cfg(test)]
 mod tests {

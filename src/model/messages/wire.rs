@@ -6,14 +6,11 @@
 //! - Every list has a maximum length. The sender keeps to it, and the receiver enforces it while it reads, because a
 //!   list can take a hundred times more memory than bytes on the wire. See also [`memory_for`].
 
-use std::fmt;
-use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::de::{self, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::request::{Request, Response};
 use crate::model::blob::{Blob, BlobId};
@@ -24,137 +21,10 @@ use crate::model::resources::Resources;
 use crate::model::roster::Statement;
 use crate::model::time::Timestamp;
 
-/// Records in one [`Message::Push`]. Also the maximum length of its other lists, and of the answer.
-pub const MAX_PUSH_RECORDS: usize = 256;
-/// Partitions in one [`Message::Compare`] and its answer.
-pub const MAX_COMPARE_PARTITIONS: usize = 256;
-/// Jobs in one [`Message::Fetch`].
-pub const MAX_FETCH_JOBS: usize = 4_096;
-/// Records in one [`Message::Fetched`]. An answer may consist of several such messages.
-pub const MAX_FETCHED_RECORDS: usize = 256;
-/// Records in one [`Message::Check`] and its answer.
-pub const MAX_CHECK_RECORDS: usize = 2_048;
-/// Files in one [`Message::KeepFiles`], and jobs in one [`Message::KeepJobs`].
-pub const MAX_KEPT_FILES: usize = 4_096;
-/// Jobs in one [`Request::Submit`] and its answer.
-pub const MAX_SUBMIT_JOBS: usize = 2_000;
-/// Records in one [`Response::Jobs`].
-pub const MAX_LIST_RECORDS: usize = 1_000;
-/// Events in one [`Response::Events`].
-pub const MAX_EVENTS: usize = 1_000;
-/// Nodes in any list of nodes. Gossip supports fewer.
-pub const MAX_NODES: usize = 4_096;
-/// Down members in one [`Message::AbsentMembers`].
-pub const MAX_DOWN_MEMBERS: usize = 32;
-/// Forgotten members in one [`Message::AbsentMembers`].
-pub const MAX_FORGOTTEN_MEMBERS: usize = 256;
-/// Statements in one [`Credential`]. A proof needs two statements for each node in the chain of invites from the
-/// founder to the sender.
-pub const MAX_PROOF_STATEMENTS: usize = 128;
-/// Statements in one [`Frame::Roster`]. They take about 15 MiB.
-pub const MAX_ROSTER_STATEMENTS: usize = 50_000;
-
-/// The typical length of an encoded record, in bytes.
-pub const TYPICAL_RECORD_BYTES: usize = 512;
-
-/// Reads a list, and refuses it if it has more than `MAX` elements.
-pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
-    deserializer: D,
-) -> Result<Vec<T>, D::Error> {
-    struct ListVisitor<T, const MAX: usize>(PhantomData<T>);
-
-    impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for ListVisitor<T, MAX> {
-        type Value = Vec<T>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "a list of at most {MAX} elements")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
-            let announced = elements.size_hint().unwrap_or(0);
-            let mut list = Vec::with_capacity(announced.min(MAX));
-            while let Some(element) = elements.next_element()? {
-                if list.len() == MAX {
-                    return Err(de::Error::invalid_length(announced.max(MAX + 1), &self));
-                }
-                list.push(element);
-            }
-            Ok(list)
-        }
-    }
-
-    deserializer.deserialize_seq(ListVisitor::<T, MAX>(PhantomData))
-}
-
-/// Reads a value into shared memory. Serde's own code for `Arc` reads the value into a `Box` first, and copies it.
-///
-/// # Errors
-/// The value cannot be read.
-pub fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
-    T::deserialize(deserializer).map(Arc::new)
-}
-
-/// [`at_most`] for a list of shared values.
-///
-/// # Errors
-/// The list has more than `MAX` elements, or one of them cannot be read.
-pub fn at_most_shared<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
-    deserializer: D,
-) -> Result<Vec<Arc<T>>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(transparent, bound = "T: Deserialize<'de>")]
-    struct Shared<T>(#[serde(deserialize_with = "shared")] Arc<T>);
-
-    let list = at_most::<D, Shared<T>, MAX>(deserializer)?;
-    Ok(list.into_iter().map(|element| element.0).collect())
-}
-
-/// Estimates the maximum memory that a frame takes after it is read, in bytes. The estimate scans the MessagePack bytes
-/// without decoding them.
-///
-/// It counts the values, because an empty text takes one byte on the wire and 24 bytes in memory.
-pub fn memory_for(frame: &[u8]) -> usize {
-    let mut rest = frame;
-    let mut memory = frame.len();
-    while let [marker, after @ ..] = rest {
-        let length = |bytes: usize| {
-            let number = after.iter().take(bytes).fold(0, |number, byte| number << 8 | usize::from(*byte));
-            number.saturating_add(bytes)
-        };
-        // The memory of the value besides its bytes, and the number of bytes after its marker. Elements follow their
-        // list.
-        let (cost, skipped, is_text) = match marker {
-            0xa0..=0xbf => (48, usize::from(marker & 0x1f), true),
-            0xd9 => (48, length(1), true),
-            0xda => (48, length(2), true),
-            0xdb => (48, length(4), true),
-            0xc4 => (0, length(1), false),
-            0xc5 => (0, length(2), false),
-            0xc6 => (0, length(4), false),
-            0xc7 => (0, length(1) + 1, false),
-            0xc8 => (0, length(2) + 1, false),
-            0xc9 => (0, length(4).saturating_add(1), false),
-            0x80..=0x9f => (16, 0, false),
-            0xcc | 0xd0 => (16, 1, false),
-            0xcd | 0xd1 | 0xdc | 0xde => (16, 2, false),
-            0xca | 0xce | 0xd2 | 0xdd | 0xdf => (16, 4, false),
-            0xcb | 0xcf | 0xd3 => (16, 8, false),
-            0xd4..=0xd8 => (0, 1 + (1 << (marker - 0xd4)), false),
-            _ => (32, 0, false),
-        };
-        let (value, next) = after.split_at(skipped.min(after.len()));
-        memory += cost;
-        if is_text && value.len() > LONG_TEXT_BYTES {
-            // The text may be JSON, of which each value takes 32 bytes.
-            memory += 32 * value.iter().filter(|byte| b",[{".contains(byte)).count();
-        }
-        rest = next;
-    }
-    memory
-}
-
-/// Shorter texts are not searched for JSON values.
-const LONG_TEXT_BYTES: usize = 1 << 10;
+pub use super::limits::*;
+pub(crate) use crate::model::encoding::read_untrusted;
+pub use crate::model::encoding::{at_most, at_most_shared, memory_for, shared};
+pub use crate::model::stream::Stream;
 
 /// The first message of both ends of a peer connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -271,16 +141,6 @@ impl Frame {
         read_untrusted(bytes)
             .map_err(|error| UnreadableFrame { reason: error.to_string(), kind: UnknownFrame::read(bytes) })
     }
-}
-
-/// The maximum depth of nested values. Valid frames need about 20 levels. Each level takes stack memory during reading.
-const MAX_DEPTH: usize = 64;
-
-/// Decodes MessagePack that another node has sent.
-pub(crate) fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, rmp_serde::decode::Error> {
-    let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
-    reader.set_max_depth(MAX_DEPTH);
-    T::deserialize(&mut reader)
 }
 
 impl UnknownFrame {
@@ -590,21 +450,6 @@ pub enum ProbeBody {
         /// The number of the request.
         seq: u64,
     },
-}
-
-/// An output of a job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Stream {
-    /// Standard output.
-    Stdout,
-    /// Standard error.
-    Stderr,
-}
-
-impl Stream {
-    /// Both outputs, in the order of their numbers (`stream as usize`).
-    pub const BOTH: [Self; 2] = [Self::Stdout, Self::Stderr];
 }
 
 /// A request for a part of one output of an attempt.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use crate::model::attempt::{Attempt, LostMark, Phase};
 use crate::model::id::{Actor, Dot, KeyId, NodeId};
 use crate::model::job::{Job, JobState};
+use crate::model::kind::Kind;
 use crate::model::member::{ClusterView, MemberState, majority_in_reach};
 use crate::model::spec::{MAX_DURATION, OnPartition};
 use crate::model::time::Moment;
@@ -28,6 +29,9 @@ use crate::protocol::old_copies::HoldBack;
 
 /// The reason for which an executor ends an exclusive job on the small side of a network partition.
 pub(crate) const NO_MAJORITY: &str = "a majority of the members was out of reach";
+
+/// The reason of a job that is cancelled with its token.
+pub(crate) const TOKEN_REVOKED: &str = "its token was revoked";
 
 /// The input of the owner besides the record.
 #[derive(Debug, Clone, Copy)]
@@ -132,7 +136,7 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
         return OwnerAction::TimeOut(format!("its first attempt did not start within its queue_timeout of {limit}"));
     }
     if spec.queue.as_ref().is_some_and(|queue| queue.for_all) {
-        // The job only sets the limit of its queue.
+        // The job only sets the limit of its queue, even if it has dependencies or an array.
         return OwnerAction::Wait(limits.total);
     }
     if record.awaits_imported_tasks() {
@@ -141,17 +145,30 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
     if state == JobState::Pending && waits_for_jobs(record) {
         return OwnerAction::AwaitJobs(limits.earliest_with(None));
     }
-    if record.is_flow() {
-        return OwnerAction::RunTasks(None);
+    match record.kind() {
+        Kind::Job => decide_by_attempts(now, record, state, context, &limits),
+        Kind::Array | Kind::Schedule => {
+            let due = due_at(record, context);
+            if due > now && record.stop.is_none() {
+                OwnerAction::Wait(limits.earliest_with(Some(due)))
+            } else {
+                OwnerAction::RunTasks(limits.total)
+            }
+        }
+        Kind::Flow => OwnerAction::RunTasks(None),
+        Kind::QueueSetting => OwnerAction::Wait(limits.total),
+        Kind::File => OwnerAction::Nothing,
     }
-    if record.has_tasks() {
-        let due = due_at(record, context);
-        return if due > now && record.stop.is_none() {
-            OwnerAction::Wait(limits.earliest_with(Some(due)))
-        } else {
-            OwnerAction::RunTasks(limits.total)
-        };
-    }
+}
+
+/// Returns what the owner does next for a job that runs as attempts.
+fn decide_by_attempts(
+    now: Moment,
+    record: &Job,
+    state: JobState,
+    context: &OwnerContext<'_>,
+    limits: &TimeLimits,
+) -> OwnerAction {
     match (state, record.current_attempt()) {
         (JobState::Running, Some((claim, attempt))) if attempt.outcome.phase == Phase::Claimed => {
             OwnerAction::Confirm(claim)

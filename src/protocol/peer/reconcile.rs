@@ -20,7 +20,7 @@ use crate::model::wire::Message;
 
 use super::super::blobs::Blobs;
 use super::super::effect::Effect;
-use super::super::lifecycle::{OwnerAction, OwnerContext, due_at, owner_decides};
+use super::super::lifecycle::{OwnerAction, OwnerContext, TOKEN_REVOKED, due_at, owner_decides};
 use super::super::long_polls::Topic;
 use super::super::records::Held;
 use super::super::reported_outcomes::JobOutcomes;
@@ -33,9 +33,6 @@ const POD_STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long a commit waits if no other node has the change, or if a pod waits for it.
 const SHORT_COMMIT_DELAY: Duration = Duration::from_millis(20);
-
-/// The reason of a job that is cancelled with its token.
-pub(super) const TOKEN_REVOKED: &str = "its token was revoked";
 
 impl Peer {
     /// Handles the present set of revoked tokens whose jobs are cancelled.

@@ -27,7 +27,7 @@ use crate::model::wire::{MAX_LIST_RECORDS, Message};
 
 use super::super::effect::Effect;
 use super::super::heavy_requests::MAX_WEIGHT_PER_STEP;
-use super::super::lifecycle::{OwnerAction, due_at, owner_decides};
+use super::super::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
 use super::super::long_polls::Topic;
 use super::super::membership::Protocol;
 use super::super::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
@@ -36,7 +36,6 @@ use super::super::records::{Held, Records};
 use super::super::ring::majority;
 use super::super::sabotage::Bug;
 use super::super::storage_queue::Outgoing;
-use super::reconcile::TOKEN_REVOKED;
 use super::{CopyWaiter, Peer};
 
 /// Maximum number of job IDs that an error names if an ID prefix matches several jobs.

@@ -1,0 +1,30 @@
+//! Tests a dependency against the record of the awaited job, and releases the job that waited.
+
+use crdts::CmRDT;
+
+use super::{Job, JobState};
+use crate::model::dependency::{Condition, Dependency};
+use crate::model::id::Dot;
+use crate::model::time::Timestamp;
+
+impl Dependency {
+    /// Returns whether the dependency holds, or `None` if its job has not ended.
+    pub fn holds(&self, job: &Job) -> Option<bool> {
+        let state = job.state();
+        state.is_terminal().then(|| match self.condition {
+            Condition::Succeeded => state == JobState::Succeeded,
+            Condition::Failed => state == JobState::Failed,
+            Condition::Ended => true,
+        })
+    }
+}
+
+impl Job {
+    /// Records that all dependencies of the job hold, so that it may start.
+    pub fn release(&mut self, dot: Dot, at: Timestamp) {
+        if !self.is_final() && Some(at) > self.released_at {
+            self.released_at = Some(at);
+            self.clock.apply(dot.into());
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Checks a record that another node or the disk supplied.
+
+use super::{Job, MAX_ATTEMPT_NUMBER, MAX_REASON_BYTES};
+use crate::model::array::MAX_TASKS;
+use crate::model::blob::{MAX_RESULT_BYTES, MAX_TAIL_BYTES};
+use crate::model::file::FileContent;
+use crate::model::id::Dot;
+use crate::model::invalid_field::InvalidField;
+use crate::model::jobs::rivals::MAX_ATTEMPTS;
+use crate::model::kind::Kind;
+use crate::model::report::LogTail;
+
+impl Job {
+    /// Checks a record that another node or the disk supplied. Callers do this before they merge the record.
+    ///
+    /// # Errors
+    /// The first invalid field. The record must then not be used.
+    pub fn validate(&self) -> Result<(), InvalidField> {
+        match self.kind() {
+            Kind::Job | Kind::QueueSetting => self.validate_job(None),
+            Kind::Array => self.validate_job(Some(MAX_TASKS)),
+            Kind::Flow | Kind::Schedule => self.validate_job(Some(usize::MAX)),
+            Kind::File => self.validate_file(),
+        }
+    }
+
+    fn validate_file(&self) -> Result<(), InvalidField> {
+        if !self.attempts.is_empty() || self.stop.is_some() || self.seal.is_some() {
+            return Err(InvalidField::new("file", "must not be a job"));
+        }
+        self.submission.file.as_deref().map_or(Ok(()), FileContent::validate)
+    }
+
+    /// `max_tasks` is the highest count in the field `tasks`, or `None` if the field must be absent.
+    fn validate_job(&self, max_tasks: Option<usize>) -> Result<(), InvalidField> {
+        self.spec().validate()?;
+        if self.attempts.len() > MAX_ATTEMPTS {
+            return Err(InvalidField::new("attempts", format!("must be at most {MAX_ATTEMPTS}")));
+        }
+        if self.is_final() && (!self.state().is_terminal() || !self.clock.is_empty()) {
+            return Err(InvalidField::new("seal", "must be absent unless the job has ended and the clock is empty"));
+        }
+        if let Some(progress) = &self.tasks
+            && max_tasks.is_none_or(|max| progress.tasks.total() as usize > max)
+        {
+            return Err(InvalidField::new(
+                "tasks",
+                format!("must be absent, or count at most {MAX_TASKS} tasks of an array"),
+            ));
+        }
+        let known = |dot: &Dot| dot.counter > 0 && (self.is_final() || self.clock.get(&dot.actor) >= dot.counter);
+        for (dot, attempt) in &self.attempts {
+            if !known(dot) || !known(&attempt.outcome.dot) {
+                return Err(InvalidField::new("attempts", format!("attempt {dot} has a write that the clock lacks")));
+            }
+            if !(1..=MAX_ATTEMPT_NUMBER).contains(&attempt.claim.number) {
+                let number = attempt.claim.number;
+                let message = format!("attempt {dot} has number {number}, must be from 1 to {MAX_ATTEMPT_NUMBER}");
+                return Err(InvalidField::new("attempts", message));
+            }
+            if attempt.outcome.reason.len() > MAX_REASON_BYTES {
+                return Err(InvalidField::new("attempts", format!("the reason of attempt {dot} is too long")));
+            }
+            if let Some(progress) = &attempt.progress {
+                progress.validate()?;
+            }
+            let has_impossible_end = |tail: LogTail| tail.offset.checked_add(tail.blob.size).is_none();
+            let too_large = attempt.result.is_some_and(|result| result.size > MAX_RESULT_BYTES)
+                || attempt.tails.blobs().any(|blob| blob.size > MAX_TAIL_BYTES)
+                || [attempt.tails.stdout, attempt.tails.stderr].into_iter().flatten().any(has_impossible_end);
+            if too_large {
+                return Err(InvalidField::new(
+                    "attempts",
+                    format!("the result or a log tail of attempt {dot} is too large"),
+                ));
+            }
+        }
+        if let Some(checkpoint) = &self.checkpoint {
+            checkpoint.validate()?;
+            if !self.attempts.contains_key(&checkpoint.claim) {
+                return Err(InvalidField::new("checkpoint", "must belong to an attempt of the job"));
+            }
+        }
+        if self.stop.as_ref().is_some_and(|stop| !known(&stop.dot) || stop.reason.len() > MAX_REASON_BYTES) {
+            return Err(InvalidField::new("stop", "the clock lacks its write, or its reason is too long"));
+        }
+        Ok(())
+    }
+}

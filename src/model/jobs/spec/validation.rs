@@ -1,0 +1,280 @@
+//! Checks the fields of a spec, and the rules between them.
+
+use super::{Driver, InvalidField, MAX_DURATION, MAX_NAME_BYTES, Pull, SUBMITTER_VARIABLES, Spec, check_user};
+use crate::model::config::MIN_RETENTION;
+use crate::model::dependency::MAX_DEPENDENCIES;
+use crate::model::file::{TOP, check_path};
+use crate::model::gpu::MAX_GPUS;
+use crate::model::resources::invalid_named_resources;
+use crate::model::roster::{Role, check_secret_name};
+use crate::model::{array, flow, schedule, service};
+
+/// The maximum length of all patterns in `files_out`. Comparing files with long patterns needs much memory.
+const MAX_PATTERNS_BYTES: usize = 16 << 10;
+
+/// The maximum number of entries in `files_in` and in `files_out`.
+const MAX_FILES: usize = 1_000;
+
+impl Spec {
+    /// Checks everything that can be checked without knowing the cluster.
+    ///
+    /// # Errors
+    /// The first invalid field, with its allowed values.
+    pub fn validate(&self) -> Result<(), InvalidField> {
+        if !self.unknown.is_empty() {
+            // A newer node has checked this spec, by rules that this version does not know. This node only stores the
+            // job.
+            return Ok(());
+        }
+        if !self.steps.is_empty() {
+            return flow::validate(self);
+        }
+        let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
+        match self.driver {
+            Driver::Process => {
+                if self.command.first().is_none_or(String::is_empty) {
+                    return wrong("command", "must name a program, for instance [\"echo\", \"hi\"]");
+                }
+                if self.handler.is_some() || self.payload.is_some() {
+                    return wrong("handler", "is allowed only with \"driver\": \"handler\", and so is payload");
+                }
+            }
+            Driver::Container => {
+                let image = self.image.as_deref().unwrap_or_default();
+                if image.is_empty() || image.len() > 512 || !image.bytes().all(|byte| byte.is_ascii_graphic()) {
+                    return wrong("image", "must name the image to run, for instance \"debian:bookworm-slim\"");
+                }
+                if self.command.first().is_some_and(String::is_empty) {
+                    return wrong(
+                        "command",
+                        "must name a program of the image, or be absent to run the image's own command",
+                    );
+                }
+                if self.handler.is_some() || self.payload.is_some() {
+                    return wrong("handler", "is allowed only with \"driver\": \"handler\", and so is payload");
+                }
+                if self.umask.is_some() {
+                    return wrong(
+                        "umask",
+                        "is allowed only with \"driver\": \"process\", because Docker cannot set it",
+                    );
+                }
+            }
+            Driver::Handler => {
+                if self.handler.as_ref().is_none_or(String::is_empty) {
+                    return wrong("handler", "must name the function to run");
+                }
+                if !self.command.is_empty() {
+                    return wrong("command", "must be absent with \"driver\": \"handler\"");
+                }
+            }
+        }
+        if self.driver != Driver::Container && (self.image.is_some() || self.pull != Pull::default()) {
+            return wrong("image", "is allowed only with \"driver\": \"container\", and so is pull");
+        }
+        if self.command.iter().any(|argument| argument.contains('\0')) {
+            return wrong("command", "must not contain a NUL character");
+        }
+        for (name, value) in &self.env {
+            if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
+                return wrong("env", "must have names without '=' that are not empty, and no NUL character");
+            }
+        }
+        if self.cwd.as_ref().is_some_and(|cwd| !cwd.starts_with('/') || cwd.contains('\0')) {
+            return wrong("cwd", "must be an absolute path, because the job may run on any node");
+        }
+        if self.cwd_optional && (self.cwd.is_none() || self.driver != Driver::Process) {
+            return wrong("cwd_optional", "is allowed only with cwd and \"driver\": \"process\"");
+        }
+        if !self.submitter_env.is_empty() && self.driver != Driver::Process {
+            return wrong("submitter_env", "is allowed only with \"driver\": \"process\"");
+        }
+        if !self.submitter_env.keys().all(|name| SUBMITTER_VARIABLES.contains(&name.as_str())) {
+            return wrong("submitter_env", "must hold only PATH, VIRTUAL_ENV and CONDA_PREFIX; others go into env");
+        }
+        if self.submitter_env.values().any(|value| value.contains('\0')) {
+            return wrong("submitter_env", "must not contain a NUL character");
+        }
+        if let Some(Err(message)) = self.user.as_deref().map(check_user) {
+            return Err(InvalidField::new("user", message));
+        }
+        for name in &self.secrets {
+            check_secret_name(name).map_err(|message| InvalidField::new("secrets", message))?;
+            if self.env.contains_key(name) {
+                return wrong("secrets", "must not contain a name that env has, too");
+            }
+        }
+        if self.api == Some(Role::Admin) {
+            return wrong("api", "must be read or submit");
+        }
+        if self.driver == Driver::Handler && (self.api.is_some() || !self.secrets.is_empty()) {
+            return wrong("secrets", "must be absent with \"driver\": \"handler\", and so must api");
+        }
+        if self.umask.is_some() && self.umask_bits().is_none() {
+            return wrong("umask", "must be up to four octal digits, for instance 027");
+        }
+        if self.driver == Driver::Handler && (self.user.is_some() || self.umask.is_some() || !self.limits.is_empty()) {
+            return wrong(
+                "limits",
+                "must be absent with \"driver\": \"handler\", as user and umask: a handler runs inside its node",
+            );
+        }
+        if self.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME_BYTES) {
+            return wrong("name", "must have 1 to 256 bytes");
+        }
+        if self.key.as_ref().is_some_and(|key| key.is_empty() || key.len() > 256) {
+            return wrong("key", "must have 1 to 256 bytes");
+        }
+        if self.slots == 0 {
+            return wrong("slots", "must be 1 or more");
+        }
+        if self.retries > 1_000_000 {
+            return wrong("retries", "must be at most 1000000");
+        }
+        for (field, value) in [
+            ("timeout", self.timeout),
+            ("heartbeat_timeout", self.heartbeat_timeout),
+            ("queue_timeout", self.queue_timeout),
+            ("total_timeout", self.total_timeout),
+        ] {
+            if value.is_some_and(|timeout| timeout.is_zero()) {
+                return wrong(field, "must be longer than zero");
+            }
+        }
+        for (field, value) in [
+            ("timeout", self.timeout),
+            ("heartbeat_timeout", self.heartbeat_timeout),
+            ("queue_timeout", self.queue_timeout),
+            ("total_timeout", self.total_timeout),
+            ("lost_after", self.lost_after),
+            ("delay", self.delay),
+            ("ttl", self.ttl),
+            ("backoff.initial", Some(self.backoff.initial)),
+            ("backoff.max", Some(self.backoff.max)),
+        ] {
+            if value.is_some_and(|duration| duration > MAX_DURATION) {
+                return wrong(field, "must be at most 100 years");
+            }
+        }
+        if self.ttl.is_some_and(|ttl| ttl < MIN_RETENTION) {
+            return wrong("ttl", "must be at least 10m, because a delayed copy could otherwise start the job again");
+        }
+        if self.no_retry_on.iter().any(|code| !(0..=255).contains(code)) {
+            return wrong("no_retry_on", "must contain exit codes from 0 to 255");
+        }
+        if !(1.0..=1_000.0).contains(&self.backoff.factor) {
+            return wrong("backoff.factor", "must be from 1 to 1000");
+        }
+        if let Some(queue) = &self.queue {
+            queue.validate()?;
+        }
+        self.validate_resources()?;
+        self.validate_files()?;
+        if self.after.len() > MAX_DEPENDENCIES {
+            return Err(InvalidField::new("after", format!("must name at most {MAX_DEPENDENCIES} jobs")));
+        }
+        service::validate(&self.serve)?;
+        schedule::validate(self)?;
+        array::validate(self)
+    }
+
+    /// Checks whether the patterns in `files_out` can be read. [`validate`](Self::validate) leaves this out, because it
+    /// takes too long for the loop of a node.
+    ///
+    /// # Errors
+    /// A pattern is invalid.
+    pub fn validate_patterns(&self) -> Result<(), InvalidField> {
+        self.files_out.iter().try_for_each(|pattern| match globset::Glob::new(pattern) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(InvalidField::new("files_out", error.to_string())),
+        })
+    }
+
+    fn validate_resources(&self) -> Result<(), InvalidField> {
+        if self.gpus.millis > 1_000 && !self.gpus.millis.is_multiple_of(1_000) {
+            let message = "must be a whole number if it is above 1: a job gets whole GPUs, or a part of one";
+            return Err(InvalidField::new("gpus", message));
+        }
+        if self.gpus.millis as usize > MAX_GPUS * 1_000 {
+            return Err(InvalidField::new("gpus", format!("must be at most {MAX_GPUS}, the maximum of a node")));
+        }
+        invalid_named_resources(&self.resources).map_or(Ok(()), |wrong| Err(InvalidField::new("resources", wrong)))
+    }
+
+    fn validate_files(&self) -> Result<(), InvalidField> {
+        let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
+        if self.kept_output_bytes().is_none() {
+            return wrong("keep_output", "must be a size such as 10MiB, or all");
+        }
+        if self.driver == Driver::Handler && (self.has_input_files() || !self.files_out.is_empty()) {
+            return wrong("files_in", "must be absent with \"driver\": \"handler\", and so must files_out");
+        }
+        if self.has_input_files() && self.cwd.is_some() {
+            return wrong("files_in", "must be absent with cwd: the job finds its files in a directory of its own");
+        }
+        if self.files_in.len() > MAX_FILES || self.files_out.len() > MAX_FILES {
+            let message = format!("must have at most {MAX_FILES} entries; a stored directory counts as one");
+            return Err(InvalidField::new("files_in", message));
+        }
+        let mut paths = self.files_in.keys().map(|path| path.strip_suffix('/').unwrap_or(path));
+        paths.try_for_each(|path| if path == TOP { Ok(()) } else { check_path("files_in", path) })?;
+        self.files_from.keys().try_for_each(|path| check_path("files_from", path))?;
+        if !self.files_from.values().all(|job| self.after.iter().any(|after| after.job == *job)) {
+            return wrong("files_from", "must name only jobs that are in `after`, because their files must exist");
+        }
+        if self.files_out.iter().map(String::len).sum::<usize>() > MAX_PATTERNS_BYTES {
+            return wrong("files_out", "must have at most 16 KiB: use patterns such as *.png, or a whole directory");
+        }
+        self.files_out.iter().try_for_each(|pattern| check_path("files_out", pattern))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::model::resources::Gpus;
+    use crate::model::spec::Backoff;
+
+    fn echo() -> Spec {
+        Spec { command: vec!["echo".into(), "hi".into()], ..Spec::default() }
+    }
+
+    #[track_caller]
+    fn refused_field(spec: &Spec) -> String {
+        spec.validate().unwrap_err().field
+    }
+
+    #[test]
+    fn invalid_spec_is_refused_by_field() {
+        assert_eq!(echo().validate(), Ok(()));
+        assert_eq!(refused_field(&Spec::default()), "command");
+        assert_eq!(refused_field(&Spec { slots: 0, ..echo() }), "slots");
+        assert_eq!(refused_field(&Spec { timeout: Some(Duration::ZERO), ..echo() }), "timeout");
+        assert_eq!(refused_field(&Spec { cwd: Some("here".into()), ..echo() }), "cwd");
+        assert_eq!(refused_field(&Spec { cwd_optional: true, ..echo() }), "cwd_optional");
+        let submitter_env = [("HOME".into(), "/root".into())].into();
+        assert_eq!(refused_field(&Spec { submitter_env, ..echo() }), "submitter_env");
+        assert_eq!(refused_field(&Spec { env: [("a=b".into(), String::new())].into(), ..echo() }), "env");
+        assert_eq!(refused_field(&Spec { driver: Driver::Handler, ..echo() }), "handler");
+        assert_eq!(refused_field(&Spec { driver: Driver::Container, ..echo() }), "image");
+        assert_eq!(refused_field(&Spec { image: Some("box:1".into()), ..echo() }), "image");
+        assert_eq!(refused_field(&Spec { pull: Pull::Never, ..echo() }), "image");
+        let boxed = Spec { driver: Driver::Container, image: Some("box:1".into()), ..echo() };
+        assert_eq!(boxed.validate(), Ok(()));
+        assert_eq!(Spec { command: Vec::new(), ..boxed.clone() }.validate(), Ok(()), "the image has a command");
+        assert_eq!(refused_field(&Spec { umask: Some("027".into()), ..boxed.clone() }), "umask");
+        assert_eq!(refused_field(&Spec { image: Some("a box".into()), ..boxed }), "image");
+        let backoff = Backoff { factor: f64::NAN, ..Backoff::default() };
+        assert_eq!(refused_field(&Spec { backoff, ..echo() }), "backoff.factor");
+    }
+
+    #[test]
+    fn job_gets_whole_gpus_or_a_part_of_one() {
+        for (millis, is_valid) in [(0, true), (500, true), (2_000, true), (1_500, false), (65_000, false)] {
+            assert_eq!(Spec { gpus: Gpus { millis }, ..echo() }.validate().is_ok(), is_valid, "{millis}");
+        }
+        assert_eq!(refused_field(&Spec { resources: [("License".into(), 1)].into(), ..echo() }), "resources");
+    }
+}
