@@ -6,14 +6,12 @@
 //! - By the OS user who runs it. Every user of a machine can reach its loopback addresses, so the node asks the kernel
 //!   once for each connection who has opened it (`io::socket_user`). The node's own user and root may do everything.
 //!
-//! [`web_pages`] has the further checks for requests of browsers.
+//! [`browser_checks`] has the further checks for requests of browsers.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{MatchedPath, Request, State};
+use axum::body::{Body, HttpBody};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -23,14 +21,13 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::browser_checks;
+use super::operations::needed_role;
 use super::requester::Requester;
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::cluster::tokens::time_of_cluster;
-use crate::api::console;
 use crate::api::http::errors::ApiError;
-use crate::api::http::input;
 use crate::api::limits::processor_turns::ProcessorTurns;
-use crate::api::limits::turns::Turn;
+use crate::api::limits::request_slots::count_until_sent;
 use crate::io::clock;
 use crate::io::socket_user::user_of_peer;
 use crate::model::invite::Token;
@@ -41,9 +38,6 @@ const LOCAL_ROUTES: [&str; 2] = ["/metrics", "/debug/convergence"];
 
 /// How often the token of a request is checked again while the request is open.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Smaller answers fit into the buffer of a socket.
-const LARGE_ANSWER_BYTES: u64 = 64 << 10;
 
 /// A connection of a client.
 #[derive(Debug, Clone, Copy)]
@@ -124,35 +118,6 @@ pub(crate) async fn admit(State(app): State<App>, request: Request, next: Next) 
     response
 }
 
-/// The bytes of an answer that count towards the limit of a token.
-struct CountedAnswer {
-    bytes: Bytes,
-    _counted: Turn,
-}
-
-impl AsRef<[u8]> for CountedAnswer {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-/// Counts a large answer like a request body of its token. A client could otherwise fill the memory with unread answers.
-async fn count_until_sent(app: &App, response: Response) -> Response {
-    let size = response.body().size_hint().exact().filter(|size| *size >= LARGE_ANSWER_BYTES);
-    let Some((size, share)) = size.and_then(|size| Some((size, app.token_share()?))) else { return response };
-    let Some(counted) = Turn::try_take(share, |share| &share.body_bytes, u32::try_from(size).unwrap_or(u32::MAX))
-    else {
-        return ApiError::unavailable("this token has too many large answers that were not read yet")
-            .with_hint("the request was carried out, but its answer was dropped")
-            .into_response();
-    };
-    let (parts, body) = response.into_parts();
-    match axum::body::to_bytes(body, usize::MAX).await {
-        Ok(bytes) => Response::from_parts(parts, Bytes::from_owner(CountedAnswer { bytes, _counted: counted }).into()),
-        Err(error) => ApiError::internal(error.to_string()).into_response(),
-    }
-}
-
 /// Returns when a token is not valid any more, with the reason. So uploads, waits and streams also end then.
 async fn end_of_token(app: App, connection: Connection, token: String) -> ApiError {
     loop {
@@ -161,93 +126,6 @@ async fn end_of_token(app: App, connection: Connection, token: String) -> ApiErr
             return error;
         }
     }
-}
-
-/// Returns the role that a request needs. `None` if everyone may send it.
-fn needed_role(request: &Request) -> Option<Role> {
-    if console::is_file(request.uri().path()) {
-        return None;
-    }
-    // A request without a handler only gets an error.
-    operation_of(request).map_or(Some(Role::Read), |operation| operation.role)
-}
-
-/// One method of a route, as the OpenAPI document describes it.
-struct Operation {
-    method: Method,
-    /// `None` if everyone may use it. An operation that names no role needs the highest one.
-    role: Option<Role>,
-    has_body: bool,
-}
-
-fn operation_of(request: &Request) -> Option<&'static Operation> {
-    let route = documented_operations().get(request.extensions().get::<MatchedPath>()?.as_str())?;
-    let method = if request.method() == Method::HEAD { &Method::GET } else { request.method() };
-    route.iter().find(|operation| operation.method == method)
-}
-
-/// Reads the operations of each route from the OpenAPI document.
-fn documented_operations() -> &'static BTreeMap<String, Vec<Operation>> {
-    static OPERATIONS: OnceLock<BTreeMap<String, Vec<Operation>>> = OnceLock::new();
-    OPERATIONS.get_or_init(|| {
-        let operations_of = |(path, item): (&String, &utoipa::openapi::PathItem)| {
-            let methods = [(Method::GET, &item.get), (Method::POST, &item.post), (Method::DELETE, &item.delete)];
-            let documented = methods.into_iter().filter_map(|(method, operation)| {
-                let operation = operation.as_ref()?;
-                let security = serde_json::to_value(&operation.security).unwrap_or_default();
-                let role = role_in(&security).unwrap_or(Some(Role::Admin));
-                Some(Operation { method, role, has_body: operation.request_body.is_some() })
-            });
-            (path.clone(), documented.collect())
-        };
-        crate::api::openapi().paths.paths.iter().map(operations_of).collect()
-    })
-}
-
-/// Reads the attribute `security` of an operation: `[{}]` for everyone, or `[{"token": ["submit"]}]`. The outer `None`
-/// means that it is missing or invalid.
-fn role_in(security: &serde_json::Value) -> Option<Option<Role>> {
-    let [requirement] = security.as_array()?.as_slice() else { return None };
-    if requirement.as_object()?.is_empty() {
-        return Some(None);
-    }
-    let [role] = requirement.get("token")?.as_array()?.as_slice() else { return None };
-    role.as_str()?.parse().ok().map(Some)
-}
-
-/// Reads the body of a short request, and then reserves one of `max_requests` for it. In this order, clients that never
-/// send their bodies cannot block others.
-pub(crate) async fn take_slot(State(app): State<App>, request: Request, next: Next) -> Response {
-    let refuses_body = operation_of(&request).is_some_and(|operation| !operation.has_body);
-    let (parts, body) = request.into_parts();
-    let admitted = async {
-        let body = input::read_body(&app, &parts, body).await?;
-        // A job can redirect a program of the node's user to this route. The body was then meant for another server.
-        if refuses_body && !matches!(body.bytes.trim_ascii(), b"" | b"{}" | b"null") {
-            return Err(ApiError::malformed("this route takes no body").with_hint("send its parameters in the query"));
-        }
-        let of_stranger =
-            Requester::current().role().is_none().then(|| Arc::clone(&app.0.of_strangers).try_acquire_owned());
-        let too_many = |_| ApiError::slow_down("this node has too many requests without a token");
-        Ok::<_, ApiError>((body, (of_stranger.transpose().map_err(too_many)?, app.short_slot()?)))
-    };
-    let (body, slot) = match admitted.await {
-        Ok(admitted) => admitted,
-        Err(error) => return error.into_response(),
-    };
-    let answering = async move {
-        let response = next.run(Request::from_parts(parts, body.bytes.clone().into())).await;
-        drop((body, slot));
-        response
-    };
-    let requester = Requester::current();
-    if requester.role() == Some(Role::Admin) {
-        return answering.await;
-    }
-    // If the client closes its connection, the node still does the work. So the request must keep its slot and its turns.
-    let turns = ProcessorTurns::new(app.share_for_turns());
-    let answered = tokio::spawn(async move { turns.run(requester.handles(answering)).await }).await;
-    answered.unwrap_or_else(|error| ApiError::internal(error.to_string()).into_response())
 }
 
 pub(super) fn connection_of(request: &Request) -> Connection {
@@ -359,28 +237,5 @@ pub(super) fn single_header(headers: &HeaderMap, name: &str) -> Result<Option<St
             Err(_) => Err(ApiError::malformed(format!("the header {name} is not valid text")).with_field(name)),
         },
         (Some(_), Some(_)) => Err(ApiError::malformed(format!("the header {name} occurs twice")).with_field(name)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Role, role_in};
-
-    #[test]
-    fn every_route_names_the_role_that_it_needs() {
-        let document = serde_json::to_value(crate::api::openapi()).unwrap();
-        let mut open = Vec::new();
-        for (path, methods) in document["paths"].as_object().unwrap() {
-            for (method, operation) in methods.as_object().unwrap() {
-                match role_in(&operation["security"]) {
-                    Some(Some(_)) => {}
-                    Some(None) => open.push(path.as_str()),
-                    None => panic!("{method} {path} needs `security((\"token\" = [\"ROLE\"]))` in `utoipa::path`"),
-                }
-            }
-        }
-        assert_eq!(open, ["/livez", "/openapi.json", "/readyz"], "all other routes need a role");
-        assert_eq!(role_in(&serde_json::json!([{"token": ["submit"]}])), Some(Some(Role::Submit)));
-        assert_eq!(role_in(&serde_json::json!([{"token": []}])), None);
     }
 }

@@ -12,7 +12,8 @@
 //! While a node is stopped, the job of another person can take its port and answer the browser. The job can leave an open
 //! page, a cached page or a service worker, which has the same origin as the console. Therefore:
 //!
-//! - If the cluster ever had a token with the role `submit`, a browser without a token must use the [`ConsoleName`].
+//! - If the cluster ever had a token with the role `submit`, a browser without a token must use the
+//!   [`ConsoleName`](super::console_name::ConsoleName).
 //! - The node asks a browser for a token only over HTTPS, or behind a proxy. The browser would repeat the token to the job.
 
 use std::net::IpAddr;
@@ -23,23 +24,11 @@ use axum::response::{IntoResponse, Redirect, Response};
 
 use super::access::{connection_of, single_header};
 use super::requester::Requester;
+use crate::api::app::App;
+use crate::api::config::ApiConfig;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input;
 use crate::api::jobs::files;
-use crate::api::{ApiConfig, App};
-
-/// A host name that is new at each start of a node, such as `5f3a91c2e07d9c41.localhost`.
-///
-/// Browsers resolve such names to loopback addresses (RFC 6761, section 6.3), and treat each name as an origin of its own.
-/// The node has had its port since it chose the name. So all pages of this origin are from the node.
-#[derive(Debug)]
-pub(crate) struct ConsoleName(String);
-
-impl ConsoleName {
-    pub(crate) fn random() -> Self {
-        Self(format!("{:016x}.localhost", rand::random::<u64>()))
-    }
-}
 
 /// Checks that no foreign web page has sent the request. Returns a redirect if a browser must open the console under
 /// another name.

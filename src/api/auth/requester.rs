@@ -10,7 +10,6 @@
 
 use std::fmt::Display;
 
-use crate::api::App;
 use crate::api::http::errors::ApiError;
 use crate::io::executor::MAX_PROCESSES_APART;
 use crate::model::id::JobIdPrefix;
@@ -150,18 +149,7 @@ fn is_official(image: &str) -> bool {
     !name.strip_prefix("library/").unwrap_or(name).contains('/')
 }
 
-/// Returns the whole id of a job that the sender of the current request wants to change.
-///
-/// # Errors
-/// There is no such job, or it belongs to somebody else.
-pub(crate) async fn job_to_change(app: &App, prefix: JobIdPrefix) -> Result<JobIdPrefix, ApiError> {
-    if Requester::current().role() == Some(Role::Admin) {
-        return Ok(prefix);
-    }
-    checked_for_change(&app.job(prefix).await?.record, prefix)
-}
-
-/// The same as [`job_to_change`], if the record that `prefix` names was read already.
+/// Returns the whole id of `record`, which `prefix` names, if the sender of the current request may change that job.
 pub(crate) fn checked_for_change(record: &Job, prefix: JobIdPrefix) -> Result<JobIdPrefix, ApiError> {
     Requester::current().check_change(record.shown_id(), record.spec())?;
     Ok(match record.submission.task_of {

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::Query;
 use crate::api::jobs::reason::Names;

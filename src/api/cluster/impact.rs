@@ -8,7 +8,7 @@ use axum::extract::State;
 use serde::Serialize;
 
 use super::nodes::{find_node, state_word};
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::{NoQuery, NodePath};
 use crate::model::id::{NodeId, ObjectId};

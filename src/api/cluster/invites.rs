@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::nodes::find_node;
 use super::secrets;
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NoQuery, NodePath, Query};
 use crate::api::jobs::views::NodeRef;

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::Method;
 use serde::Serialize;
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NoQuery, NodePath};
 use crate::api::jobs::views::NodeRef;

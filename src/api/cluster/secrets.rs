@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NamePath, NoQuery, read_json};
 use crate::model::roster::{MAX_SECRET_BYTES, check_secret_name};

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::Serialize;
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NoQuery, NodePath, Query};
 use crate::io::clock;

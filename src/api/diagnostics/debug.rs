@@ -15,7 +15,7 @@ use axum::extract::State;
 use futures_util::future::join_all;
 use serde::Serialize;
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::cluster::nodes::{since, state_word};
 use crate::api::http::errors::{ApiError, ErrorView};
 use crate::api::http::input::{JobPath, NoQuery};

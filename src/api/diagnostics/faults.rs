@@ -6,7 +6,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::NoQuery;
 use crate::io::faults::FaultPlan;

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use axum::Json;
@@ -14,11 +13,10 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::counter_help;
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::cluster::nodes::state_word;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::NoQuery;
@@ -30,33 +28,6 @@ use crate::model::resources::Resources;
 use crate::protocol::histogram::Histogram;
 use crate::protocol::job_statistics::JobStatistics;
 use crate::protocol::snapshot::{Convergence, JobCounts, Snapshot};
-
-/// The answered requests, by method and route.
-#[derive(Debug, Default)]
-struct Requests {
-    /// The number of requests with each status.
-    answered: BTreeMap<(&'static str, String, u16), u64>,
-    /// The times until the headers of the answers.
-    durations: BTreeMap<(&'static str, String), Histogram>,
-}
-
-/// Counters of the HTTP server itself.
-#[derive(Debug, Default)]
-pub(crate) struct Counts {
-    requests: Mutex<Requests>,
-    panics: AtomicU64,
-}
-
-impl Counts {
-    pub(crate) fn count_panic(&self) {
-        self.panics.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn requests(&self) -> MutexGuard<'_, Requests> {
-        // After a panic with the lock held, the maps are still valid: they have only numbers.
-        self.requests.lock()
-    }
-}
 
 /// Counts each answered request by its method, route and status.
 pub(crate) async fn count(State(app): State<App>, request: Request, next: Next) -> Response {
@@ -107,7 +78,7 @@ pub(crate) struct ReadyView {
     responses((status = 200, body = ReadyView), (status = 503, description = "The node does not accept jobs now. `message` has the reason", body = ErrorBody)))]
 pub(crate) async fn ready(State(app): State<App>, _: NoQuery) -> Result<Json<ReadyView>, ApiError> {
     if app.stop().is_cancelled() {
-        return Err(crate::api::shutting_down());
+        return Err(crate::api::app::shutting_down());
     }
     let snapshot = match app.answer(app.handle().fresh_snapshot()).await {
         // A busy node is ready: it refuses only some requests.
@@ -313,11 +284,7 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
         "Panics (internal errors) of this node. Each one is logged as an error.",
         panics(),
     );
-    text.counter(
-        "flockwork_http_panics_total",
-        "HTTP requests that failed because of a panic.",
-        app.counts().panics.load(Ordering::Relaxed),
-    );
+    text.counter("flockwork_http_panics_total", "HTTP requests that failed because of a panic.", app.counts().panics());
     text.family("flockwork_http_requests_total", "counter", "Answered HTTP requests.");
     let requests = app.counts().requests();
     for ((method, route, status), requests) in &requests.answered {

@@ -4,3 +4,4 @@ mod counter_help;
 pub(super) mod debug;
 pub(super) mod faults;
 pub(super) mod health;
+pub(super) mod request_counts;

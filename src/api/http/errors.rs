@@ -10,6 +10,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use crate::model::flow::Step;
 use crate::model::request::{ErrorCode, RequestError};
 use crate::model::spec::InvalidField;
 
@@ -146,6 +147,13 @@ impl From<InvalidField> for ApiError {
     fn from(invalid: InvalidField) -> Self {
         RequestError::from(invalid).into()
     }
+}
+
+/// Adds the name of a step to an error about its spec.
+pub(crate) fn of_step(step: &Step, mut error: ApiError) -> ApiError {
+    error.view.message = format!("step {}: {}", step.name, error.view.message);
+    error.view.field = error.view.field.map(|field| step.field(&field));
+    error
 }
 
 fn status_and_name(code: ErrorCode) -> (StatusCode, &'static str) {

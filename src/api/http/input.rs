@@ -22,7 +22,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::errors::ApiError;
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::auth::requester::Requester;
 use crate::api::limits::client_shares::Share;
 use crate::api::limits::spec_limits::SpecBudget;
@@ -285,7 +285,7 @@ pub(crate) async fn read_body(app: &App, request: &Parts, body: Body) -> Result<
     let share = request.extensions.get::<Arc<Share>>();
     let (of_token, is_stranger) = (app.token_share(), Requester::current().role().is_none());
     let shares = share.into_iter().chain(&of_token).map(|share| &share.body_bytes);
-    let limits: Vec<_> = [&app.0.body_bytes].into_iter().chain(shares).collect();
+    let limits: Vec<_> = [app.body_bytes()].into_iter().chain(shares).collect();
     let mut counted: Vec<OwnedSemaphorePermit> = Vec::new();
     loop {
         let frame = timeout_at(deadline, frames.next())

@@ -29,7 +29,7 @@ use tracing::{debug, warn};
 
 use super::errors::{ApiError, ErrorBody};
 use super::timeout_stream::TimeoutStream;
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::auth::access::{Client, Connection};
 use crate::api::limits::client_shares::{Remotes, Share};
 use crate::api::limits::open_connections::OpenConnections;
@@ -107,7 +107,7 @@ pub(crate) async fn run(
                 // An insecure node trusts everyone on this machine.
                 let is_trusted = client.is_trusted(own_user) || (app.config().insecure && remote.ip().is_loopback());
                 let user = if let Client::User(user) = client { Some(user) } else { None };
-                let share = if is_trusted { Remotes::unlimited() } else { app.0.remotes.share_of(remote.ip(), user) };
+                let share = if is_trusted { Remotes::unlimited() } else { app.remotes().share_of(remote.ip(), user) };
                 // The last connections are for the user of the node and root.
                 let is_full = !is_trusted && slots.available_permits() < app.config().max_connections / RESERVED_SHARE;
                 let slot_of_address = Arc::clone(&share.connections).try_acquire_owned();

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::submit::{BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, check_secrets};
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::auth::requester::Requester;
 use crate::api::cluster::tokens::time_of_cluster;
 use crate::api::http::errors::{ApiError, ErrorBody};

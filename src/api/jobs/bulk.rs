@@ -16,12 +16,12 @@ use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 
 use super::flows::widen_later_arrays;
-use super::read::check_reason;
+use super::read::{DEFAULT_REASON, check_reason};
 use super::submit::{
     BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow,
     submit_drafts, with_new_dependencies,
 };
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::auth::requester::checked_for_change;
 use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
 use crate::api::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
@@ -121,7 +121,7 @@ impl CancelOutcomeView {
     ))]
 pub(crate) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
     let CancelBody { jobs, reason, skip_running } = read_json(&body, JOBS_EXAMPLE)?;
-    let reason = reason.unwrap_or_else(|| "a client requested it".to_owned());
+    let reason = reason.unwrap_or_else(|| DEFAULT_REASON.to_owned());
     check_reason(&reason).map_err(|message| ApiError::invalid("reason", message))?;
     let reading = prefixes_of(&jobs)?.into_iter().map(async |prefix| {
         let record = app.job(prefix).await?.record;

@@ -12,7 +12,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, timeout_at};
 
 use super::events::with_json;
-use crate::api::{App, RequestSlot};
+use crate::api::app::{App, RequestSlot};
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::request::{Event, EventKind};
 

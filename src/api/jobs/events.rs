@@ -19,10 +19,10 @@ use tokio::sync::broadcast::error::RecvError;
 use super::event_summary::SummaryStream;
 use super::reason::Names;
 use super::views::JobView;
+use crate::api::app::{App, RequestSlot};
 use crate::api::auth::requester::Requester;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{JobPath, NoQuery, Query};
-use crate::api::{App, RequestSlot};
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::job::JobState;
 use crate::model::member::{MemberState, Status};
@@ -324,7 +324,11 @@ impl JobEventStream {
                 }
                 Stage::AwaitChange => {
                     let known = Some(self.known.version);
-                    match self.app.wait_for_change(self.known.record.id, known, crate::api::LONG_POLL_TIMEOUT).await {
+                    match self
+                        .app
+                        .wait_for_change(self.known.record.id, known, crate::api::app::LONG_POLL_TIMEOUT)
+                        .await
+                    {
                         Ok(None) => {}
                         Ok(Some(changed)) => {
                             self.known = changed;

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{self, JobPath, NoQuery};
 use crate::api::limits::turns::Work;
@@ -85,7 +85,7 @@ pub(crate) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Res
     let content = StreamReader::new(parts.boxed());
     let files = app.files();
     let stored = tokio::select! {
-        () = app.stop().cancelled() => return Err(crate::api::shutting_down()),
+        () = app.stop().cancelled() => return Err(crate::api::app::shutting_down()),
         stored = files.store(content) => stored?,
     };
     Ok((StatusCode::CREATED, Json(stored)).into_response())

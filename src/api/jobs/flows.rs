@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::submit::{MAX_CONCURRENT_JOBS, with_new_dependencies};
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::limits::spec_limits::SpecBudget;
 use crate::model::flow::Step;
@@ -41,13 +41,6 @@ impl StepView {
         let steps = record.spec().steps.iter().zip(record.steps());
         steps.map(|(step, (id, _))| Self { name: step.name.clone(), id }).collect()
     }
-}
-
-/// Adds the name of a step to an error about its spec.
-pub(crate) fn of_step(step: &Step, mut error: ApiError) -> ApiError {
-    error.view.message = format!("step {}: {}", step.name, error.view.message);
-    error.view.field = error.view.field.map(|field| step.field(&field));
-    error
 }
 
 /// Returns why no live node can run the job, or one of its steps.

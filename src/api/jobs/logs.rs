@@ -27,10 +27,10 @@ use tokio::time::{Instant, timeout};
 
 use super::read::holders_of;
 use super::reason::Names;
+use crate::api::app::{App, RequestSlot};
 use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
 use crate::api::http::input::{JobPath, Query};
 use crate::api::limits::turns::Turn;
-use crate::api::{App, RequestSlot};
 use crate::model::attempt::{Attempt, Phase};
 use crate::model::blob::{Blob, BlobRef};
 use crate::model::file::{FileContent, output_file};
@@ -384,7 +384,7 @@ impl LogReadState {
                 return None;
             }
             if self.app.stop().is_cancelled() {
-                return Some(self.last_part(LogPart::Broken(crate::api::shutting_down())));
+                return Some(self.last_part(LogPart::Broken(crate::api::app::shutting_down())));
             }
             if let Some((key, attempt)) = self.next_attempt() {
                 self.last = Some(key);
@@ -400,7 +400,7 @@ impl LogReadState {
                 return Some(self.last_part(LogPart::End(state)));
             }
             let (job, known) = (self.answer.record.id, Some(self.answer.version));
-            match self.app.wait_for_change(job, known, crate::api::LONG_POLL_TIMEOUT).await {
+            match self.app.wait_for_change(job, known, crate::api::app::LONG_POLL_TIMEOUT).await {
                 Ok(Some(changed)) => self.answer = changed,
                 Ok(None) => {}
                 Err(error) => return Some(self.last_part(LogPart::Broken(error))),

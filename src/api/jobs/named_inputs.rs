@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::model::array::has_placeholder;
 use crate::model::file::{FileRef, MAX_INPUT_FILES, TOP, Tree, count_with_directories};

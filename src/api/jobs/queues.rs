@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::NoQuery;
 use crate::model::id::ObjectId;

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use super::flows;
 use super::reason::Names;
 use super::views::{Content, JobView, ListedJobView, NodeRef, ShortJobView};
-use crate::api::App;
-use crate::api::auth::requester::{Requester, job_to_change};
+use crate::api::app::App;
+use crate::api::auth::requester::Requester;
 use crate::api::cluster::nodes::find_node;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::{JobPath, NoQuery, Query};
@@ -32,6 +32,9 @@ use crate::model::request::{
 use crate::model::time::{Timestamp, duration};
 use crate::model::wire::TYPICAL_RECORD_BYTES;
 use crate::protocol::snapshot::Snapshot;
+
+/// The reason of a cancel or a retirement, if the client gives none.
+pub(super) const DEFAULT_REASON: &str = "a client requested it";
 
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000;
@@ -279,12 +282,10 @@ pub(crate) async fn read(
 pub(crate) async fn cancel(
     State(app): State<App>,
     JobPath(prefix): JobPath,
-    mut query: Query,
+    query: Query,
 ) -> Result<Json<JobView>, ApiError> {
-    let reason = query.take("reason", |text| check_reason(text).map(|()| text.to_owned()))?;
-    query.finish()?;
-    let reason = reason.unwrap_or_else(|| "a client requested it".to_owned());
-    let answer = app.answer(app.handle().cancel(job_to_change(&app, prefix).await?, reason)).await?;
+    let reason = reason_in(query)?;
+    let answer = app.answer(app.handle().cancel(app.job_to_change(prefix).await?, reason)).await?;
     Ok(Json(view(&app, &answer)))
 }
 
@@ -299,7 +300,7 @@ pub(crate) async fn pause(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<JobView>, ApiError> {
-    Ok(Json(view(&app, &app.answer(app.handle().pause(job_to_change(&app, prefix).await?, true)).await?)))
+    Ok(Json(view(&app, &app.answer(app.handle().pause(app.job_to_change(prefix).await?, true)).await?)))
 }
 
 /// Resume a schedule
@@ -313,7 +314,14 @@ pub(crate) async fn resume(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<JobView>, ApiError> {
-    Ok(Json(view(&app, &app.answer(app.handle().pause(job_to_change(&app, prefix).await?, false)).await?)))
+    Ok(Json(view(&app, &app.answer(app.handle().pause(app.job_to_change(prefix).await?, false)).await?)))
+}
+
+/// Returns the parameter `reason` of a query that has no other parameters.
+pub(super) fn reason_in(mut query: Query) -> Result<String, ApiError> {
+    let reason = query.take("reason", |text| check_reason(text).map(|()| text.to_owned()))?;
+    query.finish()?;
+    Ok(reason.unwrap_or_else(|| DEFAULT_REASON.to_owned()))
 }
 
 /// Checks the length of the reason for cancelling a job.
@@ -499,7 +507,7 @@ pub(crate) async fn explain(
     Ok(Json(ExplanationView { id, state, reason, owner, due_at, ahead, nodes }))
 }
 
-fn view(app: &App, answer: &JobSnapshot) -> JobView {
+pub(super) fn view(app: &App, answer: &JobSnapshot) -> JobView {
     let snapshot: &Snapshot = &app.handle().snapshot();
     JobView::of_answer(answer, snapshot)
 }

@@ -3,10 +3,9 @@
 use axum::Json;
 use axum::extract::State;
 
-use super::read::check_reason;
+use super::read::{reason_in, view};
 use super::views::JobView;
-use crate::api::App;
-use crate::api::auth::requester::job_to_change;
+use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{JobPath, NoQuery, Query};
 use crate::model::features::require_schedule_actions;
@@ -39,17 +38,15 @@ pub(crate) async fn trigger(
 pub(crate) async fn retire(
     State(app): State<App>,
     JobPath(prefix): JobPath,
-    mut query: Query,
+    query: Query,
 ) -> Result<Json<JobView>, ApiError> {
-    let reason = query.take("reason", |text| check_reason(text).map(|()| text.to_owned()))?;
-    query.finish()?;
-    let reason = reason.unwrap_or_else(|| "a client requested it".to_owned());
+    let reason = reason_in(query)?;
     act(&app, prefix, ScheduleAction::Retire { reason }).await
 }
 
 async fn act(app: &App, prefix: JobIdPrefix, action: ScheduleAction) -> Result<Json<JobView>, ApiError> {
-    let schedule = job_to_change(app, prefix).await?;
+    let schedule = app.job_to_change(prefix).await?;
     require_schedule_actions(&app.handle().snapshot().view)?;
     let answer = app.answer(app.handle().act_on_schedule(schedule, action)).await?;
-    Ok(Json(JobView::of_answer(&answer, &app.handle().snapshot())))
+    Ok(Json(view(app, &answer)))
 }

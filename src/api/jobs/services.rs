@@ -13,9 +13,9 @@ use futures_util::stream;
 use serde::Serialize;
 use tokio::sync::watch;
 
+use crate::api::app::{App, RequestSlot};
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::{NamePath, NoQuery, Query};
-use crate::api::{App, RequestSlot};
 use crate::model::id::ObjectId;
 use crate::model::member::Member;
 use crate::protocol::snapshot::Snapshot;

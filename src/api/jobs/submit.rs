@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::flows;
 use super::named_inputs;
 use super::views::SubmittedView;
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::auth::requester::Requester;
 use crate::api::cluster::secrets;
-use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
+use crate::api::http::errors::{self, ApiError, ErrorBody, ErrorView};
 use crate::api::http::input::{JobPath, NoQuery, format_of, is_list, read_many, read_one};
 use crate::api::limits::turns::Work;
 use crate::model::dependency::{Condition, Dependency};
@@ -311,7 +311,7 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     let mut spec = Requester::current().sign(draft.spec)?;
     for step in &mut spec.steps {
         let of_step = JobDraft { spec: std::mem::take(&mut step.spec), retry_of: step.retry_of.or(draft.retry_of) };
-        step.spec = signed(app, of_step).map_err(|error| flows::of_step(step, error))?.spec;
+        step.spec = signed(app, of_step).map_err(|error| errors::of_step(step, error))?.spec;
     }
     // If an administrator retries a job, the new one has the same owner, and no more rights.
     spec.submitted_by = owner.or(spec.submitted_by);
@@ -335,7 +335,7 @@ pub(super) fn check_secrets(app: &App, spec: &Spec) -> Result<(), ApiError> {
 /// Checks the jobs and files that the steps of a flow name.
 async fn check_steps(app: &App, spec: &Spec) -> Result<(), ApiError> {
     let checks = check_references(app, spec.steps.iter().map(spec_of_step)).await;
-    spec.steps.iter().zip(checks).try_for_each(|(step, check)| check.map_err(|error| flows::of_step(step, error)))
+    spec.steps.iter().zip(checks).try_for_each(|(step, check)| check.map_err(|error| errors::of_step(step, error)))
 }
 
 fn spec_of_step(step: &Step) -> &Spec {

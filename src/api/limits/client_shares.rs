@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::turns::Turns;
-use crate::api::ApiConfig;
+use crate::api::config::ApiConfig;
 use crate::io::isolated_users::is_isolated_user;
 
 /// An isolated job gets this part of the connections of an address.

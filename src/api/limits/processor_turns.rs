@@ -51,7 +51,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::api::ApiConfig;
+    use crate::api::config::ApiConfig;
     use crate::api::limits::client_shares::Remotes;
 
     #[tokio::test]

@@ -6,8 +6,7 @@
 //! Therefore a request has a budget, which counts the memory of its specs and of their tasks.
 
 use crate::api::auth::requester::Requester;
-use crate::api::http::errors::ApiError;
-use crate::api::jobs::flows::of_step;
+use crate::api::http::errors::{ApiError, of_step};
 use crate::model::array::{TaskMemory, validate_tasks};
 use crate::model::roster::Role;
 use crate::model::spec::Spec;

@@ -101,7 +101,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::api::ApiConfig;
+    use crate::api::config::ApiConfig;
     use crate::api::limits::client_shares::Remotes;
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::attention_kind::AttentionKind;
 use super::headline::{grouped, span};
 use super::job_index::{IndexedJob, Jobs, Overlapping};
 use crate::api::cluster::nodes::since;
@@ -28,28 +29,6 @@ const FAILURES_SHOWN_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// Clocks that differ by more than this are listed.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
-
-/// The kind of an entry in the attention list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum AttentionKind {
-    /// Jobs that no live node can run.
-    NoFittingNode,
-    /// Jobs that failed within the last 24 hours.
-    Failed,
-    /// Jobs whose attempts certainly ran at the same time.
-    RanTwice,
-    /// A node that is down.
-    NodeDown,
-    /// A node with a full disk.
-    DiskFull,
-    /// A node whose clock differs by more than 5 seconds from the clock of the answering node.
-    ClockDiffers,
-    /// Stored job records that are invalid, so the answering node does not use them.
-    Quarantined,
-    /// Another problem of the cluster.
-    Warning,
-}
 
 /// Something that a person should look at.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]

@@ -23,8 +23,8 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::attention::AttentionKind;
-use crate::api::App;
+use super::attention_kind::AttentionKind;
+use crate::api::app::App;
 use crate::api::jobs::reason::of_exit;
 use crate::api::limits::turns::Work;
 use crate::model::array::{ArrayProgress, TaskOf};

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::attention::{self, AttentionView};
 use super::headline::{Condition, DownNode, Health, MovedJobs};
 use super::job_index::{Jobs, Overlapping};
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::cluster::nodes::since;
 use crate::api::diagnostics::debug::VerdictView;
 use crate::api::http::errors::ApiError;

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::job_index::{IndexedAttempt, IndexedJob, Jobs, Overlapping};
 use super::merges::{AbsenceView, absences};
-use crate::api::App;
+use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::Query;
 use crate::api::jobs::reason::Names;
