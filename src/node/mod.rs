@@ -7,10 +7,12 @@
 
 #![allow(clippy::disallowed_methods, reason = "a node has a clock and tasks, and passes them to the lower layers")]
 
+pub(crate) mod counters;
 pub(crate) mod export;
 pub mod files;
 pub mod handle;
 mod joining;
+mod log_requests;
 mod logs;
 mod node_loop;
 pub mod options;

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -32,7 +32,7 @@ use crate::model::member::{Member, MemberState, NodeInfo, Status};
 use crate::model::request::{ErrorCode, Event, EventKind, RequestError, Response};
 use crate::model::spec::Driver as PodDriver;
 use crate::model::time::{Moment, Now};
-use crate::model::wire::{Frame, LogChunk, LogRequest, Message, Probe, UnknownFrame};
+use crate::model::wire::{Frame, Message, Probe, UnknownFrame};
 use crate::protocol::client_requests::RequestId;
 use crate::protocol::effect::{BlobFetchResult, Commit, Effect, PodEvent};
 use crate::protocol::histogram::Histogram;
@@ -41,7 +41,9 @@ use crate::protocol::schedules::clock_lead;
 use crate::protocol::snapshot::{QuarantinedRecord, Snapshot};
 
 use super::Stopped;
+use super::counters::IoCounts;
 use super::handle::{Command, ReplySender};
+use super::log_requests::LogRequests;
 use super::publisher::Publisher;
 use super::reminders::Reminders;
 use super::seeds::Seeds;
@@ -59,16 +61,8 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long a leaving node may take to hand off its records.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The maximum number of logs that are read for other nodes at the same time.
-const MAX_LOG_READERS: usize = 256;
-/// The maximum number of open log requests of other nodes. Most of them wait for new output, and take little memory.
-const MAX_LOG_REQUESTS: usize = 65_536;
 /// How long the search for a blob may take, for a client.
 const BLOB_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the answer to a log request may take, in addition to the time for which the request itself waits.
-const LOG_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum size of the log part in one answer, in bytes.
-const MAX_LOG_CHUNK_BYTES: u32 = 4 << 20;
 
 /// The IO services that the loop controls.
 #[derive(Debug)]
@@ -117,10 +111,7 @@ pub(super) struct NodeLoop {
     /// The client requests that the `Peer` has not answered yet.
     pending_replies: BTreeMap<RequestId, ReplySender<Response>>,
     next_request: u64,
-    log_calls: BTreeMap<u64, LogCall>,
-    next_log_call: u64,
-    log_readers: Arc<Semaphore>,
-    log_requests: Arc<Semaphore>,
+    log_requests: LogRequests,
     leave_deadline: Option<Moment>,
     /// When the node began to write to its disk, if it has not finished.
     committing_since: Option<Instant>,
@@ -139,13 +130,6 @@ pub(super) struct NodeLoop {
     retention: Duration,
 }
 
-#[derive(Debug)]
-struct LogCall {
-    node: NodeId,
-    until: Moment,
-    answer: ReplySender<LogChunk>,
-}
-
 /// Whether the loop continues.
 enum LoopAction {
     Continue,
@@ -161,6 +145,8 @@ impl NodeLoop {
         retention: Duration,
     ) -> Self {
         let publisher = Publisher::start(services.gossip.clone(), &services.tracker);
+        let log_requests =
+            LogRequests::new(services.executor.clone(), services.transport.clone(), services.tracker.clone());
         Self {
             peer,
             services,
@@ -169,10 +155,7 @@ impl NodeLoop {
             publisher,
             pending_replies: BTreeMap::new(),
             next_request: 1,
-            log_calls: BTreeMap::new(),
-            next_log_call: 1,
-            log_readers: Arc::new(Semaphore::new(MAX_LOG_READERS)),
-            log_requests: Arc::new(Semaphore::new(MAX_LOG_REQUESTS)),
+            log_requests,
             leave_deadline: None,
             committing_since: None,
             commit_times: Histogram::default(),
@@ -291,7 +274,7 @@ impl NodeLoop {
             if self.peer.poll_timeout().is_some_and(|at| at <= now.moment) {
                 self.peer.handle_timeout(now);
             }
-            self.end_expired_log_calls(now.moment);
+            self.log_requests.end_expired(now.moment, self.peer.membership().view());
             if self.must_stop() || self.has_left(now.moment) {
                 break self.announce_leaving().await;
             }
@@ -301,7 +284,7 @@ impl NodeLoop {
     }
 
     fn wake_at(&self) -> Instant {
-        let logs = self.log_calls.values().map(|call| call.until).min();
+        let logs = self.log_requests.next_deadline();
         let wake = [self.peer.poll_timeout(), logs, self.leave_deadline].into_iter().flatten().min();
         let latest = Instant::now() + SNAPSHOT_INTERVAL;
         wake.map_or(latest, |moment| self.services.clock.instant(moment).min(latest))
@@ -333,8 +316,12 @@ impl NodeLoop {
                         self.peer.handle_probe(now, addr, probe, true);
                     }
                 }
-                Frame::LogRequest { call, request } => self.read_log_for(from, call, request),
-                Frame::LogResponse { call, response } => self.finish_log_call(from, call, response),
+                Frame::LogRequest { call, request } => {
+                    if let Some(addr) = self.addr_of(from) {
+                        self.log_requests.handle_request((from, addr), call, request);
+                    }
+                }
+                Frame::LogResponse { call, response } => self.log_requests.handle_response(from, call, response),
                 Frame::BlobRequest { call, blob, part } => {
                     let Some(addr) = self.addr_of(from) else { return };
                     match self.peer.unstored_blob(blob) {
@@ -384,7 +371,9 @@ impl NodeLoop {
                 let response = Response::Refused(refusal);
                 return self.peer.handle_message(now, from, Message::Response { call, response });
             }
-            UnknownFrame::LogResponse(call) => return self.finish_log_call(from, call, Err(refusal.message)),
+            UnknownFrame::LogResponse(call) => {
+                return self.log_requests.handle_response(from, call, Err(refusal.message));
+            }
             UnknownFrame::Other => return,
         };
         if let Some(addr) = self.addr_of(from) {
@@ -408,7 +397,12 @@ impl NodeLoop {
                 let id = self.expect_reply(answer);
                 self.peer.handle_request(now, id, request, to);
             }
-            Command::ReadLog(node, request, answer) => self.read_log(node, request, answer),
+            Command::ReadLog(node, request, answer) if node == self.peer.membership().me().node => {
+                self.log_requests.read_here(request, answer)
+            }
+            Command::ReadLog(node, request, answer) => {
+                self.log_requests.ask(now.moment, node, self.addr_of(node), request, answer)
+            }
             Command::ReadBlob(blob, nodes, answer) => self.read_blob(blob, &nodes, answer),
             Command::Drain(on, answer) => {
                 self.peer.drain(now, on);
@@ -583,28 +577,6 @@ impl NodeLoop {
         known.or_else(|| self.services.transport.address_of(node))
     }
 
-    /// Reads a log for a client of this node. If another node ran the attempt, the log is requested from there.
-    fn read_log(&mut self, node: NodeId, request: LogRequest, answer: ReplySender<LogChunk>) {
-        let request = LogRequest { limit: request.limit.min(MAX_LOG_CHUNK_BYTES), ..request };
-        let until =
-            self.services.clock.now().moment + Duration::from_millis(request.wait_ms.into()) + LOG_ANSWER_TIMEOUT;
-        if node == self.peer.membership().me().node {
-            let executor = self.services.executor.clone();
-            self.services.tracker.spawn(async move {
-                let chunk = executor.read_log(request).await;
-                send_reply(answer, chunk.map_err(|reason| RequestError::new(ErrorCode::NotFound, reason)));
-            });
-            return;
-        }
-        let Some(addr) = self.addr_of(node) else {
-            return send_reply(answer, Err(unreachable_error(node)));
-        };
-        let call = self.next_log_call;
-        self.next_log_call += 1;
-        self.log_calls.insert(call, LogCall { node, until, answer });
-        self.services.transport.send(node, addr, &Frame::LogRequest { call, request });
-    }
-
     /// Fetches a blob from another node. The result comes back as an input.
     fn fetch_blob(&self, from: NodeId, blob: BlobRef) {
         let (exchange, fetched, addr) =
@@ -633,61 +605,6 @@ impl NodeLoop {
             let missing = || RequestError::new(ErrorCode::Unavailable, "no node in reach has this blob now");
             send_reply(answer, finding.ok().flatten().ok_or_else(missing));
         });
-    }
-
-    /// Reads a log for another node.
-    fn read_log_for(&self, node: NodeId, call: u64, request: LogRequest) {
-        let request = LogRequest { limit: request.limit.min(MAX_LOG_CHUNK_BYTES), ..request };
-        let (executor, transport) = (self.services.executor.clone(), self.services.transport.clone());
-        let Some(addr) = self.addr_of(node) else {
-            return;
-        };
-        let Ok(permit) = Arc::clone(&self.log_requests).try_acquire_owned() else {
-            let response =
-                Err("this node already reads the maximum number of logs for other nodes; try again later".to_owned());
-            return transport.send(node, addr, &Frame::LogResponse { call, response });
-        };
-        let readers = Arc::clone(&self.log_readers);
-        self.services.tracker.spawn(async move {
-            if request.wait_ms > 0 {
-                // Only waits for new output. The followers of one silent job would otherwise be all readers.
-                let _ = executor.read_log(LogRequest { limit: 1, ..request }).await;
-            }
-            let _reader = readers.acquire().await;
-            let response = executor.read_log(LogRequest { wait_ms: 0, ..request }).await;
-            transport.send(node, addr, &Frame::LogResponse { call, response });
-            drop(permit);
-        });
-    }
-
-    fn finish_log_call(&mut self, from: NodeId, call: u64, response: Result<LogChunk, String>) {
-        // Refuse a chunk whose end offset overflows, so that later sums are safe.
-        let is_possible = |chunk: &LogChunk| chunk.offset.checked_add(chunk.bytes.len() as u64).is_some();
-        let response = response.and_then(|chunk| {
-            if is_possible(&chunk) { Ok(chunk) } else { Err("the node sent an invalid part of the log".to_owned()) }
-        });
-        if self.log_calls.get(&call).is_some_and(|open| open.node == from)
-            && let Some(open) = self.log_calls.remove(&call)
-        {
-            send_reply(open.answer, response.map_err(|reason| RequestError::new(ErrorCode::NotFound, reason)));
-        }
-    }
-
-    /// Ends the log requests that timed out, or whose node is down.
-    fn end_expired_log_calls(&mut self, now: Moment) {
-        let view = self.peer.membership().view();
-        let is_down = |node: &NodeId| view.get(node).is_none_or(|member| !member.is_live());
-        let expired: Vec<u64> = self
-            .log_calls
-            .iter()
-            .filter(|(_, open)| open.until <= now || is_down(&open.node) || open.answer.is_closed())
-            .map(|(call, _)| *call)
-            .collect();
-        for call in expired {
-            if let Some(open) = self.log_calls.remove(&call) {
-                send_reply(open.answer, Err(unreachable_error(open.node)));
-            }
-        }
     }
 
     /// Writes an event into the log, and renews the snapshot if the event changes it.
@@ -738,41 +655,16 @@ impl NodeLoop {
     /// Returns the state of the `Peer`, with the counters of the IO services.
     fn snapshot(&self) -> Snapshot {
         let mut snapshot = self.peer.snapshot(self.services.clock.now());
-        let (gossip, datagrams) = (self.services.gossip.status(), self.services.datagrams.status());
-        let links = self.services.transport.traffic();
         snapshot.complaints.extend(self.io_warnings());
         snapshot.seeds_unanswered = self.services.seeds.count_unanswered();
         snapshot.quarantined.extend_from_slice(&self.services.quarantined);
-        snapshot.counters.extend([
-            ("records_set_aside", self.services.quarantined.len() as u64),
-            ("gossip_restarts", gossip.restarts),
-            ("gossip_messages_refused", gossip.refused_messages),
-            ("gossip_messages_dropped", gossip.dropped_messages),
-            ("gossip_datagrams_from_strangers", gossip.datagrams_from_strangers),
-            ("gossip_datagrams_sent", gossip.sent_as_datagrams.messages),
-            ("gossip_datagram_bytes_sent", gossip.sent_as_datagrams.bytes),
-            ("gossip_datagrams_received", gossip.received_as_datagrams.messages),
-            ("gossip_datagram_bytes_received", gossip.received_as_datagrams.bytes),
-            ("gossip_link_messages_sent", gossip.sent_over_links.messages),
-            ("gossip_link_bytes_sent", gossip.sent_over_links.bytes),
-            ("gossip_link_messages_received", gossip.received_over_links.messages),
-            ("gossip_link_bytes_received", gossip.received_over_links.bytes),
-            ("link_frames_sent", links.sent.frames),
-            ("link_bytes_sent", links.sent.bytes),
-            ("link_frames_received", links.received.frames),
-            ("link_bytes_received", links.received.bytes),
-            ("comparison_frames_sent", links.comparison_sent.frames),
-            ("comparison_bytes_sent", links.comparison_sent.bytes),
-            ("comparison_frames_received", links.comparison_received.frames),
-            ("comparison_bytes_received", links.comparison_received.bytes),
-            ("datagrams_sent", datagrams.sent),
-            ("datagram_bytes_sent", datagrams.sent_bytes),
-            ("datagrams_unsent", datagrams.unsent),
-            ("datagrams_received", datagrams.received),
-            ("datagram_bytes_received", datagrams.received_bytes),
-            ("datagrams_unreadable", datagrams.garbage),
-            ("datagrams_overrun", datagrams.overrun),
-        ]);
+        let counts = IoCounts {
+            records_set_aside: self.services.quarantined.len() as u64,
+            gossip: self.services.gossip.status(),
+            links: self.services.transport.traffic(),
+            datagrams: self.services.datagrams.status(),
+        };
+        snapshot.counters.extend(counts.values());
         let skew_of = |(node, member): (&NodeId, &Member)| {
             let skew = self.services.datagrams.skew_of(member.info.cluster_addr)?;
             Some((*node, skew))
@@ -923,11 +815,6 @@ fn bytes_of_pieces(commit: &Commit) -> u64 {
 fn stop_after_disk_error(reason: &str) -> LoopAction {
     tracing::error!(reason, "the disk cannot be trusted any more: this node stops");
     LoopAction::Stop(Stopped::Failed(format!("the disk cannot be trusted any more: {reason}")))
-}
-
-fn unreachable_error(node: NodeId) -> RequestError {
-    RequestError::new(ErrorCode::Unavailable, format!("node {node}, which has the log, cannot be reached"))
-        .with_hint("the log is available again when the node is up")
 }
 
 fn pass_pod_crash_point(event: &PodEvent) {

@@ -26,5 +26,6 @@ pub use self::jobs::{
     arrays, autoscale, cancel_order, dependencies, early_claims, flows, lifecycle, pending_reason, review_batch,
     scheduler, schedules, task_plan,
 };
+pub(crate) use self::metrics::counters;
 pub use self::metrics::{histogram, job_statistics};
 pub use self::storage::{chunked_sorted_set, heavy_records, queues, quotas, records};

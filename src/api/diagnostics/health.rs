@@ -1,6 +1,6 @@
 //! Answers health checks and returns the metrics of the node.
 //!
-//! - Metrics are text in the format of Prometheus. The node names its counters, and `counter_help` describes them.
+//! - Metrics are text in the format of Prometheus. The node names and describes its own counters (`node::counters`).
 //! - Labels have few possible values, so the number of time series is limited. For instance, a request is counted under
 //!   its route (`/v1/jobs/{id}`), not under its path.
 
@@ -15,7 +15,6 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use super::counter_help;
 use crate::api::app::App;
 use crate::api::cluster::nodes::state_word;
 use crate::api::http::errors::{ApiError, ErrorBody};
@@ -25,6 +24,7 @@ use crate::io::telemetry::panics;
 use crate::model::attempt::Phase;
 use crate::model::job::JobState;
 use crate::model::resources::Resources;
+use crate::node::counters;
 use crate::protocol::histogram::Histogram;
 use crate::protocol::job_statistics::JobStatistics;
 use crate::protocol::snapshot::{Convergence, JobCounts, Snapshot};
@@ -271,8 +271,7 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
         text.histogram(name, &[], times);
     }
     for (name, value) in &snapshot.counters {
-        let name = counter_name(name);
-        text.counter(&name, counter_help::help_of(&name).unwrap_or_default(), *value);
+        text.counter(&counter_name(name), counters::help_of(name).unwrap_or_default(), *value);
     }
     text.counter(
         "flockwork_records_repaired_by_reading_total",

@@ -1,6 +1,5 @@
 //! Shows the inside of one node: health, metrics, debug pages and simulated faults.
 
-mod counter_help;
 pub(super) mod debug;
 pub(super) mod faults;
 pub(super) mod health;

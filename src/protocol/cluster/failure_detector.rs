@@ -36,6 +36,7 @@ use crate::model::config::Timing;
 use crate::model::id::{Generation, Incarnation, NodeId};
 use crate::model::time::Moment;
 use crate::model::wire::{Probe, ProbeBody};
+use crate::protocol::counters::DetectorCounters;
 
 pub use self::blocked::Protocol;
 use self::blocked::ProtocolHistory;
@@ -100,19 +101,6 @@ pub(crate) enum Finding {
 pub(crate) enum DetectorOutput {
     Send { to: NodeId, addr: SocketAddr, probe: Probe, by_link: bool },
     Found(Finding),
-}
-
-/// Event counts since the start.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DetectorCounters {
-    pub(super) probes: u64,
-    pub(crate) answered: u64,
-    pub(super) saved_by_others: u64,
-    pub(super) saved_by_link: u64,
-    pub(super) saved_by_hearing: u64,
-    pub(crate) silent: u64,
-    pub(super) missed_nacks: u64,
-    pub(super) relayed: u64,
 }
 
 #[derive(Debug)]

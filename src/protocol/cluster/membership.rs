@@ -63,6 +63,7 @@ use crate::model::member::{
 };
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::{Probe, ProbeBody};
+use crate::protocol::counters::MembershipCounters;
 use crate::protocol::histogram::Histogram;
 
 use super::failure_detector::FailureDetector;
@@ -180,7 +181,7 @@ pub struct Membership {
     own_info_changed: Option<bool>,
     outputs: VecDeque<MembershipOutput>,
     history: VecDeque<Verdict>,
-    counters: Counters,
+    counters: MembershipCounters,
 }
 
 /// The state of another member that is not part of the member's entry in the view.
@@ -235,18 +236,6 @@ struct ForgottenMember {
     asked_at: Option<Moment>,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-struct Counters {
-    suspicions: u64,
-    votes: u64,
-    refutations: u64,
-    downs: u64,
-    false_downs: u64,
-    late_ticks: u64,
-    misdirected_packets: u64,
-    forgotten: u64,
-}
-
 impl Membership {
     /// Creates the membership of a node that has just started as `me`. `remembered` are the members known from earlier
     /// starts.
@@ -283,7 +272,7 @@ impl Membership {
             own_info_changed: None,
             outputs: VecDeque::new(),
             history: VecDeque::new(),
-            counters: Counters::default(),
+            counters: MembershipCounters::default(),
             timing,
         };
         for mut node_info in remembered {
@@ -608,25 +597,7 @@ impl Membership {
 
     /// Event counts since the start, by metric name.
     pub fn counters(&self) -> Vec<(&'static str, u64)> {
-        let (own, detector) = (self.counters, self.detector.counters());
-        vec![
-            ("probes", detector.probes),
-            ("probes_answered", detector.answered),
-            ("probes_saved_by_others", detector.saved_by_others),
-            ("probes_saved_by_link", detector.saved_by_link),
-            ("probes_saved_by_hearing", detector.saved_by_hearing),
-            ("probes_silent", detector.silent),
-            ("probes_relayed", detector.relayed),
-            ("missed_nacks", detector.missed_nacks),
-            ("suspicions", own.suspicions),
-            ("votes", own.votes),
-            ("refutations", own.refutations),
-            ("downs", own.downs),
-            ("false_downs", own.false_downs),
-            ("late_ticks", own.late_ticks),
-            ("stray_probe_packets", own.misdirected_packets),
-            ("forgotten_members", own.forgotten),
-        ]
+        self.detector.counters().values().chain(self.counters.values()).collect()
     }
 
     /// The times between pings to other members and their answers.

@@ -75,25 +75,7 @@ impl Peer {
             Status::Left => Some("leaving the cluster".to_owned()),
             Status::Serving | Status::Draining => None,
         });
-        let counters = &self.counters;
-        let mut counted = vec![
-            ("jobs_submitted_total", counters.submitted),
-            ("attempts_claimed_total", counters.claimed),
-            ("pods_started_total", counters.started),
-            ("attempts_lost_total", counters.lost),
-            ("records_merged_total", counters.merged),
-            ("records_rejected_total", counters.rejected_records),
-            ("records_quarantined_total", counters.quarantined_records),
-            ("takeovers_total", counters.takeovers),
-            ("comparisons_total", counters.comparisons),
-            ("comparisons_differing_partitions_total", counters.differing_partitions),
-            ("strays_handed_over_total", counters.misplaced_copies_handed_off),
-            ("records_sealed_total", counters.sealed),
-            ("records_expired_total", counters.expired),
-            ("late_reports_total", counters.late_reports),
-            ("overlaps_told_total", counters.overlaps_published),
-        ];
-        counted.extend(self.membership.counters());
+        let counters = self.counters.values().chain(self.membership.counters()).collect();
         Snapshot {
             now,
             node: self.me.node,
@@ -113,7 +95,7 @@ impl Peer {
             statistics: self.statistics.clone(),
             round_trips: self.membership.round_trips(),
             commit_times: Histogram::default(),
-            counters: counted,
+            counters,
             clock_skews_ms: Vec::new(),
             free_disk_bytes: 0,
         }

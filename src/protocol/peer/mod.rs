@@ -68,6 +68,7 @@ use crate::model::request::{JobDraft, Request, Response};
 use crate::model::spec::OnPartition;
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::Message;
+use crate::protocol::counters::PeerCounters;
 
 use self::full_disk::{FullDisk, FullDiskStep};
 use self::kinds::files::KeptFiles;
@@ -218,7 +219,7 @@ pub struct Peer {
     full_disk: FullDisk,
     /// The progress of the handoff, while this node shuts down.
     leaving: Option<Handoff>,
-    counters: Counters,
+    counters: PeerCounters,
     statistics: JobStatistics,
     sabotage: Sabotage,
 }
@@ -246,26 +247,6 @@ struct PendingClaim {
     /// `None` while the owner waits for copies. Then the time at which the executor is told again, if it has not
     /// started.
     tell_again_at: Option<Moment>,
-}
-
-/// Counters since the start of the node, published as metrics.
-#[derive(Debug, Default)]
-struct Counters {
-    submitted: u64,
-    claimed: u64,
-    started: u64,
-    lost: u64,
-    merged: u64,
-    rejected_records: u64,
-    quarantined_records: u64,
-    takeovers: u64,
-    comparisons: u64,
-    differing_partitions: u64,
-    misplaced_copies_handed_off: u64,
-    sealed: u64,
-    expired: u64,
-    late_reports: u64,
-    overlaps_published: u64,
 }
 
 impl Peer {
@@ -359,7 +340,7 @@ impl Peer {
             next_backlog_update: moment,
             full_disk: FullDisk::default(),
             leaving: None,
-            counters: Counters::default(),
+            counters: PeerCounters::default(),
             statistics: JobStatistics::default(),
             sabotage: Sabotage::default(),
             config,
