@@ -4,4 +4,5 @@ pub mod credentials;
 mod datagram_keys;
 pub mod https;
 pub mod keys;
+pub(super) mod roster_editor;
 pub(super) mod tls;

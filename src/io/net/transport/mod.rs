@@ -62,12 +62,12 @@ use crate::model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
 use self::callers::{Caller, Callers};
 use self::connection::{FRAMES_MEMORY_BYTES, Handshake, HandshakeError, HandshakeResult, Received};
 use self::link::{Arrival, LinkHandle};
-pub use self::roster_exchange::RosterError;
 use self::traffic::Meters;
 pub use self::traffic::{Count, Traffic};
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
 use crate::io::limits::throttle::Throttle;
+pub use crate::io::security::roster_editor::RosterError;
 
 /// The length of the logged reason why a frame cannot be read. The reason may quote the frame.
 const MAX_REASON_CHARS: usize = 300;

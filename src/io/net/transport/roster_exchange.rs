@@ -14,47 +14,16 @@ use rand::seq::IteratorRandom;
 use super::connection;
 use super::link::LinkHandle;
 use super::{Shared, Transport};
-use crate::io::clock;
-use crate::io::credentials::Credentials;
-use crate::io::keys::KeyError;
+use crate::io::security::roster_editor::{RosterEditor, RosterError};
 use crate::model::id::NodeId;
 use crate::model::invite::{Invite, Token};
 use crate::model::job::Version;
-use crate::model::roster::{MAX_SECRETS, Permission, Statement, StatementId};
+use crate::model::roster::{Permission, Statement, StatementId};
 use crate::model::time::Timestamp;
 use crate::model::wire::{Frame, MAX_ROSTER_STATEMENTS};
 
 /// The time between two comparisons of the roster with a random peer.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The reason why this node cannot change the roster.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RosterError {
-    /// The node has no credentials.
-    #[error("this node runs with --insecure, so it admits every node that knows its address")]
-    Insecure,
-    /// No key of this node is in the roster.
-    #[error("the roster does not contain this node")]
-    UnknownNode,
-    /// There is no token with this name.
-    #[error("there is no token with the name {0}")]
-    UnknownToken(String),
-    /// There is no secret with this name.
-    #[error("there is no secret with the name {0}")]
-    UnknownSecret(String),
-    /// The cluster has too many secrets.
-    #[error("a cluster has at most {MAX_SECRETS} secrets: remove one first")]
-    TooManySecrets,
-    /// A revocation is in effect, but not on the disk of this node.
-    #[error(
-        "the revocation is in effect, but this node cannot write it to its disk, so a restart may undo it: free some \
-         disk space, and the node tries again"
-    )]
-    NotStored,
-    /// The cryptography library has failed.
-    #[error(transparent)]
-    Key(#[from] KeyError),
-}
 
 /// Compares the roster with one random peer again and again, until the node stops.
 pub(super) async fn compare_regularly(shared: Arc<Shared>) {
@@ -154,11 +123,8 @@ impl Transport {
     /// # Errors
     /// See [`RosterError`].
     pub fn invite(&self, valid_for: Duration) -> Result<(Invite, Timestamp), RosterError> {
-        let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
         let addresses = vec![self.shared.config.hello.cluster_addr.to_string()];
-        let (invite, ends_at, news) = credentials.invite(valid_for, addresses, clock::wall())?;
-        self.spread_and_store(credentials, &news);
-        Ok((invite, ends_at))
+        self.roster_editor()?.invite(valid_for, addresses)
     }
 
     /// Makes a token with these addresses of nodes for clients.
@@ -166,10 +132,7 @@ impl Transport {
     /// # Errors
     /// See [`RosterError`].
     pub fn create_token(&self, permission: Permission, addresses: Vec<String>) -> Result<Token, RosterError> {
-        let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
-        let (token, news) = credentials.create_token(permission, addresses)?;
-        self.spread_and_store(credentials, &news);
-        Ok(token)
+        self.roster_editor()?.create_token(permission, addresses)
     }
 
     /// Revokes all tokens with this name. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
@@ -177,11 +140,7 @@ impl Transport {
     /// # Errors
     /// See [`RosterError`].
     pub fn revoke_token(&self, name: &str, cancels_jobs: bool) -> Result<(), RosterError> {
-        let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
-        let news =
-            credentials.revoke_token(name, cancels_jobs)?.ok_or_else(|| RosterError::UnknownToken(name.to_owned()))?;
-        self.shared.spread(&news);
-        credentials.store().map_err(|_| RosterError::NotStored)
+        self.roster_editor()?.revoke_token(name, cancels_jobs)
     }
 
     /// Sets the value of a secret. `None` removes it.
@@ -189,12 +148,7 @@ impl Transport {
     /// # Errors
     /// See [`RosterError`].
     pub fn set_secret(&self, name: String, value: Option<Vec<u8>>) -> Result<(), RosterError> {
-        let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
-        let is_removed = value.is_none();
-        let news = credentials.set_secret(&name, value, clock::wall())?;
-        let refused = || if is_removed { RosterError::UnknownSecret(name) } else { RosterError::TooManySecrets };
-        self.spread_and_store(credentials, &news.ok_or_else(refused)?);
-        Ok(())
+        self.roster_editor()?.set_secret(name, value)
     }
 
     /// Ends all invites. If there is a `node`, its keys no longer belong to the cluster.
@@ -202,16 +156,12 @@ impl Transport {
     /// # Errors
     /// See [`RosterError`].
     pub fn revoke(&self, node: Option<NodeId>) -> Result<(), RosterError> {
-        let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
-        let news = credentials.revoke(node)?.ok_or(RosterError::UnknownNode)?;
-        self.shared.spread(&news);
-        credentials.store().map_err(|_| RosterError::NotStored)
+        self.roster_editor()?.revoke(node)
     }
 
-    /// Sends new statements to the peers, and waits for the disk. [`keep_stored`] reports and repeats a failed write.
-    fn spread_and_store(&self, credentials: &Credentials, news: &[Statement]) {
-        self.shared.spread(news);
-        let _ = credentials.store();
+    fn roster_editor(&self) -> Result<RosterEditor<'_, impl Fn(&[Statement])>, RosterError> {
+        let credentials = self.shared.config.credentials.as_ref().ok_or(RosterError::Insecure)?;
+        Ok(RosterEditor { credentials, spread: |news: &[Statement]| self.shared.spread(news) })
     }
 
     /// Whether the key of this node was revoked. The node must then stop.
