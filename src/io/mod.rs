@@ -12,7 +12,9 @@ pub mod store;
 pub mod telemetry;
 
 pub use self::fault_injection::{crash_points, faults};
-pub(crate) use self::limits::{isolated_users, polling, semaphores};
+pub(crate) use self::limits::{isolated_users, per_client, polling};
+pub(crate) use self::net::http_connection;
 pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport};
 pub use self::os::{clock, gpus, inherited, machine, private, socket_user};
+pub(crate) use self::security::tls::FIRST_TLS_BYTE;
 pub use self::security::{credentials, https, keys};

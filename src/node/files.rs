@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::handle::Handle;
 use crate::io::executor::{FileReader, FileStore, JobInputs, cannot_write};
 use crate::io::machine::DiskSpace;
-use crate::io::semaphores::Semaphores;
+use crate::io::per_client::Semaphores;
 use crate::model::blob::Blob;
 use crate::model::file::{
     ATTRIBUTES_FILE, Attributes, FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_INPUT_FILES, MAX_PIECES,

@@ -11,14 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::Request;
+use axum::extract::Request;
+use futures_util::FutureExt;
 use futures_util::future::select_all;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinSet};
@@ -34,6 +30,8 @@ use crate::api::auth::access::{Client, Connection};
 use crate::api::limits::client_shares::{Remotes, Share};
 use crate::api::limits::open_connections::OpenConnections;
 use crate::api::limits::processor_turns::ProcessorTurns;
+use crate::io::FIRST_TLS_BYTE;
+use crate::io::http_connection::{self, HeaderLimits, Stream};
 use crate::io::https::Https;
 use crate::io::isolated_users::{JobConnections, is_isolated_user};
 
@@ -60,9 +58,6 @@ const PERSON_SHARE: usize = 2;
 
 /// Isolated users without a running attempt on this node together get this part of the connections for jobs.
 const UNKNOWN_JOBS_SHARE: usize = 16;
-
-/// The first byte of a TLS connection. No HTTP request begins with it.
-const FIRST_TLS_BYTE: u8 = 0x16;
 
 /// Serves clients until `stop` is cancelled. Open connections then have `shutdown_grace` to end.
 pub(crate) async fn run(
@@ -203,7 +198,7 @@ impl Server {
         }
         let plain = Connection { client, is_encrypted: false };
         let Some(https) = self.https.clone() else {
-            return self.serve_http(TimeoutStream::new(socket), plain, share).await;
+            return self.serve_http(Box::new(TimeoutStream::new(socket)), plain, share).await;
         };
         let opened = async {
             let mut first = [0];
@@ -217,41 +212,24 @@ impl Server {
         };
         match opened {
             Ok(Ok(Ok(encrypted))) => {
-                self.serve_http(encrypted, Connection { is_encrypted: true, ..plain }, share).await;
+                self.serve_http(Box::new(encrypted), Connection { is_encrypted: true, ..plain }, share).await;
             }
-            Ok(Ok(Err(stream))) => self.serve_http(stream, plain, share).await,
+            Ok(Ok(Err(stream))) => self.serve_http(Box::new(stream), plain, share).await,
             Ok(Err(error)) => debug!(%error, "a client did not complete the TLS handshake"),
             Err(_) => debug!("a client sent nothing, or did not complete the TLS handshake in time"),
         }
     }
 
-    async fn serve_http(
-        self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        from: Connection,
-        share: Arc<Share>,
-    ) {
+    async fn serve_http(self, stream: Box<dyn Stream>, from: Connection, share: Arc<Share>) {
         let Self { turns, router, header_timeout, stop, .. } = self;
-        let service = service_fn(move |mut request: Request<Incoming>| {
+        let handler = move |mut request: Request| {
             request.extensions_mut().insert(from);
             request.extensions_mut().insert(Arc::clone(&share));
             request.extensions_mut().insert(turns.clone());
-            router.clone().oneshot(request)
-        });
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(header_timeout)
-            .max_buf_size(MAX_HEADER_BYTES)
-            .serve_connection(TokioIo::new(stream), service);
-        tokio::pin!(connection);
-        let ended = tokio::select! {
-            ended = connection.as_mut() => ended,
-            () = stop.cancelled() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
+            router.clone().oneshot(request).boxed()
         };
-        if let Err(error) = ended {
+        let limits = HeaderLimits { timeout: header_timeout, max_bytes: MAX_HEADER_BYTES };
+        if let Err(error) = http_connection::serve(stream, limits, Box::new(handler), &stop).await {
             debug!(%error, "the connection of a client ended with an error");
         }
     }

@@ -9,16 +9,15 @@
 //! - One person can use many addresses and jobs. So each token has limits, too, for requests and for bodies.
 //! - IPv6 addresses count by their first 64 bits, because a machine usually has all addresses below such a prefix.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::turns::Turns;
 use crate::api::config::ApiConfig;
 use crate::io::isolated_users::is_isolated_user;
+use crate::io::per_client::PerClient;
 
 /// An isolated job gets this part of the connections of an address.
 const JOB_SHARE: usize = 16;
@@ -34,7 +33,7 @@ pub(crate) struct Remotes {
     max_requests_of_token: usize,
     max_long_requests_of_token: usize,
     max_body_bytes_of_token: usize,
-    shares: Mutex<BTreeMap<Remote, Weak<Share>>>,
+    shares: PerClient<Remote, Share>,
 }
 
 /// Whose connections are counted together.
@@ -77,7 +76,7 @@ impl Remotes {
             max_requests_of_token: config.max_requests.div_ceil(TOKEN_SHARE),
             max_long_requests_of_token: config.max_long_requests.div_ceil(TOKEN_SHARE),
             max_body_bytes_of_token: config.max_body_bytes_in_all / TOKEN_SHARE,
-            shares: Mutex::default(),
+            shares: PerClient::default(),
         }
     }
 
@@ -107,14 +106,7 @@ impl Remotes {
 
     /// Returns the share that is in use, or a new one.
     fn share(&self, remote: Remote, connections: usize, body_bytes: usize) -> Arc<Share> {
-        let mut shares = self.shares.lock();
-        shares.retain(|_, share| share.strong_count() > 0);
-        if let Some(share) = shares.get(&remote).and_then(Weak::upgrade) {
-            return share;
-        }
-        let share = Share::new(connections, body_bytes, self.max_requests_of_token);
-        shares.insert(remote, Arc::downgrade(&share));
-        share
+        self.shares.get_or_create(remote, || Share::new(connections, body_bytes, self.max_requests_of_token))
     }
 }
 
@@ -140,9 +132,5 @@ mod tests {
         assert!(Arc::ptr_eq(&ana, &of_user(1_000)) && !Arc::ptr_eq(&ana, &of_user(1_001)));
         assert!(!Arc::ptr_eq(&job, &of_user(0x7000_0006)), "no job blocks the others");
         assert_eq!((job.connections.available_permits(), ana.connections.available_permits()), (1, 2));
-        drop((ana, job));
-        drop((first, v6, closed));
-        let _other = share_of("10.0.0.3");
-        assert_eq!(remotes.shares.lock().len(), 1, "addresses without a connection are dropped");
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::semaphores::Semaphores;
+use super::per_client::Semaphores;
 
 /// The user ids of isolated attempts: the first one, and their number. As many ids follow for the helpers that kill
 /// the processes of an attempt. systemd lists this range as unused (<https://systemd.io/UIDS-GIDS>).

@@ -27,7 +27,6 @@
 mod token;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -37,9 +36,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures_util::StreamExt;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde_json::json;
@@ -59,9 +56,10 @@ use crate::model::time::Timestamp;
 use crate::protocol::effect::{PodEvent, PodReport, Rejected};
 
 use self::token::TokenKey;
+use super::http_connection::{self, HeaderLimits};
 use super::isolated_users::{JobConnections, is_isolated_user};
+use super::per_client::Semaphores;
 use super::polling::poll_with_turns;
-use super::semaphores::Semaphores;
 use super::socket_user::user_of_peer;
 
 /// Path of the pod API.
@@ -575,17 +573,13 @@ fn slots_of_user(shared: &Shared, user: u32) -> Option<Vec<OwnedSemaphorePermit>
 }
 
 async fn serve(shared: &Arc<Shared>, socket: TcpStream) {
-    let shared = Arc::clone(shared);
-    let service = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        let shared = Arc::clone(&shared);
-        async move { Ok::<_, Infallible>(answer(&shared, request.map(Body::new)).await) }
-    });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
-        .max_buf_size(MAX_HEADER_BYTES)
-        .serve_connection(TokioIo::new(socket), service);
-    if let Err(error) = connection.await {
+    let of_handler = Arc::clone(shared);
+    let handler = move |request| {
+        let shared = Arc::clone(&of_handler);
+        async move { Ok(answer(&shared, request).await) }.boxed()
+    };
+    let limits = HeaderLimits { timeout: HEADER_TIMEOUT, max_bytes: MAX_HEADER_BYTES };
+    if let Err(error) = http_connection::serve(Box::new(socket), limits, Box::new(handler), &shared.closing).await {
         tracing::debug!(%error, "a connection of a pod ended with an error");
     }
 }

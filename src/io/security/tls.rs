@@ -27,7 +27,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::keys::{Key, KeyError};
 use crate::model::id::KeyId;
 
-/// The first byte of every TLS connection. A plain connection begins with the length of a short frame, so with 0.
+/// The first byte of every TLS connection. No HTTP request begins with it, and a plain connection between nodes
+/// begins with the length of a short frame, so with 0.
 pub(crate) const FIRST_TLS_BYTE: u8 = 0x16;
 
 /// The label for keys that are derived from a connection (RFC 8446, section 7.5).
