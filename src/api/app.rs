@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -189,10 +190,9 @@ impl App {
     /// Asks the node a small question when it is the sender's turn.
     pub(super) async fn answer<T>(
         &self,
-        request: impl Future<Output = Result<T, RequestError>>,
+        request: impl Future<Output = Result<T, RequestError>> + Send,
     ) -> Result<T, ApiError> {
-        let _turn = self.turn(Work::OneJob).await;
-        self.in_time(request).await
+        self.ask(Some(Work::OneJob), Box::pin(request)).await
     }
 
     /// Reads a page of jobs when it is the sender's turn.
@@ -208,17 +208,26 @@ impl App {
     /// Asks the node a question about many jobs when it is the sender's turn.
     pub(super) async fn answer_about_many<T>(
         &self,
-        request: impl Future<Output = Result<T, RequestError>>,
+        request: impl Future<Output = Result<T, RequestError>> + Send,
     ) -> Result<T, ApiError> {
-        let _turn = self.turn(Work::ManyJobs).await;
-        self.in_time(request).await
+        self.ask(Some(Work::ManyJobs), Box::pin(request)).await
     }
 
     /// Waits for an answer of the node, at most for `answer_timeout`.
     pub(super) async fn in_time<T>(
         &self,
-        request: impl Future<Output = Result<T, RequestError>>,
+        request: impl Future<Output = Result<T, RequestError>> + Send,
     ) -> Result<T, ApiError> {
+        self.ask(None, Box::pin(request)).await
+    }
+
+    /// Waits for a turn if `work` needs one, and then for the answer. The request is boxed, so that the program has this
+    /// code once for each type of answer, and not for each caller.
+    async fn ask<T>(&self, work: Option<Work>, request: BoxFuture<'_, Result<T, RequestError>>) -> Result<T, ApiError> {
+        let _turn = match work {
+            Some(work) => self.turn(work).await,
+            None => None,
+        };
         match timeout(self.config().answer_timeout, request).await {
             Ok(answer) => answer.map_err(ApiError::from),
             Err(_) => Err(ApiError::unavailable("the node did not answer in time")),

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
 use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::Query;
+use crate::api::http::json::Json;
 use crate::api::jobs::reason::Names;
 use crate::model::time::duration;
 use crate::protocol::autoscale::ScalingPlan;

@@ -3,7 +3,6 @@
 //! The answer covers the jobs that run on the node, and the job records that it stores. For both it says whether other
 //! nodes could replace the node.
 
-use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
@@ -11,6 +10,7 @@ use super::nodes::{find_node, state_word};
 use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::{NoQuery, NodePath};
+use crate::api::http::json::Json;
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::member::{MemberState, majority_in_reach};
 use crate::model::request::NodeImpact;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
@@ -11,6 +10,7 @@ use super::secrets;
 use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NoQuery, NodePath, Query};
+use crate::api::http::json::Json;
 use crate::api::jobs::views::NodeRef;
 use crate::model::time::{Timestamp, duration};
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::Method;
 use serde::Serialize;
@@ -11,6 +10,7 @@ use serde::Serialize;
 use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NoQuery, NodePath};
+use crate::api::http::json::Json;
 use crate::api::jobs::views::NodeRef;
 use crate::model::id::{Generation, Incarnation, NodeId};
 use crate::model::member::{Load, Member, MemberState, NodeInfo, Status};

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NamePath, NoQuery, read_json};
+use crate::api::http::json::Json;
 use crate::model::roster::{MAX_SECRET_BYTES, check_secret_name};
 use crate::model::time::Timestamp;
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde::Serialize;
@@ -10,6 +9,7 @@ use serde::Serialize;
 use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{NoQuery, NodePath, Query};
+use crate::api::http::json::Json;
 use crate::io::clock;
 use crate::model::invite::Token;
 use crate::model::member::Member;

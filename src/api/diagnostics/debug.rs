@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -19,6 +18,7 @@ use crate::api::app::App;
 use crate::api::cluster::nodes::{since, state_word};
 use crate::api::http::errors::{ApiError, ErrorView};
 use crate::api::http::input::{JobPath, NoQuery};
+use crate::api::http::json::Json;
 use crate::api::jobs::reason::Names;
 use crate::api::jobs::views::{JobView, NodeRef, clock_as_text};
 use crate::api::limits::turns::Work;

@@ -2,13 +2,13 @@
 //!
 //! The node answers 403 unless it was started with `--enable-fault-injection`.
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 
 use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::NoQuery;
+use crate::api::http::json::Json;
 use crate::io::faults::FaultPlan;
 
 /// Show the simulated faults

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::time::Instant;
 
-use axum::Json;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::middleware::Next;
@@ -19,6 +18,7 @@ use crate::api::app::App;
 use crate::api::cluster::nodes::state_word;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::NoQuery;
+use crate::api::http::json::Json;
 use crate::io::machine::ProcessUsage;
 use crate::io::telemetry::panics;
 use crate::model::attempt::Phase;

@@ -5,11 +5,11 @@
 
 use std::borrow::Cow;
 
-use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use super::json::Json;
 use crate::model::flow::Step;
 use crate::model::request::{ErrorCode, RequestError};
 use crate::model::spec::InvalidField;

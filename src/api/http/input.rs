@@ -211,16 +211,18 @@ pub(crate) fn read_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Resu
         )));
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    serde_path_to_error::deserialize(&mut json).map_err(|error| {
-        let field = error.path().to_string();
-        let error = error.into_inner();
-        match (error.is_data(), field.as_str()) {
-            (true, ".") => ApiError::invalid("body", error.to_string()),
-            (true, _) => ApiError::invalid(field, error.to_string()),
-            (false, _) => ApiError::malformed(format!("invalid JSON: {error}")),
-        }
-        .with_hint(format!("send {example}"))
-    })
+    serde_path_to_error::deserialize(&mut json).map_err(|error| invalid_object(error, example))
+}
+
+fn invalid_object(error: serde_path_to_error::Error<serde_json::Error>, example: &str) -> ApiError {
+    let field = error.path().to_string();
+    let error = error.into_inner();
+    match (error.is_data(), field.as_str()) {
+        (true, ".") => ApiError::invalid("body", error.to_string()),
+        (true, _) => ApiError::invalid(field, error.to_string()),
+        (false, _) => ApiError::malformed(format!("invalid JSON: {error}")),
+    }
+    .with_hint(format!("send {example}"))
 }
 
 /// Format of the specs in a body.

@@ -3,6 +3,7 @@
 pub(super) mod compression;
 pub(super) mod errors;
 pub(super) mod input;
+pub(super) mod json;
 pub(super) mod openapi;
 pub(super) mod server;
 mod timeout_stream;

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -25,6 +24,7 @@ use crate::api::app::App;
 use crate::api::auth::requester::checked_for_change;
 use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
 use crate::api::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
+use crate::api::http::json::Json;
 use crate::api::limits::spec_limits::SpecBudget;
 use crate::api::limits::turns::Work;
 use crate::model::flow::fits_one_flow;

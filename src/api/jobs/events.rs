@@ -370,9 +370,10 @@ fn lagged(missed: Option<u64>) -> SseEvent {
 
 /// Adds `data` to an event. If this fails, the result is a comment with the error, so that the stream can continue.
 pub(super) fn with_json(event: SseEvent, data: &impl Serialize) -> SseEvent {
-    event
-        .json_data(data)
-        .unwrap_or_else(|error| SseEvent::default().comment(format!("cannot write an event as JSON: {error}")))
+    match serde_json::to_string(data) {
+        Ok(json) => event.data(json),
+        Err(error) => SseEvent::default().comment(format!("cannot write an event as JSON: {error}")),
+    }
 }
 
 fn event_stream(events: impl Stream<Item = SseEvent> + Send + 'static) -> Response {

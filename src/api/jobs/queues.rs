@@ -1,12 +1,12 @@
 //! Lists the queues with their limits, and with the numbers of jobs that run and wait in them.
 
-use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
 use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::NoQuery;
+use crate::api::http::json::Json;
 use crate::model::id::ObjectId;
 use crate::model::queue::{Excess, QueueStatus, Rate};
 use crate::model::time::Timestamp;

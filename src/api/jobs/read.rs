@@ -6,7 +6,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
@@ -23,6 +22,7 @@ use crate::api::auth::requester::Requester;
 use crate::api::cluster::nodes::find_node;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::{JobPath, NoQuery, Query};
+use crate::api::http::json::Json;
 use crate::api::limits::turns::Work;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use crate::model::job::{JobState, MAX_REASON_BYTES};

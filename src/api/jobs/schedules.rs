@@ -1,6 +1,5 @@
 //! Handles requests that run a schedule now, or end it without stopping its runs.
 
-use axum::Json;
 use axum::extract::State;
 
 use super::read::{reason_in, view};
@@ -8,6 +7,7 @@ use super::views::JobView;
 use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{JobPath, NoQuery, Query};
+use crate::api::http::json::Json;
 use crate::model::features::require_schedule_actions;
 use crate::model::id::JobIdPrefix;
 use crate::model::schedule::ScheduleAction;

@@ -4,7 +4,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::header;
@@ -16,6 +15,7 @@ use tokio::sync::watch;
 use crate::api::app::{App, RequestSlot};
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::{NamePath, NoQuery, Query};
+use crate::api::http::json::Json;
 use crate::model::id::ObjectId;
 use crate::model::member::Member;
 use crate::protocol::snapshot::Snapshot;

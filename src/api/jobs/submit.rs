@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -19,6 +18,7 @@ use crate::api::auth::requester::Requester;
 use crate::api::cluster::secrets;
 use crate::api::http::errors::{self, ApiError, ErrorBody, ErrorView};
 use crate::api::http::input::{JobPath, NoQuery, format_of, is_list, read_many, read_one};
+use crate::api::http::json::Json;
 use crate::api::limits::turns::Work;
 use crate::model::dependency::{Condition, Dependency};
 use crate::model::flow::Step;

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
 use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::NoQuery;
+use crate::api::http::json::Json;
 use crate::api::jobs::queues::QueueExcessView;
 use crate::api::jobs::reason::Names;
 use crate::api::jobs::views::NodeRef;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
@@ -14,6 +13,7 @@ use crate::api::cluster::nodes::since;
 use crate::api::diagnostics::debug::VerdictView;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::NoQuery;
+use crate::api::http::json::Json;
 use crate::api::jobs::reason::Names;
 use crate::api::jobs::views::NodeRef;
 use crate::model::attempt::Phase;

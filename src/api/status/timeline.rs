@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 
@@ -15,6 +14,7 @@ use super::merges::{AbsenceView, absences};
 use crate::api::app::App;
 use crate::api::http::errors::ApiError;
 use crate::api::http::input::Query;
+use crate::api::http::json::Json;
 use crate::api::jobs::reason::Names;
 use crate::model::attempt::Phase;
 use crate::model::id::{NodeId, ObjectId};
