@@ -17,7 +17,7 @@ const MAX_QUESTIONS: u32 = 16;
 /// A question about many jobs counts as this many. So a token has one at a time, beside a few others.
 const QUESTIONS_FOR_MANY_JOBS: u32 = 12;
 
-/// A submit counts as this many. So one token uses at most half of the lowest limit of `admission`.
+/// A submit counts as this many. So one token uses at most half of the lowest limit of `adaptive_submits`.
 const QUESTIONS_FOR_SUBMIT: u32 = 2;
 
 /// The memory for the stored files that one token reads, in bytes.

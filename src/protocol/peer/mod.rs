@@ -31,7 +31,7 @@
 //! | [`StorageQueue`] | what must be on disk before an effect may leave |
 //!
 //! [`lifecycle`](super::lifecycle) decides the next action for a job, as a pure function. The files of this folder
-//! carry out the decisions. `ARCHITECTURE.md` says which file answers which question.
+//! carry out the decisions.
 
 mod attempts;
 mod copies;
