@@ -22,20 +22,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use flockwork::io::executor::{GuardProgram, HandlerContext, HandlerError, Handlers};
-use flockwork::io::keys::found_cluster;
-use flockwork::io::machine::Machine;
-use flockwork::model::attempt::Phase;
-use flockwork::model::config::{Config, Profile};
-use flockwork::model::id::ObjectId;
-use flockwork::model::invite::Invite;
-use flockwork::model::job::JobState;
-use flockwork::model::request::JobDraft;
-use flockwork::model::spec::{Driver, Spec};
-use flockwork::node::Node;
-use flockwork::node::handle::Handle;
-use flockwork::node::options::NodeOptions;
+use anyhow::Context;
+use flockwork::{Config, GuardProgram, Handle, Invite, Machine, Node, NodeOptions, Profile, found_cluster};
+use flockwork::{Driver, HandlerContext, HandlerError, Handlers, Spec};
 
 /// Number of jobs, each of which counts the primes in one slice of the range.
 const SLICES: u64 = 8;
@@ -93,20 +82,22 @@ async fn count_below(handle: &Handle, below: u64) -> anyhow::Result<BTreeMap<Str
     let drafts = (0..SLICES).map(|at| {
         let payload = serde_json::json!({"from": at * slice, "to": ((at + 1) * slice).min(below)});
         let (driver, handler, payload) = (Driver::Handler, Some("primes".into()), Some(payload));
-        JobDraft { spec: Spec { driver, handler, payload, ..Spec::default() }, retry_of: None }
+        Spec { driver, handler, payload, ..Spec::default() }.into()
     });
     let mut found = BTreeMap::<String, (u64, u64)>::new();
     for outcome in handle.submit(drafts.collect()).await? {
-        let (node, primes) = result_of(handle, outcome?.id).await?;
+        let waiting = tokio::time::timeout(JOB_TIMEOUT, handle.wait_for_result(outcome?.id));
+        let result = waiting.await.context("a job did not end in time")??.context("a job stored no result")?;
+        let (node, primes): (String, u64) = serde_json::from_slice(&result)?;
         let of_node = found.entry(node).or_default();
         *of_node = (of_node.0 + 1, of_node.1 + primes);
     }
     Ok(found)
 }
 
-/// The handler: counts the primes from `from` up to, but not including, `to`, and writes their number to its output.
+/// The handler: counts the primes from `from` up to, but not including, `to`.
 ///
-/// It runs as a job, on any node on which it is registered.
+/// It runs as a job, on any node on which it is registered. Its result is the name of that node and the count, as JSON.
 async fn count_primes(context: HandlerContext) -> Result<(), HandlerError> {
     let payload = context.payload.as_ref().ok_or("the payload is missing: give {\"from\": A, \"to\": B}")?;
     let bound =
@@ -123,36 +114,11 @@ async fn count_primes(context: HandlerContext) -> Result<(), HandlerError> {
         }
         primes += u64::from(is_prime(number));
     }
-    context.stdout.line(primes).await?;
+    context.report.result(serde_json::to_vec(&(&context.node, primes))?).await?;
     Ok(())
 }
 
 fn is_prime(number: u64) -> bool {
     number >= 2
         && (2..).take_while(|divisor| divisor * divisor <= number).all(|divisor| !number.is_multiple_of(divisor))
-}
-
-/// Waits until the job has ended. Returns the name of the node that ran it and the number that it wrote.
-async fn result_of(handle: &Handle, id: ObjectId) -> anyhow::Result<(String, u64)> {
-    let deadline = tokio::time::Instant::now() + JOB_TIMEOUT;
-    // The version of the job that this program has seen. `watch` answers when the job has a newer one.
-    let mut known = None;
-    let record = loop {
-        let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-        ensure!(!left.is_zero(), "job {id} did not end within {JOB_TIMEOUT:?}");
-        let answer = handle.watch(id, known, left).await?;
-        match answer.record.state() {
-            JobState::Pending | JobState::Running => known = Some(answer.version),
-            JobState::Succeeded => break answer.record,
-            state @ (JobState::Failed | JobState::Cancelled) => bail!("job {id} did not succeed: it is {state:?}"),
-        }
-    };
-    let ended = record.attempts.iter().find(|(_, attempt)| attempt.outcome.phase == Phase::Succeeded);
-    let (_, attempt) = ended.context("the job succeeded, but none of its attempts did")?;
-    let node = attempt.claim.executor.node;
-    // The last 16 KiB of each output are stored with the job.
-    let output = attempt.tails.stdout.context("the job succeeded, but its output is empty")?;
-    let written = handle.read_blob(output.blob, vec![node]).await?;
-    let name = handle.snapshot().view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
-    Ok((name, std::str::from_utf8(written.bytes())?.trim().parse()?))
 }

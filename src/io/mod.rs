@@ -6,15 +6,21 @@ mod fault_injection;
 mod limits;
 mod net;
 mod os;
+#[doc(hidden)]
 pub mod pod_api;
 mod security;
+#[doc(hidden)]
 pub mod store;
 pub mod telemetry;
 
+#[doc(hidden)]
 pub use self::fault_injection::{crash_points, faults};
 pub(crate) use self::limits::{isolated_users, per_client, polling};
 pub(crate) use self::net::http_connection;
+#[doc(hidden)]
 pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport};
-pub use self::os::{clock, gpus, inherited, machine, private, socket_user};
+pub use self::os::{clock, gpus, machine};
+#[doc(hidden)]
+pub use self::os::{inherited, private, socket_user};
 pub(crate) use self::security::tls::FIRST_TLS_BYTE;
 pub use self::security::{credentials, https, keys};

@@ -24,7 +24,8 @@ pub use self::deprecated::record;
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, ring, roster};
 pub use self::jobs::{
-    array, attempt, dependency, export, flow, job, kind, output_order, packed, queue, report, schedule, service, spec,
-    trace,
+    array, attempt, dependency, export, flow, job, kind, queue, report, schedule, service, spec, trace,
 };
+#[doc(hidden)]
+pub use self::jobs::{output_order, packed};
 pub use self::messages::{request, wire};

@@ -46,9 +46,11 @@ const SMALL_PIECE_BYTES: u32 = 256 << 10;
 const MAX_SMALL_PIECE_BYTES: usize = 8 << 20;
 
 /// Receives the answer to a request.
+#[doc(hidden)]
 pub type ReplySender<T> = oneshot::Sender<Result<T, RequestError>>;
 
 /// A request to the node's loop.
+#[doc(hidden)]
 #[derive(Debug)]
 pub enum Command {
     /// Submit jobs. The answer is [`Response::Submitted`], with one outcome for each job in the same order.
@@ -98,6 +100,7 @@ impl Handle {
     /// - `commands` carries the requests to the loop.
     /// - `snapshots` has the latest snapshot, which the loop renews regularly.
     /// - `events` carries all events of the cluster, each with the node that sent it.
+    #[doc(hidden)]
     pub fn new(
         commands: mpsc::Sender<Command>,
         snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -428,6 +431,11 @@ impl Handle {
     /// too slow misses events. Its next `recv` then returns their number as an error.
     pub fn events(&self) -> broadcast::Receiver<(NodeId, Event)> {
         self.events.subscribe()
+    }
+
+    /// Whether the loop of the node has ended, so that no request can succeed any more.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.commands.is_closed()
     }
 
     async fn send<T>(&self, command: impl FnOnce(ReplySender<T>) -> Command) -> Result<T, RequestError> {

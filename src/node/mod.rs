@@ -18,6 +18,7 @@ mod node_loop;
 pub mod options;
 mod publisher;
 mod reminders;
+mod results;
 mod seeds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,7 @@ use files::ClusterFiles;
 use handle::Handle;
 use node_loop::{Inputs, IoServices, NodeLoop};
 use options::NodeOptions;
+pub use results::WaitError;
 use seeds::Seeds;
 
 /// The directory of the executor, in the data directory.

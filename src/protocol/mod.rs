@@ -8,24 +8,36 @@ mod attempts;
 mod clients;
 mod cluster;
 mod copies;
+#[doc(hidden)]
 pub mod effect;
 mod jobs;
 mod metrics;
+#[doc(hidden)]
 pub mod peer;
+#[doc(hidden)]
 pub mod sabotage;
+#[doc(hidden)]
 pub mod sequence_numbers;
 pub mod snapshot;
 mod storage;
+#[doc(hidden)]
 pub mod storage_queue;
 
+#[doc(hidden)]
 pub use self::attempts::{pods, previous_run, reported_outcomes, reservations};
+#[doc(hidden)]
 pub use self::clients::{client_requests, event_follower, event_log, heavy_requests, long_polls, pending_submits};
+#[doc(hidden)]
 pub use self::cluster::{absences, failure_detector, membership, ownership, ring};
+#[doc(hidden)]
 pub use self::copies::{agreement, blobs, comparison, convergence, handoff, old_copies, replication, unlisted_holders};
+#[doc(hidden)]
 pub use self::jobs::{
     arrays, autoscale, cancel_order, dependencies, early_claims, flows, lifecycle, pending_reason, review_batch,
     scheduler, schedules, task_plan,
 };
 pub(crate) use self::metrics::counters;
+#[doc(hidden)]
 pub use self::metrics::{histogram, job_statistics};
+#[doc(hidden)]
 pub use self::storage::{chunked_sorted_set, heavy_records, queues, quotas, records};

@@ -2,6 +2,7 @@
 
 - Each line uses one item with its types, and ends with a comment that names it.
 - The lines match structs and enums only in part. So a new field or variant breaks none of them.
+- An item has lines for each of its public paths. Items with `#[doc(hidden)]` have none.
 - Only `write` reads the JSON of rustdoc, whose format is unstable. The check needs nothing but the compiler.
 """
 

@@ -177,7 +177,7 @@ pub(crate) async fn result(
 ) -> Result<Response, ApiError> {
     let answer = app.job(prefix).await?;
     if let Some((_, result)) = answer.record.result() {
-        let blob = app.answer(app.handle().read_blob(result.blob(), super::read::holders_of(&answer))).await?;
+        let blob = app.answer(app.handle().read_blob(result.blob(), answer.holders())).await?;
         let headers = [(header::CONTENT_TYPE, OCTETS), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
         return Ok((headers, blob.bytes().clone()).into_response());
     }

@@ -25,7 +25,6 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
-use super::read::holders_of;
 use super::reason::Names;
 use crate::api::app::{App, RequestSlot};
 use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
@@ -855,7 +854,7 @@ impl AttemptReader {
     }
 
     fn read_blob(&self, blob: BlobRef) -> impl Future<Output = Option<Blob>> + Send + use<> {
-        let (app, holders) = (self.app.clone(), holders_of(&self.answer));
+        let (app, holders) = (self.app.clone(), self.answer.holders());
         async move {
             let content = app.answer(app.handle().read_blob(blob, holders)).await.ok()?;
             // Other code slices these bytes by the size in the record, so both must be equal.

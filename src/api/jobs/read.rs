@@ -54,9 +54,6 @@ const MIN_JOBS_FOR_TWO_THREADS: usize = 200;
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Highest number of nodes that are asked for a blob of a job, for instance for its result.
-const MAX_HOLDERS: usize = 8;
-
 /// A page of the list of jobs.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct ListView {
@@ -521,24 +518,10 @@ async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
         let result_attempt = answer.record.representative_attempt().map(|attempt| attempt.claim.number);
         return JobView { result_bytes: Some(large.size), result_attempt, ..view };
     };
-    match app.answer(app.handle().read_blob(result.blob(), holders_of(answer))).await {
+    match app.answer(app.handle().read_blob(result.blob(), answer.holders())).await {
         Ok(blob) => JobView { result: Some(Content(blob.bytes().clone())), ..view },
         Err(_) => view,
     }
-}
-
-/// Returns the nodes that most likely have the blobs of a job: the node that answered, then the active replicas, then
-/// the executors.
-pub(super) fn holders_of(answer: &JobSnapshot) -> Vec<NodeId> {
-    let replicas = answer.replicas.iter().map(|(node, _)| *node);
-    let executors = answer.record.attempts.values().rev().map(|attempt| attempt.claim.executor.node);
-    let mut holders = Vec::new();
-    for node in [answer.by].into_iter().chain(replicas).chain(executors) {
-        if !holders.contains(&node) && holders.len() < MAX_HOLDERS {
-            holders.push(node);
-        }
-    }
-    holders
 }
 
 fn state_of(text: &str) -> Result<JobState, String> {

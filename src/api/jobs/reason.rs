@@ -77,15 +77,6 @@ fn of_array(record: &Job, tasks: &TaskCounts, counts: String, names: Names<'_>) 
     if why.is_empty() { counts } else { format!("{counts}; {why}") }
 }
 
-/// Describes in a few words how a pod ended.
-pub(crate) fn of_exit(exit: Exit) -> String {
-    match exit {
-        Exit::Code(code) => format!("exit code {code}"),
-        Exit::Signal(signal) => format!("ended by signal {signal}"),
-        Exit::TimedOut => "ran longer than its `timeout`".to_owned(),
-    }
-}
-
 /// Describes the last attempt, if there is one, and what the job waits for.
 fn of_pending(
     record: &Job,
@@ -151,7 +142,7 @@ fn end_of(attempt: &Attempt, names: Names<'_>) -> String {
         (Phase::Lost, _) => format!("attempt {number} was lost with {node}"),
         (Phase::Returned, _) => format!("attempt {number} was returned by {node}"),
         (Phase::Stopped, _) => format!("attempt {number} was stopped on {node}"),
-        (_, Some(exit)) => format!("attempt {number}: {} on {node}", of_exit(exit)),
+        (_, Some(exit)) => format!("attempt {number}: {} on {node}", exit.text()),
         (_, None) => format!("attempt {number} failed on {node}"),
     };
     with_reason(&what, &outcome.reason)

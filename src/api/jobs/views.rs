@@ -16,6 +16,7 @@ use crate::model::array::TaskCounts;
 use crate::model::attempt::{Attempt, Exit, Phase};
 use crate::model::id::{Clock, Dot, NodeId, ObjectId};
 use crate::model::job::{Job, JobState, StopKind, Submission};
+use crate::model::kind::Kind;
 use crate::model::request::{JobSnapshot, Receipt, Submitted};
 use crate::model::spec::{Spec, Stdin, TextOrBytes};
 use crate::model::time::Timestamp;
@@ -274,16 +275,29 @@ impl ShortJobView {
 
 /// Returns the tasks of an array, or the runs of a schedule. A flow counts its steps only at its end, for its reason.
 fn tasks_of(record: &Job) -> Option<TaskCounts> {
-    record.tasks.as_ref().filter(|_| record.has_tasks()).map(|progress| progress.tasks)
+    match record.kind() {
+        Kind::Array | Kind::Schedule => record.tasks.as_ref().map(|progress| progress.tasks),
+        Kind::Job | Kind::Flow | Kind::QueueSetting | Kind::File => None,
+    }
 }
 
 /// Returns the start of the first attempt, or for an array the time of the first count. A schedule has no start of its
 /// own.
 fn started_at(record: &Job) -> Option<Timestamp> {
-    match &record.tasks {
-        Some(_) if record.spec().schedule.is_some() => None,
-        Some(progress) => Some(progress.started_at),
-        None => record.attempts.values().filter_map(|attempt| attempt.started_at).min(),
+    match record.kind() {
+        Kind::Job => record.attempts.values().filter_map(|attempt| attempt.started_at).min(),
+        Kind::Array | Kind::Flow => record.tasks.as_ref().map(|progress| progress.started_at),
+        Kind::Schedule | Kind::QueueSetting | Kind::File => None,
+    }
+}
+
+/// Whether a time limit has stopped the job. A flow has no time limits: its stop request of this kind has other reasons.
+fn is_stopped_by_limit(record: &Job) -> bool {
+    match record.kind() {
+        Kind::Job | Kind::Array | Kind::Schedule | Kind::QueueSetting => {
+            record.stop.as_ref().is_some_and(|stop| stop.kind == StopKind::TimedOut)
+        }
+        Kind::Flow | Kind::File => false,
     }
 }
 
@@ -531,9 +545,7 @@ impl JobView {
         let last_attempt =
             record.representative_attempt().filter(|attempt| ended && attempt.outcome.phase != Phase::Lost);
         let exit = ExitView::new(last_attempt.and_then(|attempt| attempt.outcome.exit));
-        let ended_by_limit = state == JobState::Failed
-            && !record.is_flow()
-            && record.stop.as_ref().is_some_and(|stop| stop.kind == StopKind::TimedOut);
+        let ended_by_limit = state == JobState::Failed && is_stopped_by_limit(record);
         let (attempts, omitted) = attempts_of(record, names, most_attempts);
         let tasks = tasks_of(record);
         let pending = pending_reason(record, names.0, now, None);
@@ -655,7 +667,7 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
         reason: match (attempt.outcome.exit, attempt.outcome.reason.as_str()) {
             _ if attempt.is_live() && attempt.was_revived() => "continues: its node is back".to_owned(),
             (Some(exit), note) if note.is_empty() || note.starts_with(crate::model::attempt::NOTE_PREFIX) => {
-                reason::with_reason(&reason::of_exit(exit), note)
+                reason::with_reason(&exit.text(), note)
             }
             (_, reason) => reason.to_owned(),
         },

@@ -25,7 +25,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::attention_kind::AttentionKind;
 use crate::api::app::App;
-use crate::api::jobs::reason::of_exit;
 use crate::api::limits::turns::Work;
 use crate::model::array::{ArrayProgress, TaskOf};
 use crate::model::attempt::{Attempt, NOTE_PREFIX, Phase};
@@ -184,8 +183,8 @@ fn failure(record: &Job) -> Option<String> {
     let Some(last) = record.representative_attempt() else { return Some("no attempt ran".to_owned()) };
     Some(match (last.outcome.phase, last.outcome.exit, last.outcome.reason.as_str()) {
         (Phase::Lost, _, _) => "too many attempts were lost with their nodes".to_owned(),
-        (_, Some(exit), reason) if reason.is_empty() || reason.starts_with(NOTE_PREFIX) => of_exit(exit),
-        (_, Some(exit), reason) => format!("{}: {}", of_exit(exit), first_clause(reason)),
+        (_, Some(exit), reason) if reason.is_empty() || reason.starts_with(NOTE_PREFIX) => exit.text(),
+        (_, Some(exit), reason) => format!("{}: {}", exit.text(), first_clause(reason)),
         (_, None, "") => "failed without a reason".to_owned(),
         (_, None, reason) => first_clause(reason).to_owned(),
     })

@@ -88,6 +88,15 @@ pub enum Exit {
 impl Exit {
     /// Ended by SIGKILL.
     pub const KILLED: Self = Self::Signal(9);
+
+    /// Describes the end for users, such as `exit code 3`.
+    pub fn text(self) -> String {
+        match self {
+            Self::Code(code) => format!("exit code {code}"),
+            Self::Signal(signal) => format!("ended by signal {signal}"),
+            Self::TimedOut => "ran longer than its `timeout`".to_owned(),
+        }
+    }
 }
 
 /// The latest known phase of an attempt, and the node that reported it. Merges by maximum, in the order of the fields.

@@ -31,6 +31,12 @@ pub struct JobDraft {
     pub retry_of: Option<ObjectId>,
 }
 
+impl From<Spec> for JobDraft {
+    fn from(spec: Spec) -> Self {
+        Self { spec, retry_of: None }
+    }
+}
+
 /// A job with its id, which the coordinator asks the owner to store. Sending it twice, or to two owners, creates one
 /// job.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -530,6 +536,23 @@ pub struct JobSnapshot {
     /// The active replicas, and for each whether it is known to have this version on disk.
     #[serde(deserialize_with = "at_most::<_, _, MAX_NODES>")]
     pub replicas: Vec<(NodeId, bool)>,
+}
+
+impl JobSnapshot {
+    /// The nodes that most likely have the blobs of the job: the node that answered, then the active replicas, then
+    /// the executors. A reader asks them one after the other, so the list has at most eight.
+    pub fn holders(&self) -> Vec<NodeId> {
+        const MAX_HOLDERS: usize = 8;
+        let replicas = self.replicas.iter().map(|(node, _)| *node);
+        let executors = self.record.attempts.values().rev().map(|attempt| attempt.claim.executor.node);
+        let mut holders = Vec::new();
+        for node in [self.by].into_iter().chain(replicas).chain(executors) {
+            if !holders.contains(&node) && holders.len() < MAX_HOLDERS {
+                holders.push(node);
+            }
+        }
+        holders
+    }
 }
 
 /// The reason why a job runs or does not run.
