@@ -398,10 +398,10 @@ impl NodeLoop {
                 self.peer.handle_request(now, id, request, to);
             }
             Command::ReadLog(node, request, answer) if node == self.peer.membership().me().node => {
-                self.log_requests.read_here(request, answer)
+                self.log_requests.read_here(request, answer);
             }
             Command::ReadLog(node, request, answer) => {
-                self.log_requests.ask(now.moment, node, self.addr_of(node), request, answer)
+                self.log_requests.ask(now.moment, node, self.addr_of(node), request, answer);
             }
             Command::ReadBlob(blob, nodes, answer) => self.read_blob(blob, &nodes, answer),
             Command::Drain(on, answer) => {
