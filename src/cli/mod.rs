@@ -7,7 +7,7 @@
 //!
 //! - Results go to standard output, notes and errors to standard error.
 //! - `-o` chooses the format of every result.
-//! - The exit code says who can correct a failure (see [`failure`]).
+//! - The exit code says who can correct a failure (see [`output::error`]).
 //! - Output to a pipe has neither colours nor progress bars.
 #![allow(clippy::disallowed_methods, reason = "the command line owns its clock, its tasks and its random numbers")]
 
@@ -22,6 +22,7 @@ mod manual;
 mod node;
 mod output;
 mod pod;
+mod session;
 mod settings;
 mod submit;
 
@@ -31,44 +32,22 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use flockwork::model::id::{JobIdPrefix, ObjectId};
 
-use self::access::invites;
-use self::access::login;
-use self::access::login::Login;
-use self::access::secrets;
-use self::client::answers;
-use self::client::{Client, Request};
-use self::cluster::autoscale;
-use self::cluster::cut;
-use self::cluster::merges;
-use self::cluster::nodes;
-use self::cluster::status;
-use self::compat::hints;
-use self::compat::parallel;
-use self::compat::slurm;
-use self::jobs::backup;
-use self::jobs::cancel_and_retry;
-use self::jobs::events;
-use self::jobs::fetch;
-use self::jobs::logs;
-use self::jobs::queue;
-use self::jobs::services;
-use self::jobs::traces;
-use self::jobs::trigger;
-use self::local::background_cluster;
-use self::local::demo;
-use self::local::up;
-use self::node::options;
-use self::node::serve;
-use self::node::show_config;
-use self::output::error::{Failure, Kind, Outcome, exit};
-use self::output::json_array;
+use self::access::{invites, login, secrets};
+use self::cluster::{autoscale, cut, merges, nodes, status};
+use self::compat::{hints, parallel, slurm};
+use self::jobs::{backup, cancel_and_retry, events, fetch, logs, queue, services, traces, trigger};
+use self::local::{background_cluster, demo, up};
+use self::node::{options, serve, show_config};
+use self::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use self::output::render;
-use self::output::render::{OutputForm, Printer, printable};
-use self::settings::config::{Setting, Source, Sources};
+use self::output::render::{OutputForm, Printer};
+use self::session::Session;
+use self::settings::config::Sources;
+use self::settings::login::Login;
 use self::settings::state::StateFolder;
-use self::submit::warnings;
+use self::submit::args::SubmitArgs;
+use self::submit::{run, warnings};
 
 /// A leaderless job cluster: submit a command to any node, and it finishes even if machines fail.
 #[derive(Debug, Parser)]
@@ -129,10 +108,10 @@ enum ClusterCommand {
     Node(Box<options::NodeArgs>),
     /// Run a command as a job, show its output, exit with its exit code
     #[command(after_help = help::RUN)]
-    Run(Box<submit::RunArgs>),
+    Run(Box<run::RunArgs>),
     /// Submit one or many jobs, and print their ids
     #[command(after_help = help::SUBMIT)]
-    Submit(Box<submit::SubmitArgs>),
+    Submit(Box<SubmitArgs>),
     /// Run a command for each of many inputs, with the command line of GNU parallel
     #[command(after_help = help::PARALLEL)]
     Parallel(Box<parallel::ParallelArgs>),
@@ -292,72 +271,6 @@ enum ConfigCommand {
     Show(Box<options::NodeFlags>),
 }
 
-/// The settings that all commands share.
-#[derive(Debug)]
-struct Session {
-    addresses: Setting<Vec<String>>,
-    login: Option<Login>,
-    printer: Printer,
-    /// The results so far, if they are printed as one array.
-    json_array: Option<json_array::JsonArray>,
-    state: StateFolder,
-}
-
-impl Session {
-    /// Returns a client of the nodes in `addresses`.
-    fn client(&self) -> Result<Client, Failure> {
-        self.client_of(&self.addresses.value)
-    }
-
-    /// Returns a client of the nodes at these addresses. It checks who listens there, unless the user has named an address.
-    fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
-        let client = Client::new(addresses, self.login.as_ref())?;
-        let is_guessed = matches!(self.addresses.source, Source::Default | Source::LocalCluster);
-        Ok(if is_guessed { client.with_guessed_addresses() } else { client })
-    }
-
-    /// Returns the job that `text` names as a part of a request path: an id or the beginning of one, and for a task of
-    /// an array a point and its number. `last` is replaced by the id of the job that this user submitted last.
-    fn name_in_path(&self, text: &str) -> Result<String, Failure> {
-        if let Some(task) = text.strip_prefix("last").filter(|task| task.is_empty() || task.starts_with('.')) {
-            let parts = self.state.last_parts()?;
-            if task.is_empty() && parts.len() > 1 {
-                let ids: Vec<String> = parts.iter().map(|part| render::short_id(&part.id.to_string())).collect();
-                render::note(&format!("warning: `last` is only the last array of its list here: {}", ids.join(" ")));
-            }
-            let number = task.strip_prefix('.').and_then(|number| number.parse().ok()).unwrap_or(u32::MAX);
-            let part = parts.iter().rfind(|part| part.first_task <= number).unwrap_or(&parts[0]);
-            return Ok(format!("{}{task}", part.id));
-        }
-        let _: JobIdPrefix = text.parse().map_err(|error: flockwork::model::id::ParseIdError| {
-            Failure::usage(error.to_string()).with_hint("`flockwork ps` lists the jobs; `last` is the newest from here")
-        })?;
-        Ok(text.to_ascii_lowercase())
-    }
-
-    /// Returns these names of jobs. If the newest submit was a list in several arrays, all of them replace `last`.
-    fn with_whole_list(&self, names: &[String]) -> Result<Vec<String>, Failure> {
-        let mut all = Vec::with_capacity(names.len());
-        for name in names {
-            match name.as_str() {
-                "last" => all.extend(self.state.last_parts()?.iter().map(|part| part.id.to_string())),
-                _ => all.push(name.clone()),
-            }
-        }
-        Ok(all)
-    }
-
-    /// Returns the full id of the job that `text` names. Asks a node if `text` is only the beginning of an id.
-    async fn resolve(&self, client: &Client, text: &str) -> Result<String, Failure> {
-        let name = self.name_in_path(text)?;
-        if name.parse::<ObjectId>().is_ok() {
-            return Ok(name);
-        }
-        let job: answers::Job = client.read(&Request::get(format!("/v1/jobs/{name}"))).await?;
-        Ok(job.id)
-    }
-}
-
 /// Runs the program, and returns its exit code.
 pub(crate) fn main() -> ExitCode {
     match start() {
@@ -369,15 +282,6 @@ pub(crate) fn main() -> ExitCode {
             ExitCode::from(failure.exit_code())
         }
     }
-}
-
-/// Prints the message and the hint of a failure to standard error.
-fn print_failure(failure: &Failure) {
-    let mut text = format!("error: {}\n", printable(&failure.message));
-    if let Some(hint) = &failure.hint {
-        text.push_str(&format!("hint: {}\n", printable(hint)));
-    }
-    render::write_stderr(&text);
 }
 
 fn start() -> Outcome {
@@ -510,7 +414,7 @@ async fn perform(session: &Session, command: ClusterCommand, matches: &ArgMatche
             let plan = options::NodePlan::settle(&args.settings, matches, sources)?;
             serve::serve(session, &plan, &args).await
         }
-        ClusterCommand::Run(args) => submit::run(session, &args).await,
+        ClusterCommand::Run(args) => run::run(session, &args).await,
         ClusterCommand::Submit(args) => until_ctrl_c(submit::submit(session, &args)).await,
         ClusterCommand::Parallel(args) => parallel::parallel(session, &args).await,
         ClusterCommand::Ps(args) => jobs::ps(session, &args).await,

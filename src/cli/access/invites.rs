@@ -11,11 +11,11 @@ use flockwork::io::keys::found_cluster;
 use flockwork::model::time::{Timestamp, duration};
 use serde::Deserialize;
 
-use crate::cli::Session;
 use crate::cli::client::{Request, RetrySafety};
 use crate::cli::cluster::nodes::{among, members};
 use crate::cli::output::error::{Failure, Outcome, exit};
 use crate::cli::output::render::{OutputForm, note, printable};
+use crate::cli::session::Session;
 
 /// The environment variable with the invite of a node.
 pub(crate) const JOIN_VARIABLE: &str = "FLOCKWORK_JOIN";

@@ -7,10 +7,10 @@ use flockwork::model::time::Timestamp;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::Session;
 use crate::cli::client::{Request, RetrySafety};
 use crate::cli::output::error::{Failure, Outcome, exit};
 use crate::cli::output::render::{OutputForm, note, printable};
+use crate::cli::session::Session;
 
 /// `flockwork secret`.
 #[derive(Debug, Clone, Subcommand)]

@@ -10,6 +10,8 @@
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 
 pub(super) mod answers;
+pub(super) mod job_status;
+pub(super) mod jobs;
 mod reserved_port;
 pub(super) mod task_names;
 pub(super) mod waiting;
@@ -33,9 +35,9 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
-use super::access::login::Login;
 use super::output::error::{Failure, Kind};
 use super::output::render::{note, span};
+use super::settings::login::Login;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

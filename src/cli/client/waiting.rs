@@ -18,8 +18,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::answers::Job;
+use super::jobs::{LONG_POLL_TIMEOUT, wait_once};
 use super::{Client, Request, Stream};
-use crate::cli::jobs::{LONG_POLL_TIMEOUT, wait_once};
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::{add_bar, span};
 

@@ -16,11 +16,11 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::nodes::{DrainProgress, Node, members};
-use crate::cli::Session;
 use crate::cli::client::{Client, Request, RetrySafety};
 use crate::cli::local::signals::Interrupts;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, note, printable};
+use crate::cli::session::Session;
 
 /// How often the nodes are asked.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);

@@ -7,10 +7,10 @@ use flockwork::model::job::JobState;
 use flockwork::model::time::Timestamp;
 use serde::Deserialize;
 
-use crate::cli::Session;
 use crate::cli::client::Request;
 use crate::cli::output::error::{Outcome, exit};
 use crate::cli::output::render::{OutputForm, Printer, Tone, now, printable, shortened, span};
+use crate::cli::session::Session;
 
 /// `flockwork merges`.
 #[derive(Debug, Clone, Copy, Args)]

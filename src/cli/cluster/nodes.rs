@@ -16,11 +16,11 @@ use flockwork::model::time::{Timestamp, duration};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::Session;
 use crate::cli::client::{Client, Request, RetrySafety};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::list::{Entry, List, state_hash, watch};
 use crate::cli::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened, span};
+use crate::cli::session::Session;
 
 /// `flockwork nodes`.
 #[derive(Debug, Clone, Copy, Args)]

@@ -8,10 +8,10 @@ use clap::Args;
 use flockwork::model::job::JobState;
 use serde::Deserialize;
 
-use crate::cli::Session;
 use crate::cli::client::Request;
 use crate::cli::output::error::{Outcome, exit};
 use crate::cli::output::render::{OutputForm, Printer, Tone, printable};
+use crate::cli::session::Session;
 
 /// A node answers before it has counted many jobs. The command then asks again, at most this often.
 const MAX_REPEATS: u32 = 20;

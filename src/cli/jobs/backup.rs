@@ -8,11 +8,12 @@ use flockwork::model::job::Job;
 use flockwork::model::kind::Kind;
 use serde::Serialize;
 
-pub(crate) use self::export::ExportArgs;
-pub(crate) use self::import::ImportArgs;
-use crate::cli::Session;
 use crate::cli::output::error::{Outcome, exit};
 use crate::cli::output::render::note;
+use crate::cli::session::Session;
+
+pub(crate) use self::export::ExportArgs;
+pub(crate) use self::import::ImportArgs;
 
 pub(crate) async fn export(session: &Session, args: &ExportArgs) -> Outcome {
     until_ctrl_c(export::export(session, args), "no file was written").await

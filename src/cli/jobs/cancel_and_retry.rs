@@ -6,25 +6,27 @@
 //!   cancelled, and jobs that are submitted meanwhile are not changed.
 
 use std::collections::HashSet;
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::BufRead;
+use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use flockwork::model::job::JobState;
-use futures_util::stream::{self, StreamExt};
+use futures_util::StreamExt;
+use futures_util::stream::{self};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::flow_steps;
-use super::{cancel_request, for_each_job, note_missing_jobs};
-use crate::cli::Session;
 use crate::cli::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
+use crate::cli::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
 use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::cli::output::json_array::JsonArrayOption;
 use crate::cli::output::render::{OutputForm, Printer, add_bar, note};
+use crate::cli::session::Session;
 
 /// The maximum number of jobs in one request.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
@@ -348,7 +350,7 @@ fn print_retried(session: &Session, new: &Submitted, raw: &Value) -> Result<Opti
 
 /// Prints why a node refused one of many jobs, and returns the exit code for it.
 fn report_refusal(failure: Failure) -> u8 {
-    crate::cli::print_failure(&failure);
+    print_failure(&failure);
     failure.exit_code()
 }
 

@@ -4,11 +4,11 @@ use flockwork::model::job::JobState;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::Session;
 use crate::cli::client::Request;
 use crate::cli::client::answers::short_id_of;
 use crate::cli::output::error::{Failure, Outcome};
 use crate::cli::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened};
+use crate::cli::session::Session;
 
 /// An event of the cluster. Each kind has only some of the fields.
 #[derive(Debug, Default, Deserialize)]

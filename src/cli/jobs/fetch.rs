@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use destination::Destination;
 use flockwork::model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
@@ -16,15 +17,14 @@ use indicatif::ProgressBar;
 use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 
-use super::for_each_job;
-use crate::cli::Session;
 use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::for_each_job;
 use crate::cli::client::{Client, Request};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::json_array::JsonArrayOption;
 use crate::cli::output::render::{note, printable};
+use crate::cli::session::Session;
 use crate::cli::submit::input_files::{progress_bar, reference_of};
-use destination::Destination;
 
 /// The number of tasks whose notes are shown.
 const MAX_SHOWN_NOTES: usize = 5;

@@ -16,12 +16,12 @@ use flockwork::model::features::FLOWS_LEVEL;
 use flockwork::model::job::JobState;
 use serde_json::Value;
 
-use super::for_each_job;
-use crate::cli::Session;
 use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::for_each_job;
 use crate::cli::client::{Client, Request};
 use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::{note, short_id};
+use crate::cli::session::Session;
 
 /// Returns the jobs for which `job` waits, each with its condition.
 fn dependencies(job: &Job) -> impl Iterator<Item = (&str, Condition)> {

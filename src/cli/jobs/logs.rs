@@ -16,13 +16,13 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::{for_each_job, note_missing_jobs, wait_once};
-use crate::cli::Session;
 use crate::cli::client::answers::{Job, JobsPage, ListedJob, RefusedJob};
+use crate::cli::client::job_status::show_status;
+use crate::cli::client::jobs::{for_each_job, note_missing_jobs, wait_once};
 use crate::cli::client::{Client, Request};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, note, now, printable};
-use crate::cli::submit::show_status;
+use crate::cli::session::Session;
 
 /// The longest line of the log stream. A piece of output is far smaller.
 const MAX_LINE_BYTES: usize = 16 << 20;

@@ -21,11 +21,11 @@ use flockwork::model::time::{Timestamp, duration};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::time::Instant;
 
 use self::flow_steps::{flow_of, flows_of, is_skipped_within};
-use super::Session;
 use super::client::answers::{Attempt, Job, JobsPage, ListedJob};
+use super::client::job_status::show_status;
+use super::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
 use super::client::task_names::with_task_names;
 use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
 use super::client::{Client, Request, RetrySafety, unexpected_answer};
@@ -34,16 +34,7 @@ use super::output::json_array::JsonArrayOption;
 use super::output::json_tables;
 use super::output::list::{Entry, List, state_hash, watch};
 use super::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
-use super::submit::show_status;
-
-/// How long one `/wait` request waits for the end of a job before the next one.
-pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How much longer than requested the answer to a long poll may take.
-const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The number of jobs on one page of a list.
-const PAGE_SIZE: u32 = 1_000;
+use super::session::Session;
 
 /// The same for pages with only the fields of a table.
 const ROWS_PAGE_SIZE: usize = 5_000;
@@ -555,64 +546,6 @@ async fn wait_for(client: &Client, ids: &[String], timeout: Option<Duration>) ->
         _ => waited.await?,
     }
     Ok(jobs.into_iter().flatten().collect())
-}
-
-/// Returns the job as soon as it has ended, or its present state after `timeout`.
-pub(crate) async fn wait_once(client: &Client, id: &str, timeout: Option<Duration>) -> Result<(Job, Value), Failure> {
-    let begun = Instant::now();
-    loop {
-        let left = timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
-        let poll = left.unwrap_or(LONG_POLL_TIMEOUT).min(LONG_POLL_TIMEOUT);
-        let request = Request::get(format!("/v1/jobs/{id}/wait"))
-            .query("timeout", poll.as_secs_f64())
-            .answer_within(poll + LONG_POLL_EXTRA_TIMEOUT);
-        let answer = client.ask(&request).await?;
-        let job: Job = answer.read()?;
-        let out_of_time = timeout.is_some_and(|timeout| begun.elapsed() >= timeout);
-        if job.state.is_terminal() || out_of_time {
-            return Ok((job, answer.body));
-        }
-    }
-}
-
-/// Reads all pages of a list of jobs, and calls `take` for each job. `list` is the request for the first page. Returns the
-/// nodes for whose jobs no node answered.
-pub(crate) async fn for_each_job<T: DeserializeOwned>(
-    client: &Client,
-    list: Request,
-    mut take: impl FnMut(T),
-) -> Result<Vec<String>, Failure> {
-    let list = list.query("limit", PAGE_SIZE);
-    let (mut missing, mut request) = (Vec::new(), list.clone());
-    loop {
-        let page: JobsPage<T> = client.read(&request).await?;
-        missing.extend(page.missing);
-        page.jobs.into_iter().for_each(&mut take);
-        match page.next_cursor {
-            Some(next) => request = list.clone().query("cursor", next),
-            None => {
-                missing.sort();
-                missing.dedup();
-                return Ok(missing);
-            }
-        }
-    }
-}
-
-/// Prints a note if a list of jobs is incomplete. `missing` are the nodes for whose jobs no node answered.
-pub(crate) fn note_missing_jobs(missing: &[String]) {
-    if !missing.is_empty() {
-        note(&format!("the list is incomplete: no node answered for the jobs of {}", missing.join(", ")));
-    }
-}
-
-/// Returns the request that cancels a job. It can safely be sent twice.
-pub(crate) fn cancel_request(id: &str, reason: Option<&str>) -> Request {
-    let request = Request::delete(format!("/v1/jobs/{id}"), RetrySafety::Freely);
-    match reason {
-        Some(reason) => request.query("reason", reason),
-        None => request,
-    }
 }
 
 pub(crate) async fn locate(session: &Session, args: &JobArgs) -> Outcome {

@@ -11,12 +11,12 @@ use flockwork::model::spec::Spec;
 use flockwork::model::time::Timestamp;
 use serde::Deserialize;
 
-use super::cancel_request;
-use crate::cli::Session;
 use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::cancel_request;
 use crate::cli::client::{Client, Request, RetrySafety};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, note, now, span};
+use crate::cli::session::Session;
 use crate::cli::submit::job_options::check;
 use crate::cli::submit::replace::Replaced;
 

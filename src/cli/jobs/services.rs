@@ -6,11 +6,11 @@ use futures_util::stream::{self, StreamExt};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::Session;
 use crate::cli::client::task_names::task_with_id;
 use crate::cli::client::{Client, Request};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, Printer, Tone, note, printable, short_id};
+use crate::cli::session::Session;
 
 /// How many jobs are read at once, for the names of tasks.
 const MAX_CONCURRENT_REQUESTS: usize = 8;

@@ -19,11 +19,11 @@ use flockwork::model::trace::Span;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::cli::Session;
 use crate::cli::client::answers::{Attempt, Job, JobsPage};
 use crate::cli::client::{Client, Request};
 use crate::cli::output::error::{Failure, Kind, Outcome};
 use crate::cli::output::render::note;
+use crate::cli::session::Session;
 use crate::cli::submit::job_options::key_value;
 
 /// The number of the newest jobs that are sent when the command starts, and after a gap in the events.

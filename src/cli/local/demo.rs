@@ -29,13 +29,13 @@ use super::cluster_dir::ClusterDir;
 use super::node_process::{Launch, NodeProcess};
 use super::signals::Interrupts;
 use super::up::{start_cluster, stop_all};
-use crate::cli::Session;
 use crate::cli::client::answers::{Job, Submitted};
+use crate::cli::client::jobs::for_each_job;
 use crate::cli::client::{Client, Request, RetrySafety, random_key};
 use crate::cli::cluster::nodes::{Convergence, convergence_request, members};
-use crate::cli::jobs::for_each_job;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, Printer, Tone, note, span};
+use crate::cli::session::Session;
 
 /// The number of nodes.
 const NODES: usize = 3;

@@ -20,9 +20,9 @@ use super::cluster_dir::ClusterDir;
 use super::elastic_cluster::ElasticCluster;
 use super::node_process::{Announcement, Launch, NodeProcess, shell_command};
 use super::signals::Interrupts;
-use crate::cli::Session;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, Printer, note};
+use crate::cli::session::Session;
 use crate::cli::settings::state::LocalCluster;
 use crate::cli::submit::job_options::named_resource;
 

@@ -15,10 +15,9 @@ use flockwork::api::{self, ApiConfig};
 use flockwork::io::credentials::CredentialsError;
 use flockwork::io::executor::{GuardProgram, Handlers};
 use flockwork::io::faults::Faults;
-use flockwork::io::gpus;
 use flockwork::io::machine::Machine;
 use flockwork::io::private::{self, Access};
-use flockwork::io::telemetry;
+use flockwork::io::{gpus, telemetry};
 use flockwork::model::member::{Member, Status};
 use flockwork::node::handle::Handle;
 use flockwork::node::options::NodeOptions;
@@ -29,11 +28,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::options::{NodeArgs, NodePlan, docker_socket};
 use super::systemd;
-use crate::cli::Session;
 use crate::cli::local::node_process::Announcement;
 use crate::cli::local::signals::Interrupts;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, note};
+use crate::cli::session::Session;
 
 /// How long the HTTP server may take to finish its last answers after the node has left.
 const HTTP_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);

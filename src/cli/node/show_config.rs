@@ -3,9 +3,9 @@
 use serde_json::{Map, Value, json};
 
 use super::options::NodePlan;
-use crate::cli::Session;
 use crate::cli::output::error::{Failure, Outcome, exit};
 use crate::cli::output::render::{OutputForm, Tone, printable};
+use crate::cli::session::Session;
 use crate::cli::settings::config::{Setting, Source, Sources};
 
 pub(crate) fn show(session: &Session, output: &Setting<OutputForm>, plan: &NodePlan, sources: &Sources<'_>) -> Outcome {

@@ -4,8 +4,9 @@
 //!   or the developers (internal). The exit code follows from the kind.
 //! - A closed output pipe (`flockwork ps | head`) also ends a command as a [`Failure`], but its exit code is 0.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
+
+use super::render::{printable, write_stderr};
 
 /// The exit codes of the program. `run` and `wait` also return the exit code of the job.
 pub(crate) mod exit {
@@ -116,3 +117,12 @@ impl From<anyhow::Error> for Failure {
 
 /// The result of a command: its exit code, or a failure.
 pub(crate) type Outcome = Result<u8, Failure>;
+
+/// Prints the message and the hint of a failure to standard error.
+pub(crate) fn print_failure(failure: &Failure) {
+    let mut text = format!("error: {}\n", printable(&failure.message));
+    if let Some(hint) = &failure.hint {
+        text.push_str(&format!("hint: {}\n", printable(hint)));
+    }
+    write_stderr(&text);
+}

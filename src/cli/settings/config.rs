@@ -33,9 +33,9 @@ use flockwork::model::time::duration;
 use flockwork::node::options::DEFAULT_HTTP_PORT;
 use serde::{Deserialize, Serialize};
 
+use super::login::Login;
 use super::state::{StateFolder, user_folder};
 use super::text::{self, one_line};
-use crate::cli::access::login::Login;
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::{OutputForm, note};
 

@@ -1,5 +1,6 @@
 //! Reads the settings and text files of the user, and keeps state between commands.
 
 pub(super) mod config;
+pub(super) mod login;
 pub(super) mod state;
 pub(super) mod text;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::for_each_job;
 use crate::cli::client::{Client, Request};
-use crate::cli::jobs::for_each_job;
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::{printable, shortened, write_stderr};
 

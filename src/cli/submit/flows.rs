@@ -10,19 +10,21 @@ use flockwork::model::job::JobState;
 use flockwork::model::spec::Spec;
 use serde_json::Value;
 
-use super::{SubmitArgs, accepted, dry_run, file_defaults, report_many, schedule, submit_all, with_limits};
-use crate::cli::Session;
+use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
+use super::file_defaults::FileDefaults;
+use super::flow_file::Flow;
+use super::job_options::check;
+use super::replace::Replaced;
+use super::report::report_many;
+use super::send::{accepted, dry_run, submit_all};
 use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::wait_once;
 use crate::cli::client::{Client, Request, random_key};
 use crate::cli::jobs::flow_steps::knows_flows;
-use crate::cli::jobs::wait_once;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{note, printable, short_id};
+use crate::cli::session::Session;
 use crate::cli::settings::text;
-use crate::cli::submit::file_defaults::FileDefaults;
-use crate::cli::submit::flow_file::Flow;
-use crate::cli::submit::job_options::check;
-use crate::cli::submit::replace::Replaced;
 
 /// How often the command submits a flow whose steps are not stored yet. Each answer waits for them for a while.
 const MAX_SUBMITS: usize = 4;

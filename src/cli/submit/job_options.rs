@@ -24,10 +24,10 @@ use serde_json::Value;
 use super::context::SubmitContext;
 use super::earlier_specs::EarlierField;
 use super::input_files::{self, InputFile, Task};
-use crate::cli::Session;
 use crate::cli::client::Client;
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::shortened;
+use crate::cli::session::Session;
 
 /// The options that describe a job.
 #[derive(Debug, Clone, Args)]

@@ -7,15 +7,15 @@ use flockwork::model::dependency::Condition;
 use flockwork::model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
-use super::{SubmitArgs, line_jobs, long_lists, task_dirs, with_limits};
-use crate::cli::Session;
+use super::args::{SubmitArgs, with_limits};
+use super::earlier_specs::{EarlierField, exists_with};
+use super::input_files::Task;
+use super::job_options::{check, read_stdin};
+use super::{line_jobs, long_lists, task_dirs, warnings};
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::note;
+use crate::cli::session::Session;
 use crate::cli::settings::text;
-use crate::cli::submit::earlier_specs::{EarlierField, exists_with};
-use crate::cli::submit::input_files::Task;
-use crate::cli::submit::job_options::{check, read_stdin};
-use crate::cli::submit::warnings;
 
 /// The space for the names of an array's fields in a spec, in bytes.
 const ARRAY_BYTES: usize = 128;

@@ -8,11 +8,11 @@ use flockwork::model::id::ObjectId;
 use flockwork::model::spec::Spec;
 use serde_json::Value;
 
-use super::{SubmittedJob, accepted, print_submitted, submit_all};
-use crate::cli::Session;
+use super::send::{SubmittedJob, accepted, print_submitted, submit_all};
 use crate::cli::client::Client;
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::note;
+use crate::cli::session::Session;
 use crate::cli::settings::state::ListPart;
 
 /// Returns how each array must end before the next one starts. `None` if the arrays may run at once.

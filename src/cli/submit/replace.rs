@@ -12,12 +12,12 @@ use flockwork::model::schedule::Overlap;
 use flockwork::model::spec::Spec;
 use serde_json::Value;
 
-use crate::cli::Session;
 use crate::cli::client::answers::{Job, JobsPage};
+use crate::cli::client::jobs::cancel_request;
 use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::jobs::cancel_request;
 use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::{note, short_id};
+use crate::cli::session::Session;
 
 /// A job that another one replaces.
 #[derive(Debug)]

@@ -27,18 +27,19 @@ use self::input::LineOptions;
 use self::joblog::{Entry, JobLog};
 use self::tasks::{EndedTask, Order};
 use self::template::{TaskInput, Template, quoted};
-use crate::cli::Session;
 use crate::cli::client::Client;
 use crate::cli::client::answers::Job;
 use crate::cli::client::waiting::{EndedJobs, Progress};
 use crate::cli::cluster::nodes::members;
 use crate::cli::jobs::cancel_and_retry::cancel_all;
 use crate::cli::jobs::logs::{StreamName, write_now};
-use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::output::error::{Failure, Outcome, exit, print_failure};
 use crate::cli::output::render::{beside_bars, note, now};
+use crate::cli::session::Session;
 use crate::cli::submit::context::SubmitContext;
+use crate::cli::submit::ctrl_c::CtrlC;
 use crate::cli::submit::job_options::{check, environment_variable};
-use crate::cli::submit::{CtrlC, accepted, submit_all};
+use crate::cli::submit::send::{accepted, submit_all};
 
 /// The highest exit code that is a number of failed tasks. One more stands for all higher numbers.
 const MAX_COUNTED_FAILURES: usize = 100;
@@ -461,7 +462,7 @@ impl<'a> Report<'a> {
         }
         if let Some(missing) = &ended.missing {
             self.is_incomplete = true;
-            crate::cli::print_failure(missing);
+            print_failure(missing);
         }
         if let Some(log) = &mut self.log {
             let written = log.write(&entry_of(task, &ended.job));

@@ -14,10 +14,10 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::{for_each_job, wait_once};
 use crate::cli::client::waiting::{EndedJobs, EventItem};
 use crate::cli::client::{Client, Request};
 use crate::cli::jobs::logs::{LogEnd, LogReader, StreamName};
-use crate::cli::jobs::{for_each_job, wait_once};
 use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::OutputForm;
 

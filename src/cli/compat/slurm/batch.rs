@@ -18,7 +18,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::batch_job::BatchJob;
 use super::file_names::FileNameValues;
-use super::install_links;
+use super::links::install_links;
 use super::numbers::JobNumber;
 use super::values::EarlySignal;
 use crate::cli::output::error::{Failure, Outcome};

@@ -9,9 +9,9 @@ use super::listing::user;
 use super::numbers::{JobName, with_numbers};
 use super::options::{ParseError, parse};
 use super::values::signal;
-use crate::cli::Session;
 use crate::cli::jobs::cancel_and_retry::cancel_all;
 use crate::cli::output::error::{Failure, exit};
+use crate::cli::session::Session;
 
 /// The signals that end a job. SIGKILL follows in any case if the job does not end.
 const ENDING_SIGNALS: [i32; 3] = [2, 9, 15];

@@ -10,13 +10,13 @@ use flockwork::model::array::{MAX_TASKS, numbers_of};
 use super::batch::JobIdentity;
 use super::job_rows::{JobRow, Selection, read, time_text};
 use super::listing::{MIN_JOB_AGE, print};
+use super::names::{CLUSTER_NAME, DEFAULT_PARTITION};
 use super::options::{ParseError, parse};
 use super::table::{TableFlags, line};
-use super::{CLUSTER_NAME, DEFAULT_PARTITION};
-use crate::cli::Session;
 use crate::cli::cluster::nodes::{Node, members};
 use crate::cli::output::error::{Failure, Outcome};
 use crate::cli::output::render::printable;
+use crate::cli::session::Session;
 
 /// The columns of `sinfo`.
 const SINFO_FORMAT: &str = "%12P %5a %10l %6D %6t %N";

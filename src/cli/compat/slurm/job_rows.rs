@@ -13,12 +13,12 @@ use flockwork::model::time::{Timestamp, duration};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-use super::DEFAULT_PARTITION;
+use super::names::DEFAULT_PARTITION;
 use super::numbers::{JobName, JobNumber};
 use super::values::clock_text;
 use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::{for_each_job, note_missing_jobs};
 use crate::cli::client::{Client, Request};
-use crate::cli::jobs::{for_each_job, note_missing_jobs};
 use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::now;
 

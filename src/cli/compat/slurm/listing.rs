@@ -7,13 +7,14 @@ use flockwork::model::time::Timestamp;
 use jiff::ZonedDateTime;
 
 use super::job_rows::{JobRow, Selection, SlurmState, read, time_text};
+use super::names::CLUSTER_NAME;
 use super::numbers::JobName;
 use super::options::{ParseError, parse};
 use super::table::{TableFlags, fitted, line};
 use super::values::moment;
-use crate::cli::Session;
 use crate::cli::output::error::{Failure, exit};
 use crate::cli::output::render::{now, printable};
+use crate::cli::session::Session;
 
 /// How long `squeue` lists jobs after their end. `scontrol show config` prints it, too.
 pub(super) const MIN_JOB_AGE: Duration = Duration::from_secs(3_600);
@@ -259,7 +260,7 @@ const SACCT_COLUMNS: &[(&str, FieldValue)] = &[
     ("User", |row| row.user.clone()),
     ("Account", |_| String::new()),
     ("QOS", |_| String::new()),
-    ("Cluster", |_| super::CLUSTER_NAME.to_owned()),
+    ("Cluster", |_| CLUSTER_NAME.to_owned()),
     ("NCPUS", |row| row.cpus.to_string()),
     ("AllocCPUS", |row| row.cpus.to_string()),
     ("ReqCPUS", |row| row.cpus.to_string()),

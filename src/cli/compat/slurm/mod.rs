@@ -12,7 +12,9 @@ mod cancel;
 mod control;
 mod file_names;
 mod job_rows;
+mod links;
 mod listing;
+mod names;
 mod numbers;
 mod options;
 mod step;
@@ -20,51 +22,14 @@ mod submit;
 mod table;
 mod values;
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 
-use crate::cli::Session;
+use self::links::{SlurmProgram, install_links};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{printable, write_stderr};
-
-/// The name of every cluster, as programs of Slurm see it.
-const CLUSTER_NAME: &str = "flockwork";
-
-/// The partition that has all nodes.
-const DEFAULT_PARTITION: &str = "flockwork";
-
-/// A command of Slurm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum SlurmProgram {
-    Sbatch,
-    Srun,
-    Squeue,
-    Scancel,
-    Sacct,
-    Scontrol,
-    Sinfo,
-    Sacctmgr,
-    Sshare,
-}
-
-impl SlurmProgram {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Sbatch => "sbatch",
-            Self::Srun => "srun",
-            Self::Squeue => "squeue",
-            Self::Scancel => "scancel",
-            Self::Sacct => "sacct",
-            Self::Scontrol => "scontrol",
-            Self::Sinfo => "sinfo",
-            Self::Sacctmgr => "sacctmgr",
-            Self::Sshare => "sshare",
-        }
-    }
-}
+use crate::cli::session::Session;
 
 /// `flockwork slurm`.
 #[derive(Debug, Clone, Subcommand)]
@@ -154,30 +119,10 @@ async fn call(
     }
 }
 
-/// Creates the links in `dir`. Earlier links are replaced, and other files are an error.
-fn install_links(dir: &Path, program: &Path) -> Result<(), Failure> {
-    let cannot = |path: &Path, error: std::io::Error| {
-        Failure::new(Kind::Failed, format!("cannot create {}: {error}", path.display()))
-    };
-    fs::create_dir_all(dir).map_err(|error| cannot(dir, error))?;
-    for command in SlurmProgram::value_variants() {
-        let link = dir.join(command.name());
-        match fs::symlink_metadata(&link) {
-            Ok(found) if found.is_symlink() => fs::remove_file(&link).map_err(|error| cannot(&link, error))?,
-            Ok(_) => {
-                let message = format!("{} exists and is no link", link.display());
-                return Err(Failure::new(Kind::Failed, message).with_hint("choose a directory without a Slurm in it"));
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(cannot(&link, error)),
-        }
-        std::os::unix::fs::symlink(program, &link).map_err(|error| cannot(&link, error))?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -12,16 +12,17 @@ use jiff::ZonedDateTime;
 
 use super::batch_job::{BatchJob, COMMAND, exported, first_secret};
 use super::listing::user;
+use super::names::{CLUSTER_NAME, DEFAULT_PARTITION};
 use super::numbers::{JobName, JobNumber, with_numbers};
 use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script};
-use super::{CLUSTER_NAME, DEFAULT_PARTITION};
-use crate::cli::Session;
-use crate::cli::jobs::wait_once;
+use crate::cli::client::jobs::wait_once;
 use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::session::Session;
 use crate::cli::settings::text;
 use crate::cli::submit::context::SubmitContext;
 use crate::cli::submit::job_options::{check, read_stdin};
-use crate::cli::submit::{accepted, run_spec, submit_all};
+use crate::cli::submit::run::run_spec;
+use crate::cli::submit::send::{accepted, submit_all};
 
 /// The name of the file with the output, for a job and for the tasks of an array.
 const DEFAULT_OUTPUT: [&str; 2] = ["slurm-%j.out", "slurm-%A_%a.out"];

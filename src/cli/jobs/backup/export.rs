@@ -14,10 +14,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::{Counts, Heading};
-use crate::cli::Session;
 use crate::cli::client::Request;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, add_bar, note, printable};
+use crate::cli::session::Session;
 
 /// `flockwork export`.
 #[derive(Debug, Clone, Args)]

@@ -24,10 +24,10 @@ use serde_json::{Value, json};
 use super::export::too_old;
 use super::order::{Item, Order, Stage};
 use super::{Counts, Heading};
-use crate::cli::Session;
 use crate::cli::client::{Client, Request, RetrySafety};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{OutputForm, note, now, printable, short_id, span};
+use crate::cli::session::Session;
 use crate::cli::submit::input_files::progress_bar;
 
 /// The size of the parts in which the file is checked.

@@ -11,20 +11,20 @@ use std::path::Path;
 
 use flockwork::model::dependency::Condition;
 use flockwork::model::flow;
+use inputs::{Inputs, Store};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::earlier_specs::EarlierField;
 use super::file_defaults::FileDefaults;
 use super::job_options::JobOptions;
+use super::send::{accepted, submit_all};
 use super::spec_file::{check_spec, read_spec};
 use super::warnings::{self, has_shell_characters};
-use super::{accepted, submit_all};
-use crate::cli::Session;
 use crate::cli::client::{Client, Request, RetrySafety};
 use crate::cli::output::error::{Failure, Kind};
+use crate::cli::session::Session;
 use crate::cli::settings::text::one_line;
-use inputs::{Inputs, Store};
 
 /// The steps of a flow in the order of their submit. No step depends on a later one.
 #[derive(Debug)]

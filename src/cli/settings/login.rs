@@ -1,0 +1,40 @@
+//! Finds the token of the user, and decides which nodes get it.
+
+use std::net::SocketAddr;
+
+use flockwork::model::invite::Token;
+
+use super::state::StateFolder;
+use crate::cli::output::error::Failure;
+
+/// The environment variable with the token.
+pub(crate) const TOKEN_VARIABLE: &str = "FLOCKWORK_TOKEN";
+
+/// A token, and where it is used.
+#[derive(Debug, Clone)]
+pub(crate) struct Login {
+    pub(crate) token: Token,
+    /// Whether the token comes from the environment. It is then used for every node.
+    pub(crate) is_from_environment: bool,
+}
+
+impl Login {
+    /// Returns the token from the environment, else that of the last `flockwork login`.
+    pub(crate) fn read(state: &StateFolder) -> Result<Option<Self>, Failure> {
+        match std::env::var(TOKEN_VARIABLE).ok().filter(|text| !text.is_empty()) {
+            Some(text) => {
+                let token = text.parse().map_err(|error| Failure::usage(format!("{TOKEN_VARIABLE}: {error}")))?;
+                Ok(Some(Self { token, is_from_environment: true }))
+            }
+            None => Ok(state.login().map(|token| Self { token, is_from_environment: false })),
+        }
+    }
+
+    /// Whether a node gets the token. `address` is `host:port`. A user who has logged in to another machine can still
+    /// use nodes of their own.
+    pub(crate) fn applies_to(&self, address: &str) -> bool {
+        let is_local = address.starts_with("localhost:")
+            || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
+        self.is_from_environment || !is_local || self.token.addresses.iter().any(|known| known == address)
+    }
+}

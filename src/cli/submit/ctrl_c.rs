@@ -1,0 +1,79 @@
+//! Ctrl-C cancels the jobs of a command that waits for them. A second Ctrl-C leaves them running.
+
+use std::time::Duration;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::cli::client::Client;
+use crate::cli::client::jobs::cancel_request;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::note;
+
+/// How long `run` waits for a second Ctrl-C, which leaves the job running, before it cancels the job.
+const SECOND_CTRL_C_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Handles Ctrl-C from the moment when this value is created. Until then, Ctrl-C ends the program at once.
+pub(crate) struct CtrlC {
+    signals: Signal,
+    /// True if Ctrl-C was pressed and the job is not cancelled yet.
+    is_pressed: bool,
+}
+
+impl CtrlC {
+    pub(crate) fn listen() -> Result<Self, Failure> {
+        let signals = signal(SignalKind::interrupt());
+        let signals = signals.map_err(|error| Failure::internal(format!("cannot handle Ctrl-C: {error}")))?;
+        Ok(Self { signals, is_pressed: false })
+    }
+
+    /// Runs `operation` to its end, and remembers whether Ctrl-C was pressed meanwhile. Returns `None` if Ctrl-C was
+    /// pressed twice.
+    pub(crate) async fn defer<T>(&mut self, operation: impl Future<Output = T>) -> Option<T> {
+        tokio::pin!(operation);
+        loop {
+            tokio::select! {
+                done = &mut operation => return Some(done),
+                _ = self.signals.recv() => {}
+            }
+            if self.is_pressed {
+                note("stopped waiting; the job may have been accepted: see `flockwork ps`");
+                return None;
+            }
+            self.is_pressed = true;
+            note("Ctrl-C: waiting for the job's id to cancel it; Ctrl-C again stops that");
+        }
+    }
+
+    /// Waits for Ctrl-C, and cancels the jobs. Returns if Ctrl-C is pressed again; within [`SECOND_CTRL_C_TIMEOUT`], the
+    /// jobs are not cancelled.
+    pub(crate) async fn cancels(mut self, client: &Client, jobs: &[String]) {
+        if !self.is_pressed {
+            self.signals.recv().await;
+        }
+        note("Ctrl-C: cancelling the job; press Ctrl-C again now to let it run");
+        let second_ctrl_c = tokio::time::timeout(SECOND_CTRL_C_TIMEOUT, self.signals.recv()).await;
+        let ids = jobs.join(", ");
+        if second_ctrl_c.is_ok() {
+            note(&format!("not cancelled: {ids} continues to run"));
+            return;
+        }
+        let cancelling = async {
+            for id in jobs {
+                client.ask(&cancel_request(id, Some("Ctrl-C"))).await?;
+            }
+            Ok::<_, Failure>(())
+        };
+        tokio::select! {
+            cancelled = cancelling => match cancelled {
+                Ok(()) => note("cancelled; waiting until the job has ended (Ctrl-C stops waiting)"),
+                Err(failure) => note(&format!("cannot cancel the job: {failure}")),
+            },
+            _ = self.signals.recv() => {
+                note(&format!("stopped waiting; {ids} may still run"));
+                return;
+            }
+        }
+        self.signals.recv().await;
+        note(&format!("stopped waiting for the end of {ids}"));
+    }
+}

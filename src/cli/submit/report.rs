@@ -1,0 +1,79 @@
+//! Reports how submitted jobs have ended, and chooses the exit code of the command.
+
+use flockwork::model::job::JobState;
+
+use super::failure_summary::Failures;
+use crate::cli::client::Client;
+use crate::cli::client::answers::Job;
+use crate::cli::client::waiting::{EndedJobs, Wanted, wait_for_all, wait_for_array};
+use crate::cli::jobs::fetch::show_notes_of_tasks;
+use crate::cli::jobs::flow_steps::is_skipped_within;
+use crate::cli::output::error::{Outcome, exit};
+use crate::cli::output::render::{note, short_id};
+
+/// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed, and the note of the
+/// executor otherwise.
+pub(super) fn report_end(job: &Job) -> u8 {
+    let code = job.exit_code_for_shell();
+    if code != exit::SUCCESS {
+        let (state, reason) = (job.state.as_str(), job.reason.as_deref().unwrap_or_default());
+        note(&match reason {
+            "" => format!("{} {state}: no reason was given", job.id),
+            _ if reason.starts_with(state) => format!("{} {reason}", job.id),
+            _ => format!("{} {state}: {reason}", job.id),
+        });
+    } else if let Some(remark) = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()) {
+        note(&format!("{} {}, but {remark}", job.id, job.state.as_str()));
+    }
+    code
+}
+
+/// Waits until the arrays have ended, and reports how. `code` is the exit code if all of them succeed.
+pub(super) async fn report_arrays(client: &Client, arrays: &[String], code: u8) -> Outcome {
+    // The first failure is the cause if later arrays were skipped.
+    let mut first_failure = None;
+    for id in arrays {
+        let (job, _) = wait_for_array(client, id, None).await?;
+        note(&format!("{} {}: {}", short_id(id), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
+        if job.state == JobState::Succeeded && job.spec.get("files_out").is_some() {
+            show_notes_of_tasks(client, id).await;
+        }
+        if job.state != JobState::Succeeded {
+            Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;
+            first_failure.get_or_insert(job.exit_code_for_shell());
+        }
+    }
+    Ok(first_failure.unwrap_or(code))
+}
+
+/// Waits until many jobs have ended, and reports how. `selection` selects them in `ps`. `submitted` is their number, with
+/// those that were refused, and `code` the exit code if all of them succeed.
+pub(super) async fn report_many(
+    client: &Client,
+    selection: Option<String>,
+    ids: &[String],
+    submitted: usize,
+    events: Option<&mut EndedJobs<'_>>,
+    code: u8,
+) -> Outcome {
+    let (mut succeeded, mut skipped, mut failures) = (0, 0, Failures::default());
+    let judged = ids.iter().map(String::as_str).collect();
+    wait_for_all(client, ids, None, Wanted::Unsuccessful, events, |_, ended| match ended {
+        Some((job, _)) if job.state == JobState::Failed => failures.add(&job),
+        Some((job, _)) if is_skipped_within(&job, &judged) => skipped += 1,
+        Some((job, _)) if job.state != JobState::Succeeded => {}
+        Some(_) | None => succeeded += 1,
+    })
+    .await?;
+    let mut counted = format!("{succeeded} of {submitted} succeeded");
+    let cancelled = ids.len() - succeeded - skipped - failures.count;
+    for (count, what) in [(failures.count, "failed"), (cancelled, "cancelled"), (skipped, "skipped")] {
+        if count > 0 {
+            counted.push_str(&format!(", {count} {what}"));
+        }
+    }
+    note(&counted);
+    let selection = selection.unwrap_or_else(|| format!("-n {}", failures.count));
+    failures.explain(client, &selection).await;
+    Ok(if succeeded + skipped < ids.len() { exit::FAILED } else { code })
+}

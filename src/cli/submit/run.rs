@@ -1,0 +1,186 @@
+//! `flockwork run` submits one job, shows its output, and ends with the job's exit code.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use flockwork::model::array::Array;
+use flockwork::model::job::JobState;
+use flockwork::model::spec::Spec;
+
+use super::ctrl_c::CtrlC;
+use super::failure_summary::Failures;
+use super::job_options::{JobOptions, check};
+use super::report::report_end;
+use super::send::{SubmittedJob, accepted, dry_run, print_submitted, submit_all};
+use super::{stdin_hint, task_dirs, warnings};
+use crate::cli::client::Request;
+use crate::cli::client::job_status::{show_status, spinner_text};
+use crate::cli::client::jobs::wait_once;
+use crate::cli::client::waiting::wait_for_array;
+use crate::cli::cluster::nodes::{Node, NodeList};
+use crate::cli::jobs::logs::{LogReader, show_output_with_tags};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::cli::output::render::{OutputForm, add_bar, note, short_id};
+use crate::cli::session::Session;
+
+/// How long a task of `run --each-node` waits for its node by default.
+const EACH_NODE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// `flockwork run`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RunArgs {
+    #[command(flatten)]
+    options: JobOptions,
+    /// Print the id and do not wait, like `flockwork submit`
+    #[arg(short, long, conflicts_with = "each_node")]
+    detach: bool,
+    /// Leave this out: ended jobs expire by themselves
+    #[arg(long, hide = true)]
+    rm: bool,
+    /// Run the command once on each node that is alive, and begin each line of output with the name of the node
+    #[arg(long, conflicts_with = "dry_run")]
+    each_node: bool,
+    /// Print the spec and submit nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// The program and its arguments
+    #[arg(value_name = "CMD", required = true, trailing_var_arg = true)]
+    command: Vec<String>,
+}
+
+pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
+    let mut args = args.clone();
+    args.options.resolve_dependencies(session).await?;
+    args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
+    let mut spec = args.options.spec(args.command.clone())?;
+    check(&spec)?;
+    warnings::of_spec(&spec);
+    if args.each_node {
+        task_dirs::settle(&mut spec, args.options.cwd.as_deref(), &[])?;
+        return run_on_each_node(session, spec).await;
+    }
+    if args.dry_run {
+        return dry_run(session, &[serde_json::to_value(&spec)?]);
+    }
+    let mut sent = serde_json::to_value(&spec)?;
+    args.options.restore_earlier_inputs(&session.client()?, [&mut sent]).await?;
+    let spec: Spec = serde_json::from_value(sent)?;
+    if args.detach {
+        let client = session.client()?;
+        let show = |outcomes: &[SubmittedJob]| print_submitted(session, true, outcomes);
+        let outcomes = submit_all(session, &client, vec![serde_json::to_value(&spec)?], show).await?;
+        outcomes.iter().try_for_each(|outcome| accepted(&outcome.answer).map(drop))?;
+        return Ok(if outcomes.iter().any(|job| job.is_below_durability) { exit::LESS_DURABLE } else { exit::SUCCESS });
+    }
+    run_spec(session, &spec, args.options.input().is_some()).await
+}
+
+/// Submits a job, shows its output, and returns its exit code. `has_input` says whether the job gets standard input.
+pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) -> Outcome {
+    let spec = serde_json::to_value(spec)?;
+    let client = session.client()?.persistent();
+    // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
+    let mut ctrl_c = CtrlC::listen()?;
+    let Some(outcomes) = ctrl_c.defer(submit_all(session, &client, vec![spec], |_| Ok(()))).await else {
+        return Ok(exit::CANCELLED);
+    };
+    let outcomes = outcomes?;
+    let [outcome] = outcomes.as_slice() else {
+        return Err(Failure::internal("the node did not answer with exactly one job"));
+    };
+    let id = accepted(&outcome.answer)?;
+    if outcome.is_below_durability {
+        note(&outcome.durability());
+    }
+    if !session.printer.is_for_people() {
+        let (job, raw) = tokio::select! {
+            ended = wait_once(&client, &id, None) => ended?,
+            () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
+        };
+        match session.printer.form {
+            OutputForm::Id => session.printer.line(&id)?,
+            OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl => {
+                session.printer.json(&raw)?;
+            }
+        }
+        return Ok(job.exit_code_for_shell());
+    }
+    let mut reader = LogReader::new(&client, id.clone(), OutputForm::Table);
+    reader.attempts = Some("all".to_owned());
+    if std::io::stderr().is_terminal() {
+        let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(spinner_text(&id)));
+        spinner.enable_steady_tick(Duration::from_millis(120));
+        reader.spinner = Some(spinner);
+    }
+    let bar = reader.spinner.clone();
+    let unread_input = async {
+        match has_input {
+            true => std::future::pending().await,
+            false => stdin_hint::watch().await,
+        }
+    };
+    tokio::select! {
+        never = show_status(&client, &id, bar.as_ref(), outcome.answer.warning.clone()) => match never {},
+        never = unread_input => match never {},
+        ended = reader.follow() => match ended {
+            Ok(job) => {
+                let code = report_end(&job);
+                match reader.incomplete(job.representative_attempt().map(|attempt| attempt.number)) {
+                    Some(failure) if code == exit::SUCCESS => Err(Failure { kind: Kind::Internal, ..failure }),
+                    Some(failure) => {
+                        print_failure(&failure);
+                        Ok(code)
+                    }
+                    None => Ok(code),
+                }
+            }
+            Err(failure) if failure.kind == Kind::OutputClosed => {
+                note(&format!("the output was closed; {id} continues to run"));
+                Err(failure)
+            }
+            Err(failure) if failure.kind == Kind::OutputFailed => {
+                Err(failure.with_hint(format!("the job is not affected: `flockwork logs -f {id}` shows its output")))
+            }
+            Err(failure) if failure.kind == Kind::Unreachable => {
+                Err(failure.with_hint(format!("the job is not affected: `flockwork logs -f {id}` follows it")))
+            }
+            Err(failure) => Err(failure),
+        },
+        () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => Ok(exit::CANCELLED),
+    }
+}
+
+/// Runs the command of `spec` as an array with one task for each live node. Returns 0 if all tasks succeeded.
+async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
+    let client = session.client()?.persistent();
+    let listed: NodeList = client.read(&Request::get("/v1/nodes")).await?;
+    let nodes = listed.nodes.into_iter().map(serde_json::from_value::<Node>).collect::<Result<Vec<Node>, _>>()?;
+    let mut live: Vec<&Node> = nodes.iter().filter(|node| node.state == "alive").collect();
+    live.sort_by_key(|node| &node.name);
+    // Two nodes can have the same name.
+    let is_unique = |name: &str| live.iter().filter(|node| node.name == name).count() == 1;
+    let lines = live.iter().map(|node| if is_unique(&node.name) { &node.name } else { &node.id }).cloned().collect();
+    let mut spec = Spec { array: Some(Box::new(Array { lines, ..Array::default() })), lost_limit: 0, ..spec };
+    spec.require.insert("node".to_owned(), "{}".to_owned());
+    spec.queue_timeout.get_or_insert(EACH_NODE_TIMEOUT);
+    check(&spec)?;
+    let mut ctrl_c = CtrlC::listen()?;
+    let submitted = submit_all(session, &client, vec![serde_json::to_value(&spec)?], |_| Ok(()));
+    let Some(outcomes) = ctrl_c.defer(submitted).await else {
+        return Ok(exit::CANCELLED);
+    };
+    let Some(id) = outcomes?.first().map(|outcome| accepted(&outcome.answer)).transpose()? else {
+        return Err(Failure::internal("the node did not answer with a job"));
+    };
+    tokio::select! {
+        shown = show_output_with_tags(session, &client, &id) => shown?,
+        () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
+    }
+    let (job, _) = wait_for_array(&client, &id, None).await?;
+    if job.state != JobState::Succeeded {
+        note(&format!("{} {}: {}", short_id(&id), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
+        Failures::of_array(&client, &id).await?.explain(&client, &short_id(&id)).await;
+    }
+    Ok(job.exit_code_for_shell())
+}

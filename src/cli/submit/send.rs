@@ -1,0 +1,262 @@
+//! Sends specs to a node in batches, and prints the answers.
+//!
+//! Every job is sent with an idempotency key. If the user gave none, the command creates a random key for each job
+//! before the first request. A submit whose answer was lost can therefore be sent again, even to another node, and
+//! creates one job. The key is part of the job's spec, so users see it there.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use flockwork::model::id::ObjectId;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::Value;
+
+use super::old_nodes;
+use crate::cli::client::answers::{Receipt, Submitted};
+use crate::cli::client::{Client, Request, RetrySafety, random_key};
+use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::output::render::{OutputForm, add_bar, note, short_id};
+use crate::cli::session::Session;
+
+/// The maximum number of jobs in one request. With so many, the cost of the request itself does not matter.
+const MAX_JOBS_PER_REQUEST: usize = 1_000;
+
+/// The maximum size of all specs in one request. It is far below the limit of a node.
+const MAX_BYTES_PER_REQUEST: usize = 4 << 20;
+
+/// How often a job of a batch is submitted if no node answers for it. Each time takes up to ten seconds.
+const MAX_SUBMITS_OF_JOB: usize = 4;
+
+/// A node's answer for one submitted job.
+#[derive(Debug)]
+pub(crate) struct SubmittedJob {
+    raw: Value,
+    pub(crate) answer: Submitted,
+    pub(super) is_below_durability: bool,
+}
+
+impl SubmittedJob {
+    /// Returns a sentence that says on how many nodes the job is stored.
+    pub(super) fn durability(&self) -> String {
+        let sign = if self.is_below_durability { "warning: " } else { "" };
+        let id = short_id(self.answer.id.as_deref().unwrap_or_default());
+        match &self.answer.receipt {
+            Some(Receipt { stored, wanted, replicas }) => {
+                let nodes = if *stored == 1 { "node" } else { "nodes" };
+                format!("{sign}{id} is stored on {stored} {nodes} ({}), requested: {wanted}", replicas.join(", "))
+            }
+            None if self.is_below_durability => format!("{sign}{id} is stored on fewer nodes than requested"),
+            None => format!("{id} is stored"),
+        }
+    }
+}
+
+/// Sends the specs in batches, and calls `show` with the new answers after each batch.
+pub(crate) async fn submit_all(
+    session: &Session,
+    client: &Client,
+    mut specs: Vec<Value>,
+    show: impl Fn(&[SubmittedJob]) -> Result<(), Failure>,
+) -> Result<Vec<SubmittedJob>, Failure> {
+    old_nodes::check_placeholders(client, &specs).await?;
+    for spec in &mut specs {
+        ensure_key(spec);
+    }
+    let bar = submit_progress(specs.len());
+    let is_single = specs.len() == 1;
+    let mut outcomes: Vec<SubmittedJob> = Vec::with_capacity(specs.len());
+    for batch in batches(specs) {
+        let (status, answers) =
+            submit_batch(client, batch, is_single).await.map_err(|failure| match outcomes.len() {
+                0 => failure,
+                count => {
+                    let message = format!("after {count} jobs were submitted: {}", failure.message);
+                    Failure { message, ..failure }
+                }
+            })?;
+        let shown = outcomes.len();
+        for raw in answers {
+            let answer: Submitted = serde_json::from_value(raw.clone())?;
+            // For a single job, the status 202 says the same. For many jobs, only the receipts do.
+            let is_below_durability = answer.receipt.as_ref().is_some_and(|r| r.stored < r.wanted)
+                || (is_single && status == reqwest::StatusCode::ACCEPTED);
+            outcomes.push(SubmittedJob { raw, answer, is_below_durability });
+        }
+        show(&outcomes[shown..])?;
+        bar.set_position(outcomes.len() as u64);
+    }
+    bar.finish_and_clear();
+    print_warnings(&outcomes);
+    if let Some(newest) = outcomes.iter().rev().find_map(|outcome| accepted(&outcome.answer).ok())
+        && let Err(error) = session.state.remember_last(&newest)
+    {
+        note(&format!("cannot save the job's id for `last`: {error}"));
+    }
+    Ok(outcomes)
+}
+
+/// Submits a batch, and returns the answer for each job. Submits those jobs again for which no node answered in time, for
+/// example because a node has just died. This is safe, because each job has a key.
+async fn submit_batch(
+    client: &Client,
+    batch: Vec<Value>,
+    is_single: bool,
+) -> Result<(reqwest::StatusCode, Vec<Value>), Failure> {
+    let ask = async |body: &Value| {
+        let request = Request::post("/v1/jobs", RetrySafety::Freely).json(body).answer_within(Duration::from_secs(60));
+        let sent = client.ask(&request).await?;
+        let answers = match sent.body.get("jobs") {
+            Some(Value::Array(answers)) => answers.clone(),
+            _ => vec![sent.body],
+        };
+        Ok::<_, Failure>((sent.status, answers))
+    };
+    if let ([only], true) = (batch.as_slice(), is_single) {
+        return ask(only).await;
+    }
+    let body = Value::Array(batch);
+    let (status, mut answers) = ask(&body).await?;
+    for _ in 1..MAX_SUBMITS_OF_JOB {
+        let is_unanswered = |at: &usize| answers[*at]["error"]["code"] == "unavailable";
+        let unanswered: Vec<usize> = (0..answers.len()).filter(is_unanswered).collect();
+        if unanswered.is_empty() {
+            break;
+        }
+        let again = unanswered.iter().map(|at| body[*at].clone()).collect();
+        let Ok((_, new)) = ask(&again).await else { break };
+        for (at, answer) in unanswered.into_iter().zip(new) {
+            answers[at] = answer;
+        }
+    }
+    Ok((status, answers))
+}
+
+/// Prints how many jobs no live node can run, one line for each reason.
+fn print_warnings(outcomes: &[SubmittedJob]) {
+    let mut jobs_by_warning: BTreeMap<&str, usize> = BTreeMap::new();
+    for warning in outcomes.iter().filter_map(|outcome| outcome.answer.warning.as_deref()) {
+        *jobs_by_warning.entry(warning).or_default() += 1;
+    }
+    for (warning, jobs) in jobs_by_warning {
+        let of_many = if outcomes.len() > 1 { format!("{jobs} of {} jobs: ", outcomes.len()) } else { String::new() };
+        note(&format!("warning: {of_many}{warning} (more: `flockwork explain last`)"));
+    }
+}
+
+/// Returns a spinner for one job, or a progress bar for many jobs. It is hidden if standard error is no terminal.
+fn submit_progress(jobs: usize) -> ProgressBar {
+    if !std::io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    if jobs == 1 {
+        let spinner = add_bar(ProgressBar::new_spinner());
+        spinner.enable_steady_tick(Duration::from_millis(120));
+        return spinner;
+    }
+    let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} submitted, {elapsed}")
+        .expect("the template is a valid constant");
+    add_bar(ProgressBar::new(jobs as u64).with_style(style))
+}
+
+/// Prints the ids to standard output, and the durability to standard error.
+pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[SubmittedJob]) -> Result<(), Failure> {
+    let accepted = || outcomes.iter().filter_map(|outcome| Some((outcome, outcome.answer.id.as_deref()?)));
+    let lines: Vec<String> = accepted()
+        .map(|(outcome, id)| match session.printer.form {
+            OutputForm::Json if is_single => format!("{:#}", outcome.raw),
+            OutputForm::Json | OutputForm::Jsonl => outcome.raw.to_string(),
+            OutputForm::Table | OutputForm::Wide | OutputForm::Id => id.to_owned(),
+        })
+        .collect();
+    if session.json_array.is_some() {
+        accepted().try_for_each(|(outcome, _)| session.print_result(&outcome.raw))?;
+    } else if !lines.is_empty() {
+        session.printer.line(&lines.join("\n"))?;
+    }
+    for (outcome, _) in accepted() {
+        if outcome.is_below_durability || (is_single && session.printer.is_for_people()) {
+            note(&outcome.durability());
+        }
+    }
+    Ok(())
+}
+
+/// Prints the specs that would be sent. Several specs are printed one per line.
+pub(super) fn dry_run(session: &Session, specs: &[Value]) -> Outcome {
+    for spec in specs {
+        if specs.len() == 1 || session.json_array.is_some() {
+            session.print_result(spec)?;
+        } else {
+            session.printer.line(&spec.to_string())?;
+        }
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// Returns the id of an accepted job, or the reason why the node refused it.
+pub(crate) fn accepted(answer: &Submitted) -> Result<String, Failure> {
+    match (&answer.id, &answer.error) {
+        (Some(id), _) if id.parse::<ObjectId>().is_ok() => Ok(id.clone()),
+        (_, Some(refused)) => Err(refused.clone().into_failure()),
+        (Some(id), None) => Err(Failure::internal(format!("the node answered with an invalid job id: `{id}`"))),
+        (None, None) => Err(Failure::internal("the node answered without a job id")),
+    }
+}
+
+/// Adds a random idempotency key to a spec without one.
+fn ensure_key(spec: &mut Value) {
+    if let Some(fields) = spec.as_object_mut()
+        && fields.get("key").is_none_or(Value::is_null)
+    {
+        fields.insert("key".to_owned(), Value::String(random_key()));
+    }
+}
+
+/// Splits the specs into requests within [`MAX_JOBS_PER_REQUEST`] and [`MAX_BYTES_PER_REQUEST`].
+fn batches(specs: Vec<Value>) -> Vec<Vec<Value>> {
+    let mut batches = vec![Vec::new()];
+    let mut bytes = 0;
+    for spec in specs {
+        // Nodes also limit the tasks of a request, so an array is sent alone.
+        let size = if spec["array"].is_null() { spec.to_string().len() } else { MAX_BYTES_PER_REQUEST };
+        let full = batches
+            .last()
+            .is_some_and(|batch| batch.len() >= MAX_JOBS_PER_REQUEST || bytes + size > MAX_BYTES_PER_REQUEST);
+        if full {
+            batches.push(Vec::new());
+            bytes = 0;
+        }
+        bytes += size;
+        if let Some(batch) = batches.last_mut() {
+            batch.push(spec);
+        }
+    }
+    batches.retain(|batch| !batch.is_empty());
+    batches
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_limited_by_jobs_and_bytes() {
+        let small = vec![serde_json::json!({"command": ["true"]}); 2_500];
+        assert_eq!(batches(small).iter().map(Vec::len).collect::<Vec<_>>(), [1_000, 1_000, 500]);
+        let large = vec![serde_json::json!({"stdin": "x".repeat(1 << 20)}); 7];
+        assert_eq!(batches(large).iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 1]);
+        assert!(batches(Vec::new()).is_empty());
+    }
+
+    #[test]
+    fn missing_key_is_random_and_given_key_is_kept() {
+        let mut mine = serde_json::json!({"key": "mine"});
+        ensure_key(&mut mine);
+        assert_eq!(mine["key"], "mine");
+        let (mut one, mut other) = (serde_json::json!({}), serde_json::json!({"key": null}));
+        ensure_key(&mut one);
+        ensure_key(&mut other);
+        assert_ne!(one["key"], other["key"]);
+    }
+}

@@ -1,0 +1,67 @@
+//! Creates the specs of `flockwork submit` from a command or from a JSON file.
+
+use serde_json::Value;
+
+use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
+use super::job_options::check;
+use super::replace::Replaced;
+use super::{spec_file, warnings};
+use crate::cli::output::error::Failure;
+
+/// Returns the spec of one job or schedule with the command of the arguments.
+pub(super) fn spec_of_command(args: &SubmitArgs, replaced: Option<&mut Replaced>) -> Result<Value, Failure> {
+    let mut spec = with_limits(args, args.options.spec(args.command.clone())?);
+    if args.tasks_per_job.is_some() {
+        return Err(Failure::usage("--tasks-per-job needs the tasks of --array or --arg-file"));
+    }
+    spec.schedule = schedule(args).map(Box::new);
+    if let Some(old) = replaced {
+        old.prepare(&mut spec);
+    }
+    check(&spec)?;
+    warnings::of_spec(&spec);
+    Ok(serde_json::to_value(&spec)?)
+}
+
+/// Reads the specs of a JSON file. Fields that a spec does not set come from the options.
+pub(super) fn specs_of_file(
+    args: &SubmitArgs,
+    file: &str,
+    text: &str,
+    replaced: Option<&mut Replaced>,
+) -> Result<Vec<Value>, Failure> {
+    let wrong = |place: &str, why: &dyn std::fmt::Display| {
+        Failure::usage(format!("{file}, {place}{why}"))
+            .with_hint("`flockwork submit --dry-run -- CMD` prints a spec; write one per line, or an array")
+    };
+    let documents = spec_file::documents(text).map_err(|error| wrong("", &error))?;
+    let defaults = file_defaults(args)?;
+    let mut specs = Vec::with_capacity(documents.len());
+    for (at, (line, document)) in documents.into_iter().enumerate() {
+        let place = format!("line {line}, spec {}: ", at + 1);
+        let Value::Object(fields) = document else {
+            return Err(wrong(&place, &"not an object such as {\"command\": [\"echo\", \"hi\"]}"));
+        };
+        let spec = defaults.spec(&(at + 1).to_string(), fields);
+        spec_file::check_spec(&spec).map_err(|error| wrong(&place, &error))?;
+        specs.push(spec);
+    }
+    if !specs.is_empty() {
+        defaults.check_effect(file, &specs)?;
+    }
+    match (specs.as_mut_slice(), replaced) {
+        ([_, _, ..], _) if args.replace.is_some() => {
+            return Err(Failure::usage(format!("--replace needs one new job, but {file} has {}", specs.len())));
+        }
+        ([only], Some(old)) => prepare_replacement(old, only)?,
+        _ => {}
+    }
+    Ok(specs)
+}
+
+pub(super) fn prepare_replacement(old: &mut Replaced, new: &mut Value) -> Result<(), Failure> {
+    let mut spec = serde_json::from_value(new.take())?;
+    old.prepare(&mut spec);
+    *new = serde_json::to_value(&spec)?;
+    Ok(())
+}
