@@ -17,6 +17,7 @@ mod cluster;
 mod compat;
 mod help;
 mod jobs;
+mod json;
 mod local;
 mod manual;
 mod node;
@@ -32,6 +33,8 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
 
 use self::access::{invites, login, secrets};
 use self::cluster::{autoscale, cut, merges, nodes, status};
@@ -370,13 +373,13 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> Outcome {
             } else {
                 tokio::runtime::Builder::new_current_thread()
             };
-            let outcome = block_on(runtime, perform(&session, command, matches, &sources));
+            let outcome = block_on(runtime, perform(&session, &command, matches, &sources));
             let printed = session.end_json_array();
             outcome.and_then(|code| Ok(printed.map(|()| code)?))
         }
         Command::Local(LocalCommand::Slurm(command)) => {
             let session = || Ok(session(&sources()?)?.0);
-            block_on(tokio::runtime::Builder::new_current_thread(), slurm::slurm(command, session))
+            block_on(tokio::runtime::Builder::new_current_thread(), slurm::slurm(command, session).boxed_local())
         }
         Command::Local(LocalCommand::Config(ConfigCommand::Show(flags))) => {
             let sources = sources()?;
@@ -396,7 +399,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> Outcome {
 }
 
 /// Runs a command in a new runtime.
-fn block_on(mut runtime: tokio::runtime::Builder, command: impl Future<Output = Outcome>) -> Outcome {
+fn block_on(mut runtime: tokio::runtime::Builder, command: LocalBoxFuture<'_, Outcome>) -> Outcome {
     let cannot = |error| Failure::internal(format!("cannot start the runtime: {error}"));
     let runtime = runtime.enable_all().build().map_err(cannot)?;
     let outcome = runtime.block_on(command);
@@ -405,63 +408,70 @@ fn block_on(mut runtime: tokio::runtime::Builder, command: impl Future<Output = 
     outcome
 }
 
-async fn perform(session: &Session, command: ClusterCommand, matches: &ArgMatches, sources: &Sources<'_>) -> Outcome {
+/// Returns the future of a command. Each future is boxed, so that the compiler does not merge all into one state machine.
+fn perform<'a>(
+    session: &'a Session,
+    command: &'a ClusterCommand,
+    matches: &'a ArgMatches,
+    sources: &'a Sources<'_>,
+) -> LocalBoxFuture<'a, Outcome> {
     match command {
-        ClusterCommand::Up(args) => up::up(session, &args).await,
-        ClusterCommand::Down => background_cluster::down(session).await,
-        ClusterCommand::Demo(args) => demo::demo(session, &args).await,
-        ClusterCommand::Node(args) => {
+        ClusterCommand::Up(args) => up::up(session, args).boxed_local(),
+        ClusterCommand::Down => background_cluster::down(session).boxed_local(),
+        ClusterCommand::Demo(args) => demo::demo(session, args).boxed_local(),
+        ClusterCommand::Node(args) => async move {
             let plan = options::NodePlan::settle(&args.settings, matches, sources)?;
-            serve::serve(session, &plan, &args).await
+            serve::serve(session, &plan, args).await
         }
-        ClusterCommand::Run(args) => run::run(session, &args).await,
-        ClusterCommand::Submit(args) => until_ctrl_c(submit::submit(session, &args)).await,
-        ClusterCommand::Parallel(args) => parallel::parallel(session, &args).await,
-        ClusterCommand::Ps(args) => jobs::ps(session, &args).await,
-        ClusterCommand::Queue(command) => queue::queue(session, &command).await,
-        ClusterCommand::Services(args) => services::services(session, &args).await,
-        ClusterCommand::Job(args) => jobs::job(session, &args).await,
-        ClusterCommand::Inspect(args) => jobs::inspect(session, &args).await,
-        ClusterCommand::Logs(args) => logs::logs(session, &args).await,
-        ClusterCommand::Fetch(args) => until_ctrl_c(fetch::fetch(session, &args)).await,
-        ClusterCommand::Wait(args) => until_ctrl_c(jobs::wait(session, &args)).await,
-        ClusterCommand::Cancel(args) => cancel_and_retry::cancel(session, &args).await,
-        ClusterCommand::Pause(args) => jobs::pause(session, &args, true).await,
-        ClusterCommand::Trigger(args) => trigger::trigger(session, &args).await,
-        ClusterCommand::Resume(args) => jobs::pause(session, &args, false).await,
-        ClusterCommand::Retry(args) => cancel_and_retry::retry(session, &args).await,
-        ClusterCommand::Where(args) => jobs::locate(session, &args).await,
-        ClusterCommand::Explain(args) => jobs::explain(session, &args).await,
-        ClusterCommand::Nodes(args) => nodes::nodes(session, args).await,
-        ClusterCommand::Impact(args) => nodes::impact(session, &args).await,
-        ClusterCommand::Drain(args) => nodes::drain(session, &args).await,
-        ClusterCommand::Undrain(args) => nodes::undrain(session, &args).await,
-        ClusterCommand::Forget(args) => nodes::forget(session, &args).await,
-        ClusterCommand::Autoscale(args) => autoscale::autoscale(session, &args).await,
-        ClusterCommand::Export(args) => backup::export(session, &args).await,
-        ClusterCommand::Import(args) => backup::import(session, &args).await,
-        ClusterCommand::Invite(args) => invites::invite(session, &args).await,
-        ClusterCommand::Revoke(args) => invites::revoke(session, &args).await,
-        ClusterCommand::Token(command) => login::token(session, &command).await,
-        ClusterCommand::Secret(command) => secrets::secret(session, &command).await,
-        ClusterCommand::Login(args) => login::login(session, &args).await,
-        ClusterCommand::Logout => login::logout(session),
-        ClusterCommand::ClientConfig => login::client_config(session).await,
-        ClusterCommand::CurlConfig => login::curl_config(session).await,
-        ClusterCommand::Cut(args) => cut::cut(session, &args).await,
-        ClusterCommand::Heal(args) => cut::heal(session, args).await,
-        ClusterCommand::Status(args) => status::status(session, args).await,
-        ClusterCommand::Merges(args) => merges::merges(session, args).await,
-        ClusterCommand::Events => events::events(session).await,
-        ClusterCommand::Traces(args) => traces::traces(session, &args).await,
-        ClusterCommand::Version => nodes::version(session).await,
-        ClusterCommand::Debug(args) => nodes::debug(session, &args).await,
+        .boxed_local(),
+        ClusterCommand::Run(args) => run::run(session, args).boxed_local(),
+        ClusterCommand::Submit(args) => until_ctrl_c(submit::submit(session, args).boxed_local()).boxed_local(),
+        ClusterCommand::Parallel(args) => parallel::parallel(session, args).boxed_local(),
+        ClusterCommand::Ps(args) => jobs::ps(session, args).boxed_local(),
+        ClusterCommand::Queue(command) => queue::queue(session, command).boxed_local(),
+        ClusterCommand::Services(args) => services::services(session, args).boxed_local(),
+        ClusterCommand::Job(args) => jobs::job(session, args).boxed_local(),
+        ClusterCommand::Inspect(args) => jobs::inspect(session, args).boxed_local(),
+        ClusterCommand::Logs(args) => logs::logs(session, args).boxed_local(),
+        ClusterCommand::Fetch(args) => until_ctrl_c(fetch::fetch(session, args).boxed_local()).boxed_local(),
+        ClusterCommand::Wait(args) => until_ctrl_c(jobs::wait(session, args).boxed_local()).boxed_local(),
+        ClusterCommand::Cancel(args) => cancel_and_retry::cancel(session, args).boxed_local(),
+        ClusterCommand::Pause(args) => jobs::pause(session, args, true).boxed_local(),
+        ClusterCommand::Trigger(args) => trigger::trigger(session, args).boxed_local(),
+        ClusterCommand::Resume(args) => jobs::pause(session, args, false).boxed_local(),
+        ClusterCommand::Retry(args) => cancel_and_retry::retry(session, args).boxed_local(),
+        ClusterCommand::Where(args) => jobs::locate(session, args).boxed_local(),
+        ClusterCommand::Explain(args) => jobs::explain(session, args).boxed_local(),
+        ClusterCommand::Nodes(args) => nodes::nodes(session, *args).boxed_local(),
+        ClusterCommand::Impact(args) => nodes::impact(session, args).boxed_local(),
+        ClusterCommand::Drain(args) => nodes::drain(session, args).boxed_local(),
+        ClusterCommand::Undrain(args) => nodes::undrain(session, args).boxed_local(),
+        ClusterCommand::Forget(args) => nodes::forget(session, args).boxed_local(),
+        ClusterCommand::Autoscale(args) => autoscale::autoscale(session, args).boxed_local(),
+        ClusterCommand::Export(args) => backup::export(session, args).boxed_local(),
+        ClusterCommand::Import(args) => backup::import(session, args).boxed_local(),
+        ClusterCommand::Invite(args) => invites::invite(session, args).boxed_local(),
+        ClusterCommand::Revoke(args) => invites::revoke(session, args).boxed_local(),
+        ClusterCommand::Token(command) => login::token(session, command).boxed_local(),
+        ClusterCommand::Secret(command) => secrets::secret(session, command).boxed_local(),
+        ClusterCommand::Login(args) => login::login(session, args).boxed_local(),
+        ClusterCommand::Logout => async move { login::logout(session) }.boxed_local(),
+        ClusterCommand::ClientConfig => login::client_config(session).boxed_local(),
+        ClusterCommand::CurlConfig => login::curl_config(session).boxed_local(),
+        ClusterCommand::Cut(args) => cut::cut(session, args).boxed_local(),
+        ClusterCommand::Heal(args) => cut::heal(session, *args).boxed_local(),
+        ClusterCommand::Status(args) => status::status(session, *args).boxed_local(),
+        ClusterCommand::Merges(args) => merges::merges(session, *args).boxed_local(),
+        ClusterCommand::Events => events::events(session).boxed_local(),
+        ClusterCommand::Traces(args) => traces::traces(session, args).boxed_local(),
+        ClusterCommand::Version => nodes::version(session).boxed_local(),
+        ClusterCommand::Debug(args) => nodes::debug(session, args).boxed_local(),
     }
 }
 
 /// Runs a command that shows a progress bar. Ctrl-C drops the command, which removes the bar, and then ends the
 /// program.
-async fn until_ctrl_c(command: impl Future<Output = Outcome>) -> Outcome {
+async fn until_ctrl_c(command: LocalBoxFuture<'_, Outcome>) -> Outcome {
     tokio::select! {
         // The command is polled first. While it reads its input, this thread is blocked, so the signal handler is not
         // installed yet and Ctrl-C ends the program at once.

@@ -23,6 +23,8 @@ pub use self::deprecated::record;
 
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, ring, roster};
+#[doc(hidden)]
+pub use self::jobs::headline;
 pub use self::jobs::{
     array, attempt, dependency, export, flow, job, kind, queue, report, schedule, service, spec, trace,
 };

@@ -5,6 +5,7 @@
 
 use flockwork::model::array::TaskCounts;
 use flockwork::model::attempt::Phase;
+use flockwork::model::headline::{TitleParts, representative_attempt};
 use flockwork::model::job::JobState;
 use flockwork::model::time::Timestamp;
 use serde::Deserialize;
@@ -288,17 +289,12 @@ pub(crate) fn short_id_of(id: &str, array: Option<&str>, number: Option<u32>) ->
 }
 
 impl Job {
-    /// Returns the name of the job, or else its command or handler.
+    /// Returns the title that lists of nodes show for this job.
     pub(crate) fn title(&self) -> String {
-        if let Some(name) = &self.name {
-            return name.clone();
-        }
-        let words = self.spec.get("command").and_then(serde_json::Value::as_array);
-        let command = words.into_iter().flatten().filter_map(serde_json::Value::as_str).collect::<Vec<_>>().join(" ");
-        match self.spec.get("handler").and_then(serde_json::Value::as_str) {
-            Some(handler) if command.is_empty() => handler.to_owned(),
-            _ => command,
-        }
+        let words = self.spec["command"].as_array().into_iter().flatten();
+        let command: Vec<&str> = words.filter_map(serde_json::Value::as_str).collect();
+        let (handler, image) = (self.spec["handler"].as_str(), self.spec["image"].as_str());
+        TitleParts { name: self.name.as_deref(), handler, image, steps: self.steps.len() }.title(&command)
     }
 
     /// Returns a short name for the job that other commands accept: the first digits of its id, or those of its array
@@ -312,14 +308,12 @@ impl Job {
         shown_id_of(&self.id, self.array.as_deref(), self.number)
     }
 
-    /// Returns the attempt to show first: the successful one, else the newest live one, else the newest.
+    /// Returns the attempt to show first. Answers do not say which of two rivals leads, so the newer one counts.
     pub(crate) fn representative_attempt(&self) -> Option<&Attempt> {
-        let newest = |wanted: &dyn Fn(&Attempt) -> bool| {
-            self.attempts.iter().filter(|attempt| wanted(attempt)).max_by_key(|attempt| attempt.number)
-        };
-        newest(&|a| a.phase == Phase::Succeeded)
-            .or_else(|| newest(&|a| a.phase.is_live()))
-            .or_else(|| newest(&|_| true))
+        let number = |attempt: &&Attempt| attempt.number;
+        let succeeded = self.attempts.iter().filter(|attempt| attempt.phase == Phase::Succeeded);
+        let current = || self.attempts.iter().filter(|attempt| attempt.phase.is_live()).max_by_key(number);
+        representative_attempt(succeeded, number, current, || self.attempts.iter().max_by_key(number))
     }
 
     /// Returns the exit code of `run` and `wait` for a job that has ended.
@@ -401,12 +395,14 @@ pub(crate) struct RefusedJob {
     pub(crate) hint: Option<String>,
     #[serde(default)]
     code: String,
+    #[serde(default)]
+    field: Option<String>,
 }
 
 impl RefusedJob {
     pub(crate) fn into_failure(self) -> Failure {
         let kind = if self.code == "not_found" { Kind::NotFound } else { Kind::Refused };
-        Failure { kind, message: self.message, hint: self.hint }
+        Failure { kind, message: self.message, hint: self.hint, field: self.field }
     }
 }
 
@@ -421,6 +417,16 @@ mod tests {
             job[name] = value.clone();
         }
         serde_json::from_value::<Job>(job).unwrap().exit_code_for_shell()
+    }
+
+    #[test]
+    fn title_and_attempt_are_those_that_nodes_choose() {
+        let attempts = [1, 2].map(|number| serde_json::json!({"number": number, "phase": "succeeded"}));
+        let job =
+            serde_json::json!({"id": "00", "state": "succeeded", "spec": {"image": "alpine"}, "attempts": attempts});
+        let job = Job::deserialize(&job).unwrap();
+        assert_eq!(job.title(), "alpine");
+        assert_eq!(job.representative_attempt().unwrap().number, 1);
     }
 
     #[test]

@@ -45,12 +45,21 @@ pub(crate) async fn for_each_job<T: DeserializeOwned>(
     list: Request,
     mut take: impl FnMut(T),
 ) -> Result<Vec<String>, Failure> {
+    read_pages(client, list, &mut take).await
+}
+
+/// The body of [`for_each_job`], which is compiled once for each type of job instead of once for each caller.
+async fn read_pages<T: DeserializeOwned>(
+    client: &Client,
+    list: Request,
+    take: &mut dyn FnMut(T),
+) -> Result<Vec<String>, Failure> {
     let list = list.query("limit", PAGE_SIZE);
     let (mut missing, mut request) = (Vec::new(), list.clone());
     loop {
         let page: JobsPage<T> = client.read(&request).await?;
         missing.extend(page.missing);
-        page.jobs.into_iter().for_each(&mut take);
+        page.jobs.into_iter().for_each(&mut *take);
         match page.next_cursor {
             Some(next) => request = list.clone().query("cursor", next),
             None => {

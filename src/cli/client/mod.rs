@@ -26,6 +26,7 @@ use flockwork::io::https::client_config;
 use flockwork::io::socket_user::user_of_listener;
 use flockwork::model::id::KeyId;
 use futures_util::TryStreamExt;
+use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 use reqwest::tls::TlsInfo;
 use reqwest::{Body, Method, StatusCode, header};
@@ -35,6 +36,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
+use super::json;
 use super::output::error::{Failure, Kind};
 use super::output::render::{note, span};
 use super::settings::login::Login;
@@ -247,11 +249,19 @@ struct ErrorBody {
     error: Refused,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 struct Refused {
     message: String,
     #[serde(default)]
     hint: Option<String>,
+    #[serde(default)]
+    field: Option<String>,
+}
+
+impl Refused {
+    fn into_failure(self, kind: Kind) -> Failure {
+        Failure { kind, message: self.message, hint: self.hint, field: self.field }
+    }
 }
 
 impl Client {
@@ -304,14 +314,14 @@ impl Client {
         Ok(Answer { status, body })
     }
 
-    async fn ask_for_bytes(&self, request: &Request) -> Result<(StatusCode, Vec<u8>), Failure> {
-        self.try_addresses(request, async |base| {
+    /// The future is boxed, because it is large and nearly every future of a command contains it.
+    fn ask_for_bytes<'a>(&'a self, request: &'a Request) -> LocalBoxFuture<'a, Result<(StatusCode, Vec<u8>), Failure>> {
+        Box::pin(self.try_addresses(request, async move |base| {
             let response = self.send(base, request, Some(request.answer_within)).await?;
             let status = response.status();
             let body = read_body(response).await?;
             Ok((status, body))
-        })
-        .await
+        }))
     }
 
     /// Sends a request, and converts the answer to `T`.
@@ -323,7 +333,10 @@ impl Client {
             // Long lists are parsed only once.
             return Ok(answer);
         }
-        serde_json::from_value(parse_answer(status, &body)?.1).map_err(unexpected_answer)
+        // The same deserializer reads the other answers, so that the code for `T` exists once.
+        let body = parse_answer(status, &body)?.1.to_string();
+        serde_json::from_slice(body.as_bytes())
+            .map_err(|error| unexpected_answer(serde::de::Error::custom(json::cause(&error))))
     }
 
     /// Sends a request, and returns the unparsed answer.
@@ -617,7 +630,7 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
         status if status.is_client_error() => Kind::Refused,
         _ => Kind::Internal,
     };
-    Err(Failure { kind, message: error.message, hint: error.hint })
+    Err(error.into_failure(kind))
 }
 
 /// Returns the failure if no address gave an answer, with the reason for each address.
@@ -628,16 +641,15 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>) -> Failure {
             AddressError::Busy(_, error) => error,
             AddressError::Unsent(_) | AddressError::Lost(_) => None,
         });
-        let (message, hint) = error.map_or_else(
-            || ("the node has too many requests".to_owned(), None),
-            |Refused { message, hint }| (message, hint),
+        return error.map_or_else(
+            || Failure::new(Kind::Refused, "the node has too many requests"),
+            |error| error.into_failure(Kind::Refused),
         );
-        return Failure { kind: Kind::Refused, message, hint };
     }
     // If all nodes gave a reason, the connections are not the cause.
     let has_reason = |(_, error): &(&str, AddressError)| matches!(error, AddressError::Busy(_, Some(_)));
     if let Some((_, AddressError::Busy(_, Some(refused)))) = errors.first().filter(|_| errors.iter().all(has_reason)) {
-        return Failure { kind: Kind::Unreachable, message: refused.message.clone(), hint: refused.hint.clone() };
+        return refused.clone().into_failure(Kind::Unreachable);
     }
     let mut message = match errors.len() {
         1 => "no node answers: ".to_owned(),

@@ -283,7 +283,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body);
             let request = if is_selection { request.with_key(SELECTION_KEY) } else { request.with_random_key() };
             for raw in ask_for_many(&client, request).await? {
-                let submitted: Submitted = serde_json::from_value(raw.clone())?;
+                let submitted = Submitted::deserialize(&raw)?;
                 match submitted.error {
                     Some(error) => code = report_refusal(error.into_failure()),
                     None if is_selection && submitted.existed => retried_before += 1,

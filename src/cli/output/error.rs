@@ -52,11 +52,13 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Advice on how to correct the error.
     pub(crate) hint: Option<String>,
+    /// The field of the request that a node has refused.
+    pub(crate) field: Option<String>,
 }
 
 impl Failure {
     pub(crate) fn new(kind: Kind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), hint: None }
+        Self { kind, message: message.into(), hint: None, field: None }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {

@@ -24,6 +24,7 @@ use signal_hook::consts::SIGTERM;
 use tokio_util::sync::CancellationToken;
 
 use super::PodApi;
+use crate::cli::json::spec_of;
 use crate::cli::output::error::{Failure, Outcome, exit};
 use crate::cli::output::render::note;
 
@@ -154,7 +155,9 @@ impl Reporter {
 
 /// Runs the tasks of this job. Returns the exit code of the first task that has failed.
 pub(crate) fn run(api: PodApi) -> Outcome {
-    let mut spec: Spec = serde_json::from_reader(io::stdin().lock())
+    let mut spec = io::read_to_string(io::stdin().lock())
+        .map_err(serde_json::Error::io)
+        .and_then(|text| spec_of(&serde_json::from_str(&text)?))
         .map_err(|error| Failure::usage(format!("standard input is not the spec of a job: {error}")))?;
     let array = spec.array.take().unwrap_or_default();
     let tasks = array.tasks().map_err(|invalid| Failure::usage(invalid.message))?;

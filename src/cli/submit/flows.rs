@@ -138,7 +138,7 @@ async fn submit_whole(
     check(spec)?;
     let mut submits = 0;
     let (flow, code) = loop {
-        let outcomes = submit_all(session, client, vec![serde_json::to_value(spec)?], |_| Ok(())).await?;
+        let outcomes = submit_all(session, client, vec![serde_json::to_value(spec)?], &|_| Ok(())).await?;
         let [outcome] = outcomes.as_slice() else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::send::{SubmittedJob, accepted, print_submitted, submit_all};
 use crate::cli::client::Client;
+use crate::cli::json::spec_of;
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::note;
 use crate::cli::session::Session;
@@ -37,12 +38,12 @@ pub(super) async fn submit(
 ) -> Result<Vec<SubmittedJob>, Failure> {
     let (count, mut outcomes, mut parts) = (arrays.len(), Vec::new(), Vec::<ListPart>::new());
     for array in arrays {
-        let mut spec: Spec = serde_json::from_value(array)?;
+        let mut spec = spec_of(&array)?;
         spec.after
             .extend(parts.last().zip(condition).map(|(before, condition)| Dependency { job: before.id, condition }));
         let numbers = spec.array.as_ref().and_then(|array| array.numbers().ok()).unwrap_or_default();
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, false, outcomes);
-        let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], show).await;
+        let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], &show).await;
         for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count))? {
             let id = accepted(&outcome.answer)?.parse::<ObjectId>();
             let id = id.map_err(|error| Failure::internal(error.to_string()))?;

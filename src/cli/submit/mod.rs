@@ -120,7 +120,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         if args.arg_file.is_some() && is_array && !is_single {
             return long_lists::submit(session, &client, specs, condition).await;
         }
-        submit_all(session, &client, specs, |outcomes| print_submitted(session, is_single, outcomes)).await
+        submit_all(session, &client, specs, &|outcomes| print_submitted(session, is_single, outcomes)).await
     };
     let submitted = match &mut events {
         Some(events) => events.during(submitted).await,

@@ -3,12 +3,11 @@
 //! A coordinator of this version refuses them itself. One of version 0.2.0 sees no new field, and accepts the array.
 
 use flockwork::model::array::has_newer_placeholders;
-use flockwork::model::spec::Spec;
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::client::Client;
 use crate::cli::cluster::nodes::{Node, members};
+use crate::cli::json::spec_of;
 use crate::cli::output::error::{Failure, Kind};
 
 /// The beginnings of the versions that replace `{}` in fewer fields, and know no `{braces}`.
@@ -17,7 +16,7 @@ const OLD_VERSIONS: [&str; 2] = ["0.1.", "0.2."];
 /// Asks for the versions of the nodes only if one of the specs has such a placeholder.
 pub(super) async fn check_placeholders(client: &Client, specs: &[Value]) -> Result<(), Failure> {
     let mut arrays = specs.iter().filter(|spec| spec["array"].is_object());
-    if !arrays.any(|spec| <Spec as Deserialize>::deserialize(spec).is_ok_and(|spec| has_newer_placeholders(&spec))) {
+    if !arrays.any(|spec| spec_of(spec).is_ok_and(|spec| has_newer_placeholders(&spec))) {
         return Ok(());
     }
     let mut live = members(client).await?.into_iter().filter(Node::is_live);

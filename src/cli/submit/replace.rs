@@ -8,6 +8,7 @@
 
 use flockwork::model::dependency::{Condition, Dependency};
 use flockwork::model::features::SCHEDULE_ACTIONS_LEVEL;
+use flockwork::model::id::ObjectId;
 use flockwork::model::schedule::Overlap;
 use flockwork::model::spec::Spec;
 use serde_json::Value;
@@ -66,7 +67,10 @@ impl Replaced {
 
     /// Says that somebody else has replaced the job, if this is why the new job was refused.
     pub(crate) fn explain(&self, refused: Failure) -> Failure {
-        match refused.message.strip_prefix("the key was used for another spec, by job ") {
+        // An error about the key names the job that has the key.
+        let mut words = refused.message.split(|c: char| !c.is_ascii_alphanumeric());
+        let other = words.find_map(|word| word.parse::<ObjectId>().ok());
+        match other.filter(|_| refused.field.as_deref() == Some("key")) {
             Some(other) => {
                 Failure::new(Kind::Refused, format!("{} was already replaced, by job {other}", short_id(&self.id)))
                     .with_hint(format!("look at its spec first: `flockwork job {other}`"))
@@ -111,4 +115,21 @@ async fn can_retire(client: &Client) -> Result<bool, Failure> {
     let is_live = |node: &&Value| node["state"] == "alive" || node["state"] == "suspect";
     let mut live = listed["nodes"].as_array().into_iter().flatten().filter(is_live);
     Ok(live.all(|node| node["feature_level"].as_u64() >= Some(SCHEDULE_ACTIONS_LEVEL.into())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn field_of_error_shows_that_job_was_already_replaced() {
+        let old = Replaced { id: "a".repeat(32), is_schedule: true, is_paused: false, predecessors: Vec::new() };
+        let other = "b".repeat(32);
+        let explained = |field: &str| {
+            let refused = Failure::new(Kind::Refused, format!("job {other}, in any words"));
+            old.explain(Failure { field: Some(field.to_owned()), ..refused }).message
+        };
+        assert!(explained("key").ends_with(&format!("was already replaced, by job {other}")));
+        assert_eq!(explained("after"), format!("job {other}, in any words"));
+    }
 }

@@ -20,6 +20,7 @@ use crate::cli::client::jobs::wait_once;
 use crate::cli::client::waiting::wait_for_array;
 use crate::cli::cluster::nodes::{Node, NodeList};
 use crate::cli::jobs::logs::{LogReader, show_output_with_tags};
+use crate::cli::json::spec_of;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::cli::output::render::{OutputForm, add_bar, note, short_id};
 use crate::cli::session::Session;
@@ -65,11 +66,11 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     }
     let mut sent = serde_json::to_value(&spec)?;
     args.options.restore_earlier_inputs(&session.client()?, [&mut sent]).await?;
-    let spec: Spec = serde_json::from_value(sent)?;
+    let spec = spec_of(&sent)?;
     if args.detach {
         let client = session.client()?;
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, true, outcomes);
-        let outcomes = submit_all(session, &client, vec![serde_json::to_value(&spec)?], show).await?;
+        let outcomes = submit_all(session, &client, vec![serde_json::to_value(&spec)?], &show).await?;
         outcomes.iter().try_for_each(|outcome| accepted(&outcome.answer).map(drop))?;
         return Ok(if outcomes.iter().any(|job| job.is_below_durability) { exit::LESS_DURABLE } else { exit::SUCCESS });
     }
@@ -82,7 +83,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
     let mut ctrl_c = CtrlC::listen()?;
-    let Some(outcomes) = ctrl_c.defer(submit_all(session, &client, vec![spec], |_| Ok(()))).await else {
+    let Some(outcomes) = ctrl_c.defer(submit_all(session, &client, vec![spec], &|_| Ok(()))).await else {
         return Ok(exit::CANCELLED);
     };
     let outcomes = outcomes?;
@@ -166,7 +167,7 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     spec.queue_timeout.get_or_insert(EACH_NODE_TIMEOUT);
     check(&spec)?;
     let mut ctrl_c = CtrlC::listen()?;
-    let submitted = submit_all(session, &client, vec![serde_json::to_value(&spec)?], |_| Ok(()));
+    let submitted = submit_all(session, &client, vec![serde_json::to_value(&spec)?], &|_| Ok(()));
     let Some(outcomes) = ctrl_c.defer(submitted).await else {
         return Ok(exit::CANCELLED);
     };

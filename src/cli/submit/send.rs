@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use flockwork::model::id::ObjectId;
 use indicatif::{ProgressBar, ProgressStyle};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::old_nodes;
@@ -52,12 +53,15 @@ impl SubmittedJob {
     }
 }
 
+/// Shows the answers for one batch.
+type ShowJobs<'a> = dyn Fn(&[SubmittedJob]) -> Result<(), Failure> + 'a;
+
 /// Sends the specs in batches, and calls `show` with the new answers after each batch.
 pub(crate) async fn submit_all(
     session: &Session,
     client: &Client,
     mut specs: Vec<Value>,
-    show: impl Fn(&[SubmittedJob]) -> Result<(), Failure>,
+    show: &ShowJobs<'_>,
 ) -> Result<Vec<SubmittedJob>, Failure> {
     old_nodes::check_placeholders(client, &specs).await?;
     for spec in &mut specs {
@@ -77,7 +81,7 @@ pub(crate) async fn submit_all(
             })?;
         let shown = outcomes.len();
         for raw in answers {
-            let answer: Submitted = serde_json::from_value(raw.clone())?;
+            let answer = Submitted::deserialize(&raw)?;
             // For a single job, the status 202 says the same. For many jobs, only the receipts do.
             let is_below_durability = answer.receipt.as_ref().is_some_and(|r| r.stored < r.wanted)
                 || (is_single && status == reqwest::StatusCode::ACCEPTED);

@@ -5,6 +5,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::warnings;
+use crate::cli::json::{cause, spec_and_unknown_fields};
 use crate::cli::output::error::Failure;
 use crate::cli::settings::text::{self, SizeLimit};
 
@@ -63,12 +64,6 @@ fn syntax_error(text: &str, error: &serde_json::Error) -> String {
     format!("line {line}, column {}: {}", error.column(), cause(error))
 }
 
-/// The message without its position.
-fn cause(error: &serde_json::Error) -> String {
-    let message = error.to_string();
-    message.rsplit_once(" at line ").map_or(&*message, |(cause, _)| cause).to_owned()
-}
-
 /// Checks a spec from a file, and warns of surprising values. The error begins with the field.
 pub(super) fn check_spec(spec: &Value) -> Result<(), String> {
     read_spec(spec).map(|read| warnings::of_spec(&read))
@@ -76,10 +71,7 @@ pub(super) fn check_spec(spec: &Value) -> Result<(), String> {
 
 /// Returns the spec if it is valid. The error begins with the field.
 pub(super) fn read_spec(spec: &Value) -> Result<Spec, String> {
-    let mut unknown = Vec::new();
-    let mut note = |path: serde_ignored::Path<'_>| unknown.push(path.to_string());
-    let read: Spec = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(spec, &mut note))
-        .map_err(|error| error.to_string())?;
+    let (read, unknown) = spec_and_unknown_fields(spec).map_err(|error| error.to_string())?;
     if let Some(field) = unknown.first() {
         return Err(format!("{field}: a spec has no field `{}`", unknown.join("`, `")));
     }

@@ -6,6 +6,7 @@ use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
 use super::job_options::check;
 use super::replace::Replaced;
 use super::{spec_file, warnings};
+use crate::cli::json::spec_of;
 use crate::cli::output::error::Failure;
 
 /// Returns the spec of one job or schedule with the command of the arguments.
@@ -60,7 +61,7 @@ pub(super) fn specs_of_file(
 }
 
 pub(super) fn prepare_replacement(old: &mut Replaced, new: &mut Value) -> Result<(), Failure> {
-    let mut spec = serde_json::from_value(new.take())?;
+    let mut spec = spec_of(new)?;
     old.prepare(&mut spec);
     *new = serde_json::to_value(&spec)?;
     Ok(())

@@ -6,6 +6,8 @@ pub mod dependency;
 pub(super) mod driver;
 pub mod export;
 pub mod flow;
+#[doc(hidden)]
+pub mod headline;
 pub mod job;
 pub mod kind;
 pub mod output_order;

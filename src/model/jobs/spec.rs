@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::array::Array;
 use super::dependency::Dependency;
 use super::flow::{self, Step};
+use super::headline::TitleParts;
 use super::queue::Queue;
 use super::schedule::Schedule;
 use super::service::Service;
@@ -66,9 +67,6 @@ const DEFAULT_KEPT_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// The maximum length of the name of a job.
 pub(super) const MAX_NAME_BYTES: usize = 256;
-
-/// The length at which a title is cut. Events and indexes hold the titles of many jobs.
-const MAX_TITLE_BYTES: usize = 1 << 10;
 
 /// The maximum size of a spec as JSON, standard input included, in bytes.
 pub const MAX_SPEC_BYTES: usize = 1 << 20;
@@ -460,18 +458,8 @@ impl Spec {
 
     /// A title for users: the name, else the handler, the image or the command. A title is cut after 1,024 bytes.
     pub fn title(&self) -> String {
-        let title = match (&self.name, &self.handler, &self.image) {
-            (Some(name), _, _) => name.clone(),
-            (None, Some(handler), _) => handler.clone(),
-            (None, None, None) if !self.steps.is_empty() => format!("flow of {} steps", self.steps.len()),
-            (None, None, Some(image)) if self.command.is_empty() => image.clone(),
-            (None, None, _) => self.command.join(" "),
-        };
-        if title.len() <= MAX_TITLE_BYTES {
-            title
-        } else {
-            format!("{}…", &title[..title.floor_char_boundary(MAX_TITLE_BYTES)])
-        }
+        let (name, handler, image) = (self.name.as_deref(), self.handler.as_deref(), self.image.as_deref());
+        TitleParts { name, handler, image, steps: self.steps.len() }.title(&self.command)
     }
 
     /// Estimates the memory of this spec, in bytes. The time to copy, compare or encode the spec grows with this number.

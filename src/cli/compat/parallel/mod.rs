@@ -359,7 +359,7 @@ async fn run(session: &Session, client: &Client, args: &ParallelArgs, template: 
     let mut arrays: Vec<ObjectId> = Vec::new();
     for chunk in &chunks {
         let spec = serde_json::to_value(spec_of(chunk, arrays.last().copied()))?;
-        let submitted = events.during(submit_all(session, client, vec![spec], |_| Ok(())));
+        let submitted = events.during(submit_all(session, client, vec![spec], &|_| Ok(())));
         let Some(outcomes) = ctrl_c.defer(submitted).await else { return Ok(exit::CANCELLED) };
         let outcomes = outcomes?;
         let [outcome] = outcomes.as_slice() else {

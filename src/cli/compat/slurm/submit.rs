@@ -62,7 +62,7 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     check(&spec)?;
     let client = session.client()?.persistent();
     let outcomes =
-        submit_all(session, &client, vec![serde_json::to_value(&spec).map_err(Failure::from)?], |_| Ok(())).await?;
+        submit_all(session, &client, vec![serde_json::to_value(&spec).map_err(Failure::from)?], &|_| Ok(())).await?;
     let [outcome] = outcomes.as_slice() else {
         return Err(Failure::internal("the node did not answer with exactly one job").into());
     };

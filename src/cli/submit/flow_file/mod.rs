@@ -22,6 +22,7 @@ use super::send::{accepted, submit_all};
 use super::spec_file::{check_spec, read_spec};
 use super::warnings::{self, has_shell_characters};
 use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::json::spec_of;
 use crate::cli::output::error::{Failure, Kind};
 use crate::cli::session::Session;
 use crate::cli::settings::text::one_line;
@@ -154,7 +155,7 @@ impl Flow {
         let step = |step: &Step| {
             Ok(flow::Step {
                 name: step.name.clone(),
-                spec: serde_json::from_value(step.spec.clone())?,
+                spec: spec_of(&step.spec)?,
                 after: step.after.iter().map(|after| format!("{}:{}", after.step, after.condition)).collect(),
                 files_from: step.files_from.iter().map(|name| (name.clone(), name.clone())).collect(),
                 retry_of: None,
@@ -177,7 +178,7 @@ impl Flow {
             let (ready, later) = rest.split_at(rest.iter().take_while(|step| is_ready(step)).count());
             let known = ids.iter().map(|(name, id)| (*name, id.as_str())).collect();
             let specs = ready.iter().map(|step| step.spec_after(&known)).collect();
-            let outcomes = submit_all(session, client, specs, |_| Ok(())).await?;
+            let outcomes = submit_all(session, client, specs, &|_| Ok(())).await?;
             let mut refused = None;
             for (step, outcome) in ready.iter().zip(&outcomes) {
                 match accepted(&outcome.answer) {

@@ -6,6 +6,7 @@ use crdts::CmRDT;
 
 use super::{Job, JobState, StopKind};
 use crate::model::attempt::{Attempt, Overlap, Phase};
+use crate::model::headline::representative_attempt;
 use crate::model::id::{Clock, Dot, NodeId};
 use crate::model::kind::Kind;
 use crate::model::report::ResultRef;
@@ -65,10 +66,8 @@ impl Job {
     /// last one.
     pub fn representative_attempt(&self) -> Option<&Attempt> {
         let succeeded = self.attempts.values().map(|a| &**a).filter(|a| a.outcome.phase == Phase::Succeeded);
-        succeeded
-            .min_by_key(|attempt| attempt.fence())
-            .or_else(|| self.current_attempt().map(|(_, attempt)| attempt))
-            .or_else(|| self.last_attempt())
+        let current = || self.current_attempt().map(|(_, attempt)| attempt);
+        representative_attempt(succeeded, |attempt| attempt.fence(), current, || self.last_attempt())
     }
 
     /// The result of the job, and the attempt that returned it.
