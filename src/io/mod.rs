@@ -19,6 +19,7 @@ pub(crate) use self::limits::{isolated_users, per_client, polling};
 pub(crate) use self::net::http_connection;
 #[doc(hidden)]
 pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport};
+pub(crate) use self::os::procfs;
 pub use self::os::{clock, gpus, machine};
 #[doc(hidden)]
 pub use self::os::{inherited, private, socket_user};

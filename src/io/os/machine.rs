@@ -13,6 +13,7 @@
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use super::procfs::{Stat, Status};
 use crate::model::resources::{Cpus, Memory, Resources};
 use crate::model::time::Timestamp;
 
@@ -139,8 +140,8 @@ impl Machine {
 
     /// The number of processors that this process may run on.
     fn processors(&self) -> u64 {
-        let status = fs::read_to_string(self.root.join("proc/self/status")).unwrap_or_default();
-        let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+        let status = Status(fs::read_to_string(self.root.join("proc/self/status")).unwrap_or_default());
+        let allowed = status.allowed_processors();
         match allowed.map(count_in_ranges) {
             Some(count) if count > 0 => count,
             _ => std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
@@ -388,16 +389,13 @@ pub struct ProcessUsage {
 impl ProcessUsage {
     /// Measures this process. `None` if the kernel does not report it.
     pub fn of_this_process() -> Option<Self> {
-        let stat = fs::read_to_string("/proc/self/stat").ok()?;
-        // The name of the program is in parentheses and may contain spaces. The third field follows it.
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+        let stat = Stat(fs::read_to_string("/proc/self/stat").ok()?);
         let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
         Some(Self {
-            cpu_seconds: (field(14)? + field(15)?) as f64 / ticks_per_second,
-            resident_bytes: field(24)?.saturating_mul(rustix::param::page_size() as u64),
+            cpu_seconds: stat.cpu_ticks()? as f64 / ticks_per_second,
+            resident_bytes: stat.resident_pages()?.saturating_mul(rustix::param::page_size() as u64),
             open_files: fs::read_dir("/proc/self/fd").ok()?.count(),
-            started_at: booted_at()?.unix_ms() as f64 / 1_000.0 + field(22)? as f64 / ticks_per_second,
+            started_at: booted_at()?.unix_ms() as f64 / 1_000.0 + stat.start_ticks()? as f64 / ticks_per_second,
         })
     }
 }

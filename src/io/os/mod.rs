@@ -5,4 +5,5 @@ pub mod gpus;
 pub mod inherited;
 pub mod machine;
 pub mod private;
+pub(crate) mod procfs;
 pub mod socket_user;

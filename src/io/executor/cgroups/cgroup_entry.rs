@@ -13,9 +13,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 
 use rustix::io::{Errno, retry_on_intr};
 use rustix::pipe::PipeFlags;
@@ -31,18 +29,58 @@ const CGROUP_FIELD: usize = 10;
 #[derive(Debug)]
 pub(crate) struct CgroupEntry(OwnedFd);
 
-impl CgroupEntry {
-    /// Makes `command` start in `group`, which is of version 2. This must be the first step of the start.
+/// The open files with which a new process joins the control groups of its pod.
+#[derive(Default)]
+pub(crate) struct CgroupJoin {
+    successors: Vec<Successor>,
+    /// The lists of members of the groups into which the process moves itself.
+    members: Vec<File>,
+}
+
+impl CgroupJoin {
+    /// Lets the process move itself into the group with this list of members.
+    pub(super) fn add_move(&mut self, members: &Path) -> io::Result<()> {
+        self.members.push(File::options().write(true).open(members)?);
+        Ok(())
+    }
+
+    /// Lets the process create a successor in `group`, which is of version 2.
     ///
     /// # Errors
     /// The group does not exist, or the node has reached its limit of open files.
-    pub(crate) fn prepare(command: &mut Command, group: &Path) -> io::Result<Self> {
+    pub(super) fn add_successor(&mut self, group: &Path) -> io::Result<CgroupEntry> {
         let (members, group) = (File::options().write(true).open(group.join("cgroup.procs"))?, File::open(group)?);
         let (id, report) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-        let in_child = move || match clone_into(&group) {
+        self.successors.push(Successor { group, members, report });
+        Ok(CgroupEntry(id))
+    }
+
+    /// Joins all groups, in the new process. This must be the first step of the start. Async-signal-safe.
+    pub(crate) fn join(&self) -> io::Result<()> {
+        self.successors.iter().try_for_each(Successor::create)?;
+        self.members.iter().try_for_each(move_self)
+    }
+}
+
+fn move_self(members: &File) -> io::Result<()> {
+    // "0" stands for the writing process.
+    rustix::io::write(members, b"0").map(drop).map_err(Into::into)
+}
+
+/// The files for the creation of a successor.
+struct Successor {
+    group: File,
+    members: File,
+    report: OwnedFd,
+}
+
+impl Successor {
+    /// Returns only in the process that does the later steps.
+    fn create(&self) -> io::Result<()> {
+        match clone_into(&self.group) {
             Ok(0) => Ok(()),
             Ok(successor) => {
-                let _ = rustix::io::write(&report, &successor.to_ne_bytes());
+                let _ = rustix::io::write(&self.report, &successor.to_ne_bytes());
                 #[expect(unsafe_code, reason = "`std::process::exit` would run the exit handlers of the node")]
                 // SAFETY: `_exit` is async-signal-safe.
                 unsafe {
@@ -51,21 +89,13 @@ impl CgroupEntry {
             }
             // A job can cause these errors.
             Err(error @ (Errno::AGAIN | Errno::NOMEM)) => Err(error.into()),
-            // "0" stands for the writing process.
-            Err(_) => rustix::io::write(&members, b"0").map(drop).map_err(Into::into),
-        };
-        #[expect(
-            unsafe_code,
-            reason = "between fork and exec only system calls are made; nothing is allocated or locked"
-        )]
-        // SAFETY: these system calls are async-signal-safe, and the closure uses only descriptors from before the fork.
-        unsafe {
-            command.pre_exec(in_child);
+            Err(_) => move_self(&self.members),
         }
-        Ok(Self(id))
     }
+}
 
-    /// Takes the outcome of [`Command::spawn`]. Returns the id of the process that runs the program, and reaps the other one.
+impl CgroupEntry {
+    /// Takes the outcome of [`std::process::Command::spawn`]. Returns the id of the process that runs the program, and reaps the other one.
     /// Blocks.
     ///
     /// # Errors

@@ -23,6 +23,7 @@ use super::pod_cgroups::{self, PodCgroups};
 use crate::io::executor::reaping::guard::GuardProgram;
 use crate::io::executor::reaping::pod_marker::NodeRunMarker;
 use crate::io::machine::OwnGroups;
+use crate::io::procfs::Stat;
 
 /// The control group of this node.
 #[derive(Debug)]
@@ -171,14 +172,10 @@ struct ProcessAncestry {
 /// Reads the parent and the start time of a process. Returns `None` if the process has ended, even if it is not reaped
 /// yet.
 fn origin_of(pid: Pid) -> Option<ProcessAncestry> {
-    let stat = crate::io::executor::reaping::proc_files::read(pid, "stat")?;
-    // The program's name may contain any character. After its closing parenthesis follow the state, the parent and
-    // other fields.
-    let mut fields = stat.rsplit(')').next()?.split_whitespace();
-    let (state, parent) = (fields.next()?, fields.next()?);
-    let started = Tick(fields.nth(17)?.parse().ok()?);
-    let is_ours = pid == rustix::process::getpid() || parent.parse() == Ok(std::process::id());
-    (!matches!(state, "Z" | "X")).then_some(ProcessAncestry { is_ours, started })
+    let stat = Stat::of(pid)?;
+    let started = Tick(stat.start_ticks()?);
+    let is_ours = pid == rustix::process::getpid() || stat.parent() == Some(std::process::id());
+    (!stat.has_ended()).then_some(ProcessAncestry { is_ours, started })
 }
 
 #[cfg(test)]

@@ -23,18 +23,15 @@
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal};
 
-use super::cgroup_entry::CgroupEntry;
-use crate::io::executor::launch::identity::must_stay_apart;
+use super::cgroup_entry::{CgroupEntry, CgroupJoin};
 use crate::io::executor::reaping::pod_marker::{self, NodeRunMarker};
+use crate::io::executor::sandbox::isolation::Isolation;
 use crate::io::machine::OwnGroups;
 use crate::model::attempt::Usage;
 use crate::model::id::AttemptKey;
@@ -145,8 +142,8 @@ pub(crate) struct CgroupEvents {
 }
 
 /// The processor time that a job may use in each period, in microseconds. `None` if it has no limit.
-pub(crate) fn cpu_quota_us(spec: &Spec) -> Option<i64> {
-    let least = if must_stay_apart(spec) { MIN_CPU_MILLIS_APART } else { MIN_CPU_MILLIS };
+pub(crate) fn cpu_quota_us(spec: &Spec, isolation: Isolation) -> Option<i64> {
+    let least = if isolation >= Isolation::Apart { MIN_CPU_MILLIS_APART } else { MIN_CPU_MILLIS };
     (spec.cpus.millis > 0).then(|| i64::from(spec.cpus.millis.max(least)) * CPU_PERIOD_US / 1_000)
 }
 
@@ -322,41 +319,26 @@ impl PodCgroup {
         Ok(())
     }
 
-    /// Makes `command` start in the group. This must be the first step of the start. The job of another person needs the
+    /// Opens the files with which a new process joins the group. The job of another person needs the
     /// returned entry after the start, if the group is of version 2.
     ///
     /// # Errors
     /// If the group does not exist any more.
-    pub(crate) fn apply(&self, command: &mut Command, is_of_other_person: bool) -> io::Result<Option<CgroupEntry>> {
-        let (mut files, mut entry) = (Vec::new(), None);
+    pub(crate) fn prepare_join(&self, is_of_other_person: bool) -> io::Result<(CgroupJoin, Option<CgroupEntry>)> {
+        let (mut join, mut entry) = (CgroupJoin::default(), None);
         for dir in self.dirs() {
             // Only version 1 has this file. It moves the one thread of the process without the lock of `cgroup_entry`.
             let members = match dir.join("tasks") {
                 threads if threads.exists() => threads,
                 _ if is_of_other_person => {
-                    entry = Some(CgroupEntry::prepare(command, &dir)?);
+                    entry = Some(join.add_successor(&dir)?);
                     continue;
                 }
                 _ => dir.join("cgroup.procs"),
             };
-            files.push(OwnedFd::from(File::options().write(true).open(members)?));
+            join.add_move(&members)?;
         }
-        let in_child = move || {
-            for file in &files {
-                // "0" stands for the writing process.
-                rustix::io::write(file, b"0")?;
-            }
-            Ok(())
-        };
-        #[expect(
-            unsafe_code,
-            reason = "between fork and exec only system calls are made; nothing is allocated or locked"
-        )]
-        // SAFETY: `write` is async-signal-safe, and the closure uses only what it was given before the fork.
-        unsafe {
-            command.pre_exec(in_child);
-        }
-        Ok(entry)
+        Ok((join, entry))
     }
 
     /// Returns a step that removes the limit of processor time. The step blocks.

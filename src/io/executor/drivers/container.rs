@@ -46,18 +46,22 @@ use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::executor::cgroups::open_cgroup::OpenCgroup;
 use crate::io::executor::cgroups::pod_cgroups;
+use crate::io::executor::context::Core;
+use crate::io::executor::files;
 use crate::io::executor::files::work_dirs::WorkDir;
+use crate::io::executor::launch::account::{Account, Identity};
+use crate::io::executor::launch::failure::{could_not_start, node_cannot_start};
 use crate::io::executor::launch::gpu_access::{self, GpuVariables};
-use crate::io::executor::launch::identity::{Account, Identity, is_confined, must_stay_apart, process_limit};
+use crate::io::executor::launch::permits::with_permit;
 use crate::io::executor::launch::pod_access;
-use crate::io::executor::launch::{
-    AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, could_not_start, job_variables, node_cannot_start,
-};
+use crate::io::executor::launch::{AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, job_variables};
 use crate::io::executor::output::log::AttemptLog;
+use crate::io::executor::pod::Pod;
 use crate::io::executor::reaping::pod_marker::{self, PodMarker};
+use crate::io::executor::sandbox::isolation::Isolation;
 use crate::io::executor::sandbox::seccomp;
+use crate::io::executor::sandbox::shares::Shares;
 use crate::io::executor::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
-use crate::io::executor::{Core, Pod, files, with_permit};
 use crate::io::machine::OwnGroups;
 use crate::model::attempt::Exit;
 use crate::model::blob::Blob;
@@ -133,14 +137,14 @@ impl Container<'_> {
     /// Pulls the image, creates the container, attaches to its output, and starts it.
     async fn prepare(&self, pod: &Arc<Pod>, start: &PodStart) -> Result<AttachContainerResults, PodEnd> {
         let spec = &start.submission.spec;
-        let work_dir = files::fetch_inputs(self.core, pod, spec).await?;
+        let work_dir = files::fetch_inputs(&self.core.work_dirs, &self.core.files, pod, spec).await?;
         let saved = read_checkpoint(self.core, start).await?;
         tokio::select! {
             biased;
             () = pod.stop.cancelled() => return Err(Cause::Stopped.before_start()),
-            fetched = self.fetch_image(spec) => fetched?,
+            fetched = self.fetch_image(spec, pod.sandbox.isolation()) => fetched?,
         }
-        let Ok(permit) = self.core.spawning.acquire().await else {
+        let Ok(permit) = self.core.launching.permits.acquire().await else {
             return Err(node_cannot_start("this node is shutting down"));
         };
         if pod.stop.is_cancelled() {
@@ -152,7 +156,7 @@ impl Container<'_> {
         });
         let body = with_permit(permit, making).await.map_err(|_| node_cannot_start("this node is shutting down"))??;
         let leased = (spec.on_partition == OnPartition::Pause).then_some(&self.mark);
-        self.core.guard_adds_container(&self.name, leased);
+        self.core.reaping.guard.add_container(&self.name, leased);
         let attached = self.create_and_start(pod, body, leased.is_some()).await;
         if attached.is_err() && !self.remove().await {
             self.kill_by_mark().await;
@@ -189,7 +193,7 @@ impl Container<'_> {
     }
 
     /// Pulls the image if the pull policy requires it.
-    async fn fetch_image(&self, spec: &Spec) -> Result<(), PodEnd> {
+    async fn fetch_image(&self, spec: &Spec, isolation: Isolation) -> Result<(), PodEnd> {
         let image = spec.image.as_deref().unwrap_or_default();
         let is_there = match call(self.client.inspect_image(image)).await {
             Ok(_) => true,
@@ -200,7 +204,7 @@ impl Container<'_> {
             (Pull::Missing | Pull::Never, true) => return Ok(()),
             (Pull::Never, false) => {
                 let mut reason = format!("the image `{image}` is not on this node, and its pull policy is `never`");
-                if must_stay_apart(spec) {
+                if isolation >= Isolation::Apart {
                     reason += "; the role submit pulls only official images: ask an administrator for `docker pull`";
                 }
                 return Err(could_not_start(REJECTED_EXIT_CODE, reason));
@@ -226,8 +230,8 @@ impl Container<'_> {
         pod.session.report_start();
         let spec = &start.submission.spec;
         let mut watching = std::pin::pin!(async {
-            let group = if must_stay_apart(spec) { self.open_cgroup().await } else { None };
-            let _watched = group.map(|group| self.core.monitor.watch(start.key.job, pod, group));
+            let group = if pod.sandbox.isolation() >= Isolation::Apart { self.open_cgroup().await } else { None };
+            let _watched = group.map(|group| self.core.sandboxing.monitor.watch(start.key.job, pod, group));
             std::future::pending::<Infallible>().await
         });
         let AttachContainerResults { output, input } = attached;
@@ -235,7 +239,7 @@ impl Container<'_> {
         let mut writing_input =
             std::pin::pin!(write_input(input, spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0)));
         let mut ended = std::pin::pin!(self.wait());
-        let mut deadlines = PodDeadlines::new(self.core, pod, spec);
+        let mut deadlines = PodDeadlines::new(self.core.config.stop_grace, &pod.stop, &pod.session, spec);
         let (mut is_open, mut is_fed, mut pause) = (true, false, REATTACH_DELAY);
         let (mut ending, mut is_killed) = (None, false);
         let mut given_up = std::pin::pin!(async { tokio::time::sleep(UNKILLABLE_TIMEOUT).await });
@@ -355,7 +359,7 @@ impl Container<'_> {
                 },
             }
         };
-        AbortOnDropHandle::new(self.core.tracker.spawn_on(ending, &self.core.runtime))
+        AbortOnDropHandle::new(self.core.tasks.spawn(ending))
     }
 
     async fn kill_by_mark(&self) {
@@ -383,7 +387,7 @@ impl Container<'_> {
     async fn remove(&self) -> bool {
         let is_gone = self.core.docker.remove(&self.client, &self.name).await;
         if is_gone {
-            self.core.guard_removes_container(&self.name);
+            self.core.reaping.guard.remove_container(&self.name);
         }
         is_gone
     }
@@ -418,13 +422,14 @@ fn prepare_directories(
     work_dir: Option<WorkDir>,
 ) -> Result<ContainerCreateBody, PodEnd> {
     let spec = &start.submission.spec;
-    let work_dir = work_dir.map_or_else(|| core.take_work_dir(spec), Ok)?;
+    let work_dir = work_dir.map_or_else(|| core.work_dirs.take(spec), Ok)?;
     let dirs = [(work_dir.own(), "tmp"), (work_dir.exchange(), "exchange")];
-    let account = if must_stay_apart(spec) { account_of(core, pod, spec, &work_dir) } else { Ok(None) };
+    let isolation = pod.sandbox.isolation();
+    let account = if isolation >= Isolation::Apart { account_of(core, pod, spec, &work_dir) } else { Ok(None) };
     let checkpoint_file = work_dir.checkpoint_file();
     // `cwd` is set only here.
-    let _ = pod.cwd.set(work_dir.own());
-    *pod.work_dir.lock() = Some(work_dir);
+    let _ = pod.facts.cwd.set(work_dir.own());
+    pod.keep_work_dir(work_dir);
     // Only Docker knows the container's user, so every user gets access. The parent directory keeps out other users of
     // this machine.
     let open_up = |path: &std::path::Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
@@ -437,15 +442,15 @@ fn prepare_directories(
         written.map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
     }
     let account = account?;
-    // `container_user` is set only here. If the image decides about the user, the node needs no rights of its own either.
-    let _ = pod.container_user.set(account.as_ref().map_or(Identity::NOBODY, |account| account.identity));
+    // If the image decides about the user, the node needs no rights of its own either.
+    pod.sandbox.set_container_user(account.as_ref().map_or(Identity::NOBODY, |account| account.identity));
     let user = match account {
         // The image could give the name of this user to root. Root in a container may do everything on its node, because
         // both share the network.
         Some(Account { identity, .. }) => Some(format!("{}:{}", identity.uid, identity.gid)),
         None => spec.user.clone(),
     };
-    let access = pod_access::variables(core, pod, start.key.job, spec, true)?;
+    let access = pod_access::variables(&core.config, &pod.api_token, start.key.job, spec, true)?;
     let mounts = dirs.iter().map(|(dir, name)| Mount {
         typ: Some(MountType::BIND),
         source: Some(dir.to_string_lossy().into_owned()),
@@ -460,13 +465,14 @@ fn prepare_directories(
     let variables = job_variables(core, pod, start, places);
     let access = access.iter().map(|(name, value)| (name.as_str(), value.into()));
     let variables = access.chain(variables.iter().map(|(name, value)| (*name, value.to_string_lossy())));
-    Ok(ContainerCreateBody { user, ..container_request(core, start, mounts.collect(), variables) })
+    Ok(ContainerCreateBody { user, ..container_request(core, start, isolation, mounts.collect(), variables) })
 }
 
 /// The request to create the container.
 fn container_request<'a>(
     core: &Core,
     start: &PodStart,
+    isolation: Isolation,
     mounts: Vec<Mount>,
     variables: impl Iterator<Item = (&'a str, std::borrow::Cow<'a, str>)>,
 ) -> ContainerCreateBody {
@@ -488,6 +494,7 @@ fn container_request<'a>(
     let has_files = spec.has_input_files() || !spec.files_out.is_empty();
     let has_input = spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
     let is_root = spec.user.as_ref().is_some_and(|user| matches!(user.split(':').next(), Some("root" | "0")));
+    let is_apart = isolation >= Isolation::Apart;
     ContainerCreateBody {
         image: spec.image.clone(),
         cmd: (!spec.command.is_empty()).then(|| spec.command.clone()),
@@ -508,43 +515,43 @@ fn container_request<'a>(
             mounts: Some(mounts),
             device_requests: gpu_access::device_request(start).map(|request| vec![request]),
             init: Some(true),
-            security_opt: must_stay_apart(spec).then(|| security_options(spec, is_root)),
+            security_opt: is_apart.then(|| security_options(isolation, is_root)),
             // Files of an image can carry capabilities, which `no-new-privileges` does not always stop.
-            cap_drop: (must_stay_apart(spec) && !is_root).then(|| vec!["ALL".to_owned()]),
-            // See `identity::end_first_without_memory`.
-            oom_score_adj: must_stay_apart(spec).then_some(500),
-            cpu_shares: must_stay_apart(spec).then_some(CPU_SHARES_APART),
+            cap_drop: (is_apart && !is_root).then(|| vec!["ALL".to_owned()]),
+            // See `steps::raise_oom_score`.
+            oom_score_adj: is_apart.then_some(500),
+            cpu_shares: is_apart.then_some(CPU_SHARES_APART),
             // The node reads the output and keeps it in its own log.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
             ulimits: Some(spec.limits.iter().map(|(limit, value)| ulimit(*limit, *value)).collect()),
-            ..limits(core, spec)
+            ..limits(spec, isolation, core.sandboxing.shares)
         }),
         ..ContainerCreateBody::default()
     }
 }
 
 /// The security options for the container of a job that must stay apart.
-fn security_options(spec: &Spec, is_root: bool) -> Vec<String> {
+fn security_options(isolation: Isolation, is_root: bool) -> Vec<String> {
     // The profile is for processes without capabilities.
-    let profile = (is_confined(spec) && !is_root).then(|| format!("seccomp={}", seccomp::container_profile()));
+    let profile =
+        (isolation >= Isolation::Confined && !is_root).then(|| format!("seccomp={}", seccomp::container_profile()));
     // Otherwise a program of the image could make itself root.
     ["no-new-privileges".to_owned()].into_iter().chain(profile).collect()
 }
 
 /// Limits of the container's control group. CPU and memory that the job does not request are not limited, except for the
 /// memory of a job that must stay apart.
-fn limits(core: &Core, spec: &Spec) -> HostConfig {
-    let of_others = if must_stay_apart(spec) { core.memory_of_others.bytes } else { 0 };
+fn limits(spec: &Spec, isolation: Isolation, shares: Shares) -> HostConfig {
+    let of_others = if isolation >= Isolation::Apart { shares.memory.bytes } else { 0 };
     let memory = [spec.memory.bytes, of_others].into_iter().filter(|bytes| *bytes > 0).min();
     let memory = memory.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
-    let cpu_quota = pod_cgroups::cpu_quota_us(spec);
+    let cpu_quota = pod_cgroups::cpu_quota_us(spec, isolation);
     HostConfig {
         memory,
         // Limit for memory and swap together, so the container gets no swap.
         memory_swap: memory,
         // The container's user may be root, for whom the ulimit has no effect. One more process for Docker's init.
-        pids_limit: process_limit(spec, core.share_of_processes)
-            .map(|most| i64::try_from(most).unwrap_or(i64::MAX - 1) + 1),
+        pids_limit: shares.process_limit(spec, isolation).map(|most| i64::try_from(most).unwrap_or(i64::MAX - 1) + 1),
         cpu_period: cpu_quota.and(Some(pod_cgroups::CPU_PERIOD_US)),
         cpu_quota,
         ..HostConfig::default()

@@ -12,7 +12,6 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -23,8 +22,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::container_files::ContainerFiles;
+use crate::io::executor::layout::{Layout, directory_id};
 use crate::io::executor::reaping::pod_marker::PodMarker;
-use crate::io::executor::{Core, Layout, directory_id};
 
 /// Labels of a container. The last three are for people who list the daemon's containers.
 pub(super) const LABEL_OF_DIRECTORY: &str = "flockwork.directory";
@@ -79,7 +78,7 @@ impl Docker {
     }
 
     /// Checks whether the daemon answers.
-    async fn check(&self) {
+    pub(crate) async fn check(&self) {
         let Some(socket) = &self.socket else { return };
         let known = self.client();
         let checked = tokio::time::timeout(CHECK_TIMEOUT, async {
@@ -115,7 +114,7 @@ impl Docker {
     }
 
     /// Removes the containers of this node's directory whose marker fulfils `doomed`. Returns their markers.
-    async fn remove_marked(&self, directory: u64, doomed: impl Fn(&PodMarker) -> bool) -> Vec<PodMarker> {
+    pub(crate) async fn remove_marked(&self, directory: u64, doomed: impl Fn(&PodMarker) -> bool) -> Vec<PodMarker> {
         let Some(client) = self.client() else { return Vec::new() };
         if !self.may_have_leftovers.swap(false, Ordering::Relaxed) {
             return Vec::new();
@@ -135,6 +134,20 @@ impl Docker {
             self.remove(&client, &container.id?).await.then_some(mark)
         });
         futures_util::future::join_all(removals).await.into_iter().flatten().collect()
+    }
+
+    /// Whether the node has the socket of a daemon, which may not answer yet.
+    pub(crate) fn has_socket(&self) -> bool {
+        self.socket.is_some()
+    }
+
+    /// Returns when the daemon must be checked again.
+    pub(crate) async fn wait_for_next_check(&self) {
+        tokio::select! {
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            // A requested check runs soon, but with a short pause, so that repeated errors do not cause a busy loop.
+            () = self.check_now.notified() => tokio::time::sleep(CHECK_INTERVAL / 20).await,
+        }
     }
 
     /// Kills and removes a container. Returns whether it is removed. If not, the next check tries again.
@@ -157,20 +170,6 @@ impl Docker {
     }
 }
 
-/// Checks the daemon, and removes containers of pods that no longer run, from this or an earlier start of the node.
-/// Returns the markers of the removed containers.
-pub(crate) async fn check_and_clean_up(core: &Core) -> Vec<PodMarker> {
-    core.docker.check().await;
-    let removed = core.docker.remove_marked(core.origin.directory, |mark| {
-        mark.origin.start != core.origin.start || !core.registry().pods.contains_key(&mark.key)
-    });
-    let removed = removed.await;
-    for mark in &removed {
-        core.guard_removes_container(&container_name(mark));
-    }
-    removed
-}
-
 /// Removes all containers of the executor that has used `dir`. No executor may run there. Returns whether there were any.
 pub(crate) async fn remove_containers_of(dir: &Path, socket: Option<PathBuf>) -> bool {
     let Ok(directory) = directory_id(&Layout { dir: dir.to_owned() }) else { return false };
@@ -179,26 +178,8 @@ pub(crate) async fn remove_containers_of(dir: &Path, socket: Option<PathBuf>) ->
     !docker.remove_marked(directory, |_| true).await.is_empty()
 }
 
-/// Checks the daemon regularly until the node shuts down.
-pub(crate) async fn keep_checking(core: Arc<Core>) {
-    if core.docker.socket.is_none() {
-        return;
-    }
-    loop {
-        tokio::select! {
-            () = core.closing.cancelled() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            // A requested check runs soon, but with a short pause, so that repeated errors do not cause a busy loop.
-            () = core.docker.check_now.notified() => tokio::time::sleep(CHECK_INTERVAL / 20).await,
-        }
-        for PodMarker { key, .. } in check_and_clean_up(&core).await {
-            tracing::info!(job = %key.job, "removed a leftover container");
-        }
-    }
-}
-
 /// Name of a pod's container.
-pub(super) fn container_name(mark: &PodMarker) -> String {
+pub(crate) fn container_name(mark: &PodMarker) -> String {
     format!("flockwork-{}-{}", mark.key.job, crate::io::executor::reaping::pod_marker::claim_name(mark.key.claim))
 }
 

@@ -21,14 +21,15 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use super::process;
 use crate::io::executor::output::log::AttemptLog;
+use crate::io::executor::pod::Pod;
 use crate::io::executor::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
-use crate::io::executor::{Core, Pod};
 use crate::io::pod_api::{PodSession, ReportError};
 use crate::model::attempt::Exit;
 use crate::model::id::{Fence, ObjectId};
@@ -177,15 +178,21 @@ impl LogWriter {
     }
 }
 
+/// The parts of an executor that handlers need.
+pub(crate) struct Host<'a> {
+    pub(crate) handlers: &'a Handlers,
+    /// The name of this node.
+    pub(crate) node: &'a str,
+    /// Time from the cancellation of a handler until it is aborted.
+    pub(crate) grace: Duration,
+    pub(crate) tracker: &'a TaskTracker,
+}
+
 /// Runs the pod until its end.
-pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> PodEnd {
+pub(crate) async fn run(host: Host<'_>, pod: &Pod, start: &PodStart, checkpoint: Option<Bytes>) -> PodEnd {
     let spec = &start.submission.spec;
-    let checkpoint = match process::read_checkpoint(core, start).await {
-        Ok(saved) => saved.map(|blob| blob.bytes().clone()),
-        Err(end) => return end,
-    };
     let name = spec.handler.as_deref().unwrap_or_default();
-    let Some(handler) = core.config.handlers.by_name.get(name).cloned() else {
+    let Some(handler) = host.handlers.by_name.get(name).cloned() else {
         return PodEnd::CouldNotStart { code: 127, reason: format!("this node has no handler `{name}`") };
     };
     let context = HandlerContext {
@@ -193,7 +200,7 @@ pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> P
         name: spec.name.clone(),
         attempt: start.number,
         fence: start.fence,
-        node: core.config.node_name.clone(),
+        node: host.node.to_owned(),
         payload: spec.payload.clone(),
         gpus: start.gpus.clone().unwrap_or_default(),
         checkpoint,
@@ -205,11 +212,11 @@ pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> P
     };
     let (cancelled, stderr) = (context.cancelled.clone(), context.stderr.clone());
     // The handler is called inside the task, so that a panic before its first `await` is caught too.
-    let mut task = core.tracker.spawn(async move { handler(context).await });
+    let mut task = host.tracker.spawn(async move { handler(context).await });
     pod.session.mark_started();
     pod.session.report_start();
 
-    let mut deadlines = PodDeadlines::new(core, pod, spec);
+    let mut deadlines = PodDeadlines::new(host.grace, &pod.stop, &pod.session, spec);
     let outcome = loop {
         tokio::select! {
             biased;

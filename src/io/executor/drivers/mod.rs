@@ -6,4 +6,4 @@ pub(super) mod docker;
 pub(super) mod handler;
 pub(super) mod job_tasks;
 pub(super) mod process;
-mod sequence;
+pub(super) mod sequence;

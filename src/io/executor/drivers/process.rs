@@ -32,13 +32,17 @@ use tokio::sync::oneshot;
 
 use crate::io::executor::cgroups::open_cgroup::OpenCgroup;
 use crate::io::executor::cgroups::pod_cgroups::PodCgroup;
-use crate::io::executor::launch::identity::Identity;
-use crate::io::executor::launch::{node_cannot_start, spawn};
+use crate::io::executor::context::Core;
+use crate::io::executor::files;
+use crate::io::executor::launch::account::Identity;
+use crate::io::executor::launch::failure::node_cannot_start;
+use crate::io::executor::launch::permits::with_permit;
+use crate::io::executor::launch::spawn;
 use crate::io::executor::output::log::AttemptLog;
-use crate::io::executor::reaping::children;
+use crate::io::executor::pod::Pod;
 use crate::io::executor::reaping::pod_marker::{self, PodMarker};
+use crate::io::executor::reaping::{by_user, children};
 use crate::io::executor::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
-use crate::io::executor::{Core, Pod, files, with_permit};
 use crate::io::isolated_users::is_isolated_user;
 use crate::model::attempt::Exit;
 use crate::model::blob::Blob;
@@ -158,12 +162,14 @@ fn poll_input(file: &OwnedFd, timeout: Duration) -> Option<PollFlags> {
 
 /// Runs the pod until its end.
 pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> PodEnd {
-    let work_dir = match files::fetch_inputs(core, pod, &start.submission.spec).await {
+    let work_dir = match files::fetch_inputs(&core.work_dirs, &core.files, pod, &start.submission.spec).await {
         Ok(work_dir) => work_dir,
         Err(end) => return end,
     };
     let spawned = {
-        let Ok(permit) = core.spawning.acquire().await else { return node_cannot_start("this node is shutting down") };
+        let Ok(permit) = core.launching.permits.acquire().await else {
+            return node_cannot_start("this node is shutting down");
+        };
         if pod.stop.is_cancelled() {
             return Cause::Stopped.before_start();
         }
@@ -206,7 +212,7 @@ async fn finish_start<T>(pod: &Pod, start: impl Future<Output = T>) -> T {
                 if !pod.stop.is_cancelled() {
                     pod.note("its program did not start within a minute".to_owned());
                 }
-                pod.starting.kill();
+                pod.sandbox.starting.kill();
             }
         }
     }
@@ -216,7 +222,7 @@ async fn finish_start<T>(pod: &Pod, start: impl Future<Output = T>) -> T {
 pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart, mut spawned: Spawned) -> PodEnd {
     let group = spawned.group;
     let spec = &start.submission.spec;
-    let _watched = spawned.watched.take().map(|group| core.monitor.watch(start.key.job, pod, group));
+    let _watched = spawned.watched.take().map(|group| core.sandboxing.monitor.watch(start.key.job, pod, group));
     let input = spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0);
     let (stdin, stdout, stderr) = (spawned.stdin, spawned.stdout, spawned.stderr);
     let mut outputs = std::pin::pin!(async {
@@ -234,7 +240,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let may_report_late = start.submission.task_of.is_some() && spec.queue_timeout.is_none();
     let mut short = std::pin::pin!(tokio::time::sleep(if may_report_late { QUICK_EXIT_OF_TASK } else { QUICK_EXIT }));
     let mut is_short = true;
-    let mut deadlines = PodDeadlines::new(core, pod, spec);
+    let mut deadlines = PodDeadlines::new(core.config.stop_grace, &pod.stop, &pod.session, spec);
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
     let mut lift_cpu_limit = spawned.control.as_ref().filter(|_| spec.cpus.millis > 0).map(PodCgroup::lift_cpu_limit);
@@ -264,7 +270,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         kill(group);
     }
     lift_cpu_limit.map(tokio::task::spawn_blocking);
-    core.guard_removes(group);
+    core.reaping.guard.remove(group);
     let exit = match reap(core, pod, group).await {
         Ok(status) => exit_of(status),
         Err(error) => {
@@ -274,10 +280,10 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         }
     };
     wait_until_empty(group).await;
-    if let Some(user) = pod.user.get() {
+    if let Some(user) = pod.sandbox.user() {
         // A job can leave its process group and remove its marker, but it cannot change its user.
-        core.leftovers.remove(*user).await;
-        reap_further_children(core, pod, *user).await;
+        core.sandboxing.leftovers.remove(user).await;
+        reap_further_children(core, pod, user).await;
     }
     if let Some(control) = spawned.control.take() {
         end_cgroup(pod, spec, control).await;
@@ -308,10 +314,10 @@ async fn reap_further_children(core: &Arc<Core>, pod: &Arc<Pod>, user: Identity)
     let (core, pod) = (Arc::clone(core), Arc::clone(pod));
     let is_abandoned = move |uid: u32| {
         let runs_as_user =
-            |other: &Arc<Pod>| !Arc::ptr_eq(other, &pod) && other.user.get().is_some_and(|u| u.uid == uid);
+            |other: &Arc<Pod>| !Arc::ptr_eq(other, &pod) && other.sandbox.user().is_some_and(|u| u.uid == uid);
         (uid == user.uid || is_isolated_user(uid))
             && uid != rustix::process::geteuid().as_raw()
-            && !core.registry().pods.values().any(runs_as_user)
+            && !core.registry.any(runs_as_user)
     };
     let _ = tokio::task::spawn_blocking(move || children::reap_children_of(is_abandoned)).await;
 }
@@ -320,9 +326,9 @@ async fn reap_further_children(core: &Arc<Core>, pod: &Arc<Pod>, user: Identity)
 /// can no longer be expected.
 async fn wait_for_killed(pod: &Pod, killed: Pid, timeout: Duration) {
     tokio::time::sleep(RELEASE_DELAY).await;
-    if let Some(user) = pod.user.get().copied() {
+    if let Some(user) = pod.sandbox.user() {
         let release = move || {
-            user.kill_blockers_of(killed);
+            by_user::kill_blockers_of(user, killed);
             children::reap_threads_of(killed.as_raw_nonzero().get().cast_unsigned());
         };
         let _ = tokio::task::spawn_blocking(release).await;
@@ -335,7 +341,7 @@ async fn wait_for_killed(pod: &Pod, killed: Pid, timeout: Duration) {
 async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<ExitStatus> {
     let mut given_up = std::pin::pin!(wait_for_killed(pod, process, STATUS_TIMEOUT));
     loop {
-        if let Some(status) = core.children.reap(process)? {
+        if let Some(status) = core.reaping.children.reap(process)? {
             return Ok(status);
         }
         tokio::select! {
@@ -345,18 +351,18 @@ async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<ExitStatu
     }
     let reaping = Arc::clone(core);
     let until_reaped = async move {
-        while let Ok(None) = reaping.children.reap(process) {
-            if tokio::time::timeout(STATUS_TIMEOUT, reaping.closing.cancelled()).await.is_ok() {
+        while let Ok(None) = reaping.reaping.children.reap(process) {
+            if tokio::time::timeout(STATUS_TIMEOUT, reaping.tasks.closing.cancelled()).await.is_ok() {
                 return;
             }
         }
     };
-    core.tracker.spawn_on(until_reaped, &core.runtime);
+    core.tasks.spawn(until_reaped);
     Ok(ExitStatus::from_raw(Signal::KILL.as_raw()))
 }
 
 /// Reads the checkpoint from which the pod continues.
-pub(super) async fn read_checkpoint(core: &Core, start: &PodStart) -> Result<Option<Blob>, PodEnd> {
+pub(crate) async fn read_checkpoint(core: &Core, start: &PodStart) -> Result<Option<Blob>, PodEnd> {
     let Some(checkpoint) = start.checkpoint else { return Ok(None) };
     let Some(blobs) = &core.config.blobs else {
         return Err(node_cannot_start("this node has no storage for checkpoints"));
@@ -368,7 +374,7 @@ pub(super) async fn read_checkpoint(core: &Core, start: &PodStart) -> Result<Opt
 /// Removes the pod's control group, and stores its usage and its out-of-memory kills.
 async fn end_cgroup(pod: &Pod, spec: &Spec, control: PodCgroup) {
     let Ok(seen) = tokio::task::spawn_blocking(move || control.end()).await else { return };
-    let _ = pod.usage.set(seen.usage);
+    let _ = pod.facts.usage.set(seen.usage);
     if seen.memory_kills > 0 {
         let processes = if seen.memory_kills == 1 { "process" } else { "processes" };
         let killed = format!("the kernel killed {} {processes} of the job", seen.memory_kills);

@@ -13,13 +13,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::process::Spawned;
+use crate::io::clock;
+use crate::io::executor::context::Core;
 use crate::io::executor::launch;
+use crate::io::executor::pod::Pod;
 use crate::io::executor::supervision::pod_deadlines::Cause;
-use crate::io::executor::{Core, Executor, Pod, now, run_pod};
-use crate::protocol::effect::{PodEnd, PodEvent, PodStart};
+use crate::io::executor::supervision::run::run_pod;
+use crate::protocol::effect::{PodEnd, PodStart};
 
 /// How long a sequence waits for the end of one process. The output of the process is not read meanwhile.
 const MAX_POD_TIME: Duration = Duration::from_millis(10);
@@ -34,16 +37,10 @@ struct Sequence {
     begun: Vec<(Arc<Pod>, PodStart, Result<Spawned, PodEnd>)>,
 }
 
-impl Executor {
-    /// Starts pods one after the other, without blocking. See
-    /// [`Effect::StartSequence`](crate::protocol::effect::Effect::StartSequence).
-    ///
-    /// The pods must have no checkpoint, and [fit into a sequence](crate::protocol::early_claims::fits_into_sequence).
-    pub fn start_sequence(&self, starts: Vec<PodStart>) {
-        let core = &self.core;
-        let pods = starts.into_iter().filter_map(|start| Some((core.register(&start)?, start))).collect();
-        core.tracker.spawn_on(run(Arc::clone(core), pods), &core.runtime);
-    }
+/// Registers the pods, and starts them one after the other without blocking.
+pub(crate) fn start(core: &Arc<Core>, starts: Vec<PodStart>) {
+    let pods = starts.into_iter().filter_map(|start| Some((core.register(&start)?, start))).collect();
+    core.tasks.spawn(run(Arc::clone(core), pods));
 }
 
 async fn run(core: Arc<Core>, mut waiting: VecDeque<(Arc<Pod>, PodStart)>) {
@@ -68,7 +65,7 @@ fn start_in_turn(core: &Core, first: (Arc<Pod>, PodStart), sequence: &Mutex<Sequ
     while let Some((pod, start)) = next {
         let begun = run_briefly(core, &pod, &start);
         let may_continue = begun.as_ref().is_ok_and(|spawned| spawned.has_exited) && Instant::now() < deadline;
-        let mut sequence = lock(sequence);
+        let mut sequence = sequence.lock();
         sequence.begun.push((pod, start, begun));
         next = sequence.waiting.pop_front_if(|_| may_continue);
     }
@@ -83,25 +80,18 @@ fn run_briefly(core: &Core, pod: &Pod, start: &PodStart) -> Result<Spawned, PodE
     pod.session.mark_started();
     spawned.wait_briefly(MAX_POD_TIME);
     if spawned.has_exited {
-        let _ = pod.ended_at.set(now());
+        let _ = pod.facts.ended_at.set(clock::wall());
     }
     Ok(spawned)
 }
 
 /// Postpones the pods that wait, and begins to supervise those that have started.
 fn conclude(core: &Arc<Core>, sequence: &Mutex<Sequence>) {
-    let Sequence { waiting, begun } = std::mem::take(&mut *lock(sequence));
+    let Sequence { waiting, begun } = std::mem::take(&mut *sequence.lock());
     for (pod, PodStart { key, .. }) in waiting {
-        pod.session.revoke();
-        // The first pod of the sequence is still in the registry, so the executor does not become idle here.
-        core.registry().pods.remove(&key);
-        core.report(PodEvent::Postponed { key });
+        core.registry.postpone(&pod, key);
     }
     // With one task for all pods, the node's loop gets their ends in one round.
     let pods = begun.into_iter().map(|(pod, start, begun)| run_pod(Arc::clone(core), pod, start, Some(begun)));
-    core.tracker.spawn_on(join_all(pods), &core.runtime);
-}
-
-fn lock(sequence: &Mutex<Sequence>) -> MutexGuard<'_, Sequence> {
-    sequence.lock()
+    core.tasks.spawn(join_all(pods));
 }

@@ -4,6 +4,7 @@
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
 mod inputs;
+pub(super) mod pools;
 pub(super) mod removal;
 mod search;
 pub(super) mod work_dirs;
@@ -15,7 +16,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -27,13 +28,15 @@ use tokio::time::Instant;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
+use self::pools::WorkDirPools;
 use self::work_dirs::WorkDir;
-use super::launch::identity::Identity;
-use super::launch::{could_not_start, node_cannot_start};
+use super::launch::account::Identity;
+use super::launch::failure::{could_not_start, node_cannot_start};
 use super::output::log::AttemptLog;
+use super::pod::Pod;
+use super::sandbox::isolation::Isolation;
 use super::sandbox::private_mounts::PrivateMounts;
 use super::supervision::pod_deadlines::Cause;
-use super::{Core, Pod};
 use crate::model::attempt::Exit;
 use crate::model::blob::MAX_RESULT_BYTES;
 use crate::model::file::{
@@ -101,14 +104,19 @@ pub trait FileStore: Debug + Send + Sync {
 }
 
 /// Creates the work directory of a job with input files, and writes the files into it. Returns `None` for other jobs.
-pub(super) async fn fetch_inputs(core: &Arc<Core>, pod: &Pod, spec: &Spec) -> Result<Option<WorkDir>, PodEnd> {
+pub(super) async fn fetch_inputs(
+    pools: &Arc<WorkDirPools>,
+    store: &OnceLock<Arc<dyn FileStore>>,
+    pod: &Pod,
+    spec: &Spec,
+) -> Result<Option<WorkDir>, PodEnd> {
     if !spec.has_input_files() {
         return Ok(None);
     }
-    let (taking, of) = (Arc::clone(core), spec.clone());
-    let taken = tokio::task::spawn_blocking(move || taking.take_work_dir(&of)).await;
+    let (taking, of) = (Arc::clone(pools), spec.clone());
+    let taken = tokio::task::spawn_blocking(move || taking.take(&of)).await;
     let work_dir = taken.map_err(|_| node_cannot_start("this node is shutting down"))??;
-    let files = core.files.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
+    let files = store.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
     let dir = work_dir.own();
     let inputs = JobInputs::of(spec);
     let stored =
@@ -130,10 +138,10 @@ pub(super) async fn fetch_inputs(core: &Arc<Core>, pod: &Pod, spec: &Spec) -> Re
     inputs.threads.wait().await;
     if matches!(fetched, Some(Ok(()))) {
         // `input_files` is set only here.
-        let _ = pod.input_files.set(inputs.written());
+        let _ = pod.facts.input_files.set(inputs.written());
         return Ok(Some(work_dir));
     }
-    *pod.work_dir.lock() = Some(work_dir);
+    pod.keep_work_dir(work_dir);
     let Some(Err((path, error))) = fetched else { return Err(Cause::Stopped.before_start()) };
     let reason = format!("the input `{path}` cannot be read: {error}");
     // On another node, the same input would be missing, have the same path as another one, or be too large.
@@ -166,13 +174,20 @@ pub(super) struct Saved {
 
 /// Stores what the pod left: the files that match its patterns, a result that is too large for the record, and the end
 /// of its output. `has_files` is that of the pod.
-pub(super) async fn save(core: &Core, pod: &Pod, spec: &Spec, end: &PodEnd, has_files: bool) -> Result<Saved, String> {
-    let (PodEnd::Exited(exit), Some(store)) = (end, core.files.get()) else { return Ok(Saved::default()) };
+pub(super) async fn save(
+    store: Option<&Arc<dyn FileStore>>,
+    pod: &Pod,
+    spec: &Spec,
+    end: &PodEnd,
+    has_files: bool,
+) -> Result<Saved, String> {
+    let (PodEnd::Exited(exit), Some(store)) = (end, store) else { return Ok(Saved::default()) };
     let (mut outputs, mut notes) = (Outputs::default(), Vec::new());
     let mut left: Vec<(String, Content)> = Vec::new();
-    let user = pod.user.get().copied();
-    let view = &View::of(pod, spec);
-    let dir = pod.cwd.get().cloned().unwrap_or_default();
+    let user = pod.sandbox.user();
+    let own_user = user.filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
+    let view = &View::of(pod);
+    let dir = pod.facts.cwd.get().cloned().unwrap_or_default();
     if !spec.files_out.is_empty() {
         let (dir, patterns, stop) = (dir.clone(), spec.files_out.clone(), CancellationToken::new());
         let view = view.clone();
@@ -213,7 +228,7 @@ pub(super) async fn save(core: &Core, pod: &Pod, spec: &Spec, end: &PodEnd, has_
                 }
                 Content::OutputFile(links) => {
                     let (path, view) = (path.clone(), view.clone());
-                    with_rights_of(user, move || open_output(&dir, Path::new(&path), links, user, &view)).await
+                    with_rights_of(user, move || open_output(&dir, Path::new(&path), links, own_user, &view)).await
                 }
             };
             let Some(OpenContent { content, bytes, mode }) = opened.map_err(|error| failed(&error))? else {
@@ -252,8 +267,8 @@ async fn large_result(pod: &Pod) -> Option<File> {
     let path = pod.result_file()?;
     let open = move || open_below(path.parent()?, Path::new(path.file_name()?), Links::Refuse).ok();
     // A process of another user may hold the kernel's lock of the directory.
-    let file = if pod.os_user().is_some() { tokio::task::spawn_blocking(open).await.ok()?? } else { open()? };
-    pod.check_owner(&file).ok()?;
+    let file = if pod.sandbox.os_user().is_some() { tokio::task::spawn_blocking(open).await.ok()?? } else { open()? };
+    pod.sandbox.check_owner(&file).ok()?;
     file.metadata().is_ok_and(|metadata| metadata.len() > MAX_RESULT_BYTES).then_some(file)
 }
 
@@ -336,12 +351,11 @@ enum View {
 }
 
 impl View {
-    fn of(pod: &Pod, spec: &Spec) -> Self {
-        if pod.user.get().is_none() || !PrivateMounts::are_used_for(spec) {
+    fn of(pod: &Pod) -> Self {
+        if pod.sandbox.user().is_none() || !PrivateMounts::are_used_for(pod.sandbox.isolation()) {
             return Self::OfNode;
         }
-        let work_dir = pod.work_dir.lock();
-        Self::Private(work_dir.as_ref().map(|dir| dir.path().to_owned()).unwrap_or_default())
+        Self::Private(pod.work_dir_path().unwrap_or_default())
     }
 
     fn shows(&self, file: impl AsFd) -> bool {
@@ -352,17 +366,17 @@ impl View {
     }
 }
 
-/// Opens an output file. Returns `None` if the job does not see it, or is isolated and has not created it.
+/// Opens an output file. Returns `None` if the job does not see it, or has a user of its own who does not own the file.
 fn open_output(
     dir: &Path,
     path: &Path,
     links: Links,
-    user: Option<Identity>,
+    own_user: Option<Identity>,
     view: &View,
 ) -> io::Result<Option<OpenContent>> {
     let file = open_below(dir, path, links)?;
     let owner = file.metadata()?.uid();
-    let is_of_others = user.is_some_and(|user| user.is_isolated() && user.uid != owner);
+    let is_of_others = own_user.is_some_and(|user| user.uid != owner);
     (!is_of_others && view.shows(&file)).then(|| OpenContent::of(file)).transpose()
 }
 

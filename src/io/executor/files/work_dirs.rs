@@ -32,7 +32,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use super::removal::{self, Removal};
-use crate::io::executor::launch::identity::Identity;
+use crate::io::executor::launch::account::Identity;
 
 /// Mode of the directories: only the node's user can read them.
 const MODE: u32 = 0o700;

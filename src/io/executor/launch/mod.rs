@@ -5,8 +5,11 @@
 //! - The node looks up programs itself, not through the C library. So it can say exactly what is missing, and the
 //!   standard library can use `posix_spawn`, whose cost does not depend on the memory of the node.
 
+pub(super) mod account;
+pub(super) mod environment;
+pub(super) mod failure;
 pub(super) mod gpu_access;
-pub(super) mod identity;
+pub(super) mod permits;
 pub(super) mod pod_access;
 mod start_dir;
 
@@ -24,36 +27,33 @@ use std::process::{Command, Stdio};
 use rustix::io::Errno;
 use rustix::process::Pid;
 
+use self::account::{Account, Identity};
+use self::failure::{could_not_start, node_cannot_start};
 use self::gpu_access::GpuVariables;
-use self::identity::{Account, Identity};
 use self::start_dir::{HIDDEN_PATH_REASON, MAX_PATH_DIRS, StartDir};
-use super::cgroups::cgroup_entry::CgroupEntry;
+use super::cgroups::cgroup_entry::{CgroupEntry, CgroupJoin};
 use super::cgroups::open_cgroup::OpenCgroup;
 use super::cgroups::pod_cgroups::{self, CgroupLimits, PodCgroup, PodCgroups};
+use super::context::Core;
 use super::drivers::job_tasks;
 use super::drivers::process::{Spawned, kill};
 use super::files::work_dirs::{WorkDir, paths_below};
 use super::output::streams;
 use super::output::streams::ThreadCount;
+use super::pod::Pod;
+use super::reaping::guard::GuardProgram;
 use super::reaping::pod_marker::PodMarker;
+use super::sandbox::isolation::Isolation;
 use super::sandbox::planted_paths::OtherUsers;
 use super::sandbox::private_mounts::PrivateMounts;
-use super::sandbox::{private_processes, user_locks};
-use super::{Core, GuardProgram, Pod};
+use super::sandbox::steps::{self, StartSteps};
+use super::sandbox::user_locks;
 use crate::io::crash_points::{self, CrashPoint};
-use crate::io::isolated_users::RunningUser;
 use crate::io::private;
 use crate::model::blob::Blob;
 use crate::model::spec::{Driver, ISOLATED_USER, Limit, OnPartition, Spec};
 use crate::model::trace::Span;
 use crate::protocol::effect::{PodEnd, PodStart};
-
-/// Variables of the node's environment that every pod inherits beside `PATH`: the user, the shell, the language and the
-/// time zone. All others are left out, so that a job does not depend on how its node was started.
-const INHERITED_VARIABLES: [&str; 8] = ["HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "LC_CTYPE", "TZ"];
-
-/// The `PATH` of pods if neither the job nor the node's environment has one.
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Makes Python write output at once. Otherwise it collects output until the end, unless it writes to a terminal, and
 /// users could not follow a running job.
@@ -69,23 +69,6 @@ const LOCKED_OUTPUTS: &str = "a job of the same person keeps the outputs of many
 /// Why an exclusive job does not start: another node may run it already.
 pub(super) const NODE_WAS_FROZEN: &str = "this node was frozen before the pod started";
 
-/// The environment variables that every pod inherits from the node. If the node is the `flockwork` program, its
-/// directory is added to `PATH`, so that scripts find `flockwork pod`, and `FLOCKWORK_PROGRAM` is its path. An upgrade
-/// may replace the file while the node runs, so the path is read only once.
-pub(super) fn inherited_environment() -> Vec<(&'static str, OsString)> {
-    let mut path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    let program = std::env::current_exe().ok().filter(|file| file.file_name() == Some(OsStr::new("flockwork")));
-    if let Some(dir) = program.as_deref().and_then(Path::parent)
-        && !std::env::split_paths(&path).any(|known| known == dir)
-        && let Ok(longer) = std::env::join_paths(std::env::split_paths(&path).chain([dir.to_owned()]))
-    {
-        path = longer;
-    }
-    let others = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
-    let program = program.map(|program| ("FLOCKWORK_PROGRAM", program.into_os_string()));
-    [("PATH", path)].into_iter().chain(others).chain(program).collect()
-}
-
 /// Creates the pod's work directory, unless it exists already, and starts the pod's process. Blocks.
 pub(super) fn spawn(
     core: &Core,
@@ -95,26 +78,24 @@ pub(super) fn spawn(
     work_dir: Option<WorkDir>,
 ) -> Result<Spawned, PodEnd> {
     let spec = &start.submission.spec;
-    let work_dir = work_dir.map_or_else(|| core.take_work_dir(spec), Ok)?;
+    let work_dir = work_dir.map_or_else(|| core.work_dirs.take(spec), Ok)?;
     let places =
         AttemptPaths { checkpoint: work_dir.checkpoint_file(), result: work_dir.result_file(), tmp: work_dir.own() };
     let (own, variables) = (work_dir.own(), job_variables(core, pod, start, places));
     let account = account_of(core, pod, spec, &work_dir);
     let (mut owned, checkpoint_file) = (vec![work_dir.own(), work_dir.exchange()], work_dir.checkpoint_file());
-    let above = [core.work_dirs_for(spec).dir().to_owned(), work_dir.path().to_owned()];
-    // From here on, the work directory is returned to the pool when the attempt ends, even after an error.
-    *pod.work_dir.lock() = Some(work_dir);
+    let above = [core.work_dirs.pool_for(spec).dir().to_owned(), work_dir.path().to_owned()];
+    pod.keep_work_dir(work_dir);
     if let Some(saved) = saved {
         private::write(&checkpoint_file, saved.bytes())
             .map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
         owned.push(checkpoint_file);
     }
     let account = account?;
-    let access = pod_access::variables(core, pod, start.key.job, spec, account.is_some())?;
+    let access = pod_access::variables(&core.config, &pod.api_token, start.key.job, spec, account.is_some())?;
     let mut mounts = None;
     if let Some(account) = &account {
-        // `user` is set only here.
-        let _ = pod.user.set(account.identity);
+        pod.sandbox.set_user(account.identity);
         if spec.has_input_files() {
             owned.extend(paths_below(&own));
         }
@@ -122,7 +103,7 @@ pub(super) fn spawn(
         if let Err(error) = account.identity.owns(&owned).and_then(|()| reachable()) {
             return Err(could_not_start(126, format!("this node cannot run the job as another user: {error}")));
         }
-        if identity::is_confined(spec) {
+        if pod.sandbox.isolation() >= Isolation::Confined {
             let [_, work_dir] = &above;
             mounts = PrivateMounts::prepare(account.identity, work_dir)
                 .map_err(|error| node_cannot_start(&format!("cannot create the job's own /tmp: {error}")))?;
@@ -156,10 +137,10 @@ pub(super) fn spawn(
         launched = launch.start_in(&start_dir.path);
     }
     // `cwd` is set only here.
-    let _ = pod.cwd.set(start_dir.path.clone());
+    let _ = pod.facts.cwd.set(start_dir.path.clone());
     if let Some(why) = start_dir.instead_because {
         // `displaced` is set only here.
-        let _ = pod.displaced.set(why);
+        let _ = pod.facts.displaced.set(why);
     }
     launched.map_err(|why| match why {
         NotStarted::NoEntry(user) if start_dir.path == own => could_not_start(
@@ -185,10 +166,10 @@ pub(super) fn account_of(core: &Core, pod: &Pod, spec: &Spec, work_dir: &WorkDir
         None => Ok(None),
         Some(ISOLATED_USER) if spec.driver == Driver::Process && !rustix::process::geteuid().is_root() => Ok(None),
         Some(ISOLATED_USER) => {
-            let is_taken = |uid| core.registry().pods.values().any(|pod| pod.os_user().is_some_and(|u| u.uid == uid));
+            let is_taken = |uid| core.registry.any(|pod| pod.sandbox.os_user().is_some_and(|u| u.uid == uid));
             let (home, cannot_lock) = (work_dir.own(), OnceCell::new());
             let take = |uid| match (!is_taken(uid)).then(|| user_locks::lock(uid, &home)) {
-                Some(Ok(lock)) => pod.user_lock.set(lock).is_ok(),
+                Some(Ok(lock)) => pod.sandbox.keep_user_lock(lock),
                 Some(Err(TryLockError::Error(error))) => {
                     cannot_lock.get_or_init(|| format!("cannot reserve an OS user in {}: {error}", user_locks::DIR));
                     false
@@ -198,7 +179,7 @@ pub(super) fn account_of(core: &Core, pod: &Pod, spec: &Spec, work_dir: &WorkDir
             let account = Account::isolated(core.origin.start, work_dir.number(), &home, take);
             let reason = cannot_lock.get().map_or("other attempts have all OS users of this machine", String::as_str);
             let account = account.ok_or_else(|| node_cannot_start(reason))?;
-            pod.running_user.get_or_init(|| RunningUser::new(account.identity.uid, spec.submitted_by.clone()));
+            pod.sandbox.announce_user(account.identity.uid, spec.submitted_by.clone());
             Ok(Some(account))
         }
         Some(user) => Account::of(user).map(Some).map_err(|why| could_not_start(126, why)),
@@ -242,7 +223,7 @@ impl Launch<'_> {
     fn start_in(&self, cwd: &Path) -> Result<Spawned, NotStarted> {
         let Self { core, pod, start, .. } = *self;
         let spec = &start.submission.spec;
-        let identity = self.account.as_ref().map(|account| account.identity);
+        let (identity, isolation) = (pod.sandbox.user(), pod.sandbox.isolation());
         let runs_tasks =
             spec.array.as_ref().map(|_| job_tasks::command(core.config.guard == GuardProgram::ThisProgram));
         let Some((name, arguments)) = runs_tasks.as_ref().unwrap_or(&spec.command).split_first() else {
@@ -265,20 +246,22 @@ impl Launch<'_> {
         self.set_environment(&mut command, path);
         let cannot = |error| node_cannot_start(&format!("this node cannot start another process: {error}"));
         let threads = identity.map(|_| {
-            let count = core.output_threads.count_of(spec.submitted_by.as_deref(), core.config.slots);
+            let count = core.sandboxing.output_threads.count_of(spec.submitted_by.as_deref(), core.config.slots);
             count.ok_or_else(|| could_not_start(126, LOCKED_OUTPUTS.to_owned()))
         });
         let outputs = self.set_streams(&mut command, threads.transpose()?).map_err(cannot)?;
-        if let Some(count) = core.memory.count_at_start() {
+        if let Some(count) = core.cgroups.oom_kills.count_at_start() {
             // `memory_kills` is set only here.
-            let _ = pod.memory_kills.set(count);
+            let _ = pod.facts.memory_kills.set(count);
         }
-        let (control, entry) = control_group(core, start, identity, &mut command)?.unzip();
-        if let Err(error) = self.set_rights(&mut command, cwd) {
+        let (control, joining) = control_group(core, start, identity, isolation)?.unzip();
+        let (join, entry) = joining.unzip();
+        let (shares, mounts) = (core.sandboxing.shares, self.mounts.clone());
+        if let Err(error) = StartSteps::add_to(&mut command, spec, &pod.sandbox, shares, join, mounts, cwd) {
             control.map(PodCgroup::end);
             return Err(cannot(error).into());
         }
-        let watched_dir = control.as_ref().filter(|_| identity::must_stay_apart(spec)).and_then(PodCgroup::unified_dir);
+        let watched_dir = control.as_ref().filter(|_| isolation >= Isolation::Apart).and_then(PodCgroup::unified_dir);
         let watched = watched_dir.and_then(|dir| OpenCgroup::open(dir).ok());
         let leased = spec.on_partition == OnPartition::Pause;
         crash_points::pass(CrashPoint::Launch);
@@ -294,15 +277,15 @@ impl Launch<'_> {
             });
             if let Some(entry) = entry.flatten() { entry.finish(first) } else { first }
         };
-        let started = core.children.start(spawn, |leader| Some(leader.as_raw_nonzero().get().cast_unsigned()));
+        let started = core.reaping.children.start(spawn, |leader| Some(leader.as_raw_nonzero().get().cast_unsigned()));
         // From here on, the process id can belong to another process.
-        pod.starting.end();
+        pod.sandbox.starting.end();
         let group = match started {
             Ok(leader) => leader,
             Err(error) => {
                 control.map(PodCgroup::end);
                 let failure = match &spec.user {
-                    Some(user) if identity::is_refused_entry(&error) => return Err(NotStarted::NoEntry(user.clone())),
+                    Some(user) if steps::is_refused_entry(&error) => return Err(NotStarted::NoEntry(user.clone())),
                     Some(user) if error.kind() == ErrorKind::PermissionDenied => {
                         could_not_start(126, format!("`{user}` may not execute {}: {error}", program.display()))
                     }
@@ -317,7 +300,7 @@ impl Launch<'_> {
         };
         crash_points::pass(CrashPoint::Spawn);
         let mark = PodMarker { origin: core.origin.clone(), key: start.key };
-        core.guard_adds(group, leased.then_some(&mark));
+        core.reaping.guard.add(group, leased.then_some(&mark));
         if leased && core.was_frozen(pod) {
             // The node was frozen before the guard knew the pod.
             kill(group);
@@ -325,22 +308,6 @@ impl Launch<'_> {
         let mut spawned = Spawned::new(group, stdin, outputs, control);
         spawned.watched = watched;
         Ok(spawned)
-    }
-
-    /// Adds the steps that give the process its user, its view of the machine, its working directory and its limits.
-    fn set_rights(&self, command: &mut Command, cwd: &Path) -> io::Result<()> {
-        let (spec, identity) = (&self.start.submission.spec, self.account.as_ref().map(|account| account.identity));
-        if identity.is_some() {
-            self.pod.starting.watch(command)?;
-        }
-        if let Some(mounts) = self.mounts.clone() {
-            mounts.apply(command);
-        }
-        if identity.is_some() && identity::is_confined(spec) {
-            private_processes::apply(command)?;
-        }
-        identity::apply(command, spec, identity, cwd, self.core.share_of_processes);
-        Ok(())
     }
 
     /// Refuses a job whose command names a file that the job of another person may have created.
@@ -367,7 +334,7 @@ impl Launch<'_> {
             _ if spec.array.is_some() => job_tasks::input(spec)?.into(),
             Some(stdin) if is_of_other_user => streams::input(&stdin.0)?.into(),
             Some(_) => Stdio::piped(),
-            None => self.core.dev_null.try_clone()?.into(),
+            None => self.core.launching.dev_null.try_clone()?.into(),
         });
         let (stdout, stderr) = (streams::output(threads.clone())?, streams::output(threads)?);
         command.stdout(stdout.1).stderr(stderr.1);
@@ -389,7 +356,7 @@ impl Launch<'_> {
     fn set_environment(&self, command: &mut Command, path: &OsStr) {
         let spec = &self.start.submission.spec;
         command.env_clear();
-        command.envs(self.core.inherited_environment.iter().map(|(name, value)| (name, value)));
+        command.envs(self.core.launching.inherited_environment.iter().map(|(name, value)| (name, value)));
         if let Some(account) = &self.account {
             account.set_user_variables(command);
         }
@@ -420,32 +387,40 @@ fn search_path(core: &Core, spec: &Spec, safe_paths: &BTreeMap<&str, String>) ->
     if let Some(path) = of_job.filter(|_| spec.env.contains_key("PATH")) {
         return path.into();
     }
-    let of_node = core.inherited_environment.iter().find(|(name, _)| *name == "PATH").map(|(_, path)| path.as_os_str());
+    let of_node =
+        core.launching.inherited_environment.iter().find(|(name, _)| *name == "PATH").map(|(_, path)| path.as_os_str());
     start_dir::search_path(of_job.map(String::as_str), of_node.unwrap_or_default())
 }
 
-/// Creates the pod's control group if the job has limits that need one. `command` will start in it.
+/// The files with which a new process joins its control group, and with which the node learns the id of its successor.
+type Joining = (CgroupJoin, Option<CgroupEntry>);
+
+/// Creates the pod's control group if the job has limits that need one.
 fn control_group(
     core: &Core,
     start: &PodStart,
     identity: Option<Identity>,
-    command: &mut Command,
-) -> Result<Option<(PodCgroup, Option<CgroupEntry>)>, PodEnd> {
+    isolation: Isolation,
+) -> Result<Option<(PodCgroup, Joining)>, PodEnd> {
     let spec = &start.submission.spec;
-    let processes = spec.limits.get(&Limit::Processes).copied().filter(|_| identity::is_beyond_limits(identity));
-    if processes.is_some() && !core.pod_cgroups.as_ref().is_some_and(PodCgroups::can_count_processes) {
+    let processes = spec.limits.get(&Limit::Processes).copied().filter(|_| account::is_beyond_limits(identity));
+    if processes.is_some() && !core.cgroups.of_pods.as_ref().is_some_and(PodCgroups::can_count_processes) {
         return Err(could_not_start(126, PROCESS_LIMIT_UNAVAILABLE.to_owned()));
     }
-    let among_others = (identity.is_some() && identity::must_stay_apart(spec)).then_some(core.memory_of_others);
-    let bounds =
-        CgroupLimits { cpu_quota_us: pod_cgroups::cpu_quota_us(spec), memory: spec.memory, processes, among_others };
+    let among_others = (identity.is_some() && isolation >= Isolation::Apart).then_some(core.sandboxing.shares.memory);
+    let bounds = CgroupLimits {
+        cpu_quota_us: pod_cgroups::cpu_quota_us(spec, isolation),
+        memory: spec.memory,
+        processes,
+        among_others,
+    };
     let is_needed = spec.cpus.millis > 0 || spec.memory.bytes > 0 || processes.is_some() || among_others.is_some();
-    let Some(groups) = core.pod_cgroups.as_ref().filter(|_| is_needed) else { return Ok(None) };
+    let Some(groups) = core.cgroups.of_pods.as_ref().filter(|_| is_needed) else { return Ok(None) };
     let wrong =
         |error: io::Error| node_cannot_start(&format!("this node cannot make a control group for the job: {error}"));
     let group = groups.make(&pod_cgroups::name_of(&start.key), bounds).map_err(wrong)?;
-    match group.apply(command, among_others.is_some()) {
-        Ok(entry) => Ok(Some((group, entry))),
+    match group.prepare_join(among_others.is_some()) {
+        Ok(joining) => Ok(Some((group, joining))),
         Err(error) => {
             group.end();
             Err(wrong(error))
@@ -540,7 +515,7 @@ enum Usable {
 fn check_program(program: &Path) -> Usable {
     match fs::metadata(program) {
         Ok(metadata) if metadata.is_dir() => Usable::No("it is a directory".to_owned()),
-        Ok(_) if identity::may_execute(program) => Usable::Yes,
+        Ok(_) if account::may_execute(program) => Usable::Yes,
         Ok(_) => Usable::No("it is not marked as executable".to_owned()),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Usable::Missing,
         Err(error) => Usable::No(error.to_string()),
@@ -568,14 +543,6 @@ fn spawn_failure(error: &io::Error, name: &str, program: &Path) -> PodEnd {
         }
         _ => could_not_start(126, format!("`{name}` cannot be executed: {error}")),
     }
-}
-
-pub(super) fn node_cannot_start(reason: &str) -> PodEnd {
-    PodEnd::NodeCannotStart { reason: reason.to_owned() }
-}
-
-pub(super) fn could_not_start(code: i32, reason: String) -> PodEnd {
-    PodEnd::CouldNotStart { code, reason }
 }
 
 #[cfg(test)]

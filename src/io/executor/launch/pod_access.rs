@@ -1,10 +1,10 @@
 //! Gives a pod what it needs from the credentials of its node: secrets, and a token for the HTTP interface.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use super::{could_not_start, node_cannot_start};
+use super::failure::{could_not_start, node_cannot_start};
 use crate::io::credentials::Credentials;
-use crate::io::executor::{Core, Pod};
+use crate::io::executor::config::ExecutorConfig;
 use crate::model::id::ObjectId;
 use crate::model::invite::Token;
 use crate::model::roster::Permission;
@@ -25,16 +25,16 @@ impl Drop for ApiToken {
     }
 }
 
-/// Returns the environment variables with the secrets of the job, and with its token. `needs_token` is false if the node
-/// answers the job's OS user without one.
+/// Returns the environment variables with the secrets of the job, and with its token, which `api_token` keeps.
+/// `needs_token` is false if the node answers the job's OS user without one.
 pub(crate) fn variables(
-    core: &Core,
-    pod: &Pod,
+    config: &ExecutorConfig,
+    api_token: &OnceLock<ApiToken>,
     job: ObjectId,
     spec: &Spec,
     needs_token: bool,
 ) -> Result<Vec<(String, String)>, PodEnd> {
-    let Some(credentials) = &core.config.credentials else {
+    let Some(credentials) = &config.credentials else {
         return if spec.secrets.is_empty() {
             Ok(Vec::new())
         } else {
@@ -48,7 +48,7 @@ pub(crate) fn variables(
         let value = value.ok_or_else(|| node_cannot_start(&format!("this node does not know the secret {name}")))?;
         variables.push((name.clone(), value));
     }
-    if let (Some(role), Some(addr), true) = (spec.api, core.config.client_addr, needs_token) {
+    if let (Some(role), Some(addr), true) = (spec.api, config.client_addr, needs_token) {
         let name = spec.submitted_by.clone().unwrap_or_else(|| job.to_string());
         let os_user = spec.user.clone().filter(|user| user != ISOLATED_USER);
         // The token ends with the attempt, whatever the clocks say.
@@ -57,7 +57,7 @@ pub(crate) fn variables(
         variables.push(("FLOCKWORK_ADDR".to_owned(), addr.to_string()));
         variables.push(("FLOCKWORK_TOKEN".to_owned(), token.to_header()));
         // `api_token` is set only here.
-        let _ = pod.api_token.set(ApiToken { credentials: Arc::clone(credentials), token });
+        let _ = api_token.set(ApiToken { credentials: Arc::clone(credentials), token });
     }
     Ok(variables)
 }

@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use super::identity::may_execute;
+use super::account::may_execute;
 use crate::io::executor::sandbox::planted_paths::OtherUsers;
 use crate::io::executor::sandbox::private_mounts::PrivateMounts;
 use crate::model::spec::Spec;

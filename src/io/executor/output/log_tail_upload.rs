@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::io::executor::{Core, Pod, now};
-use crate::model::id::AttemptKey;
-use crate::protocol::effect::{PodEvent, PodReport};
+use super::log::AttemptLog;
+use crate::io::clock;
+use crate::protocol::effect::PodReport;
 
 /// Delay from new output to the report of the log tail, if there was no recent report. A higher value saves a commit
 /// and a message to the replicas for jobs that run up to this time. If the node fails, output of this time is lost.
@@ -32,31 +32,30 @@ const FILES_DELAY: Duration = Duration::from_secs(1);
 const MAX_UPLOAD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reports the log tail whenever it is due. Runs until it is dropped.
-pub(crate) async fn keep_uploading(core: &Arc<Core>, pod: &Arc<Pod>, key: AttemptKey) -> Infallible {
+pub(crate) async fn keep_uploading(log: &Arc<AttemptLog>, report: impl Fn(PodReport)) -> Infallible {
     let mut reported = [0, 0];
     let mut interval = UploadInterval::default();
-    pod.log.grows_beyond(reported).await;
+    log.grows_beyond(reported).await;
     let first_output = Instant::now();
     sleep_until(first_output + FILES_DELAY).await;
-    let log = Arc::clone(&pod.log);
+    let unwritten = Arc::clone(log);
     // This fails only if the node is shutting down.
-    let _ = tokio::task::spawn_blocking(move || log.write_to_files()).await;
+    let _ = tokio::task::spawn_blocking(move || unwritten.write_to_files()).await;
     let mut since = first_output;
     loop {
         sleep_until(interval.due(since)).await;
-        let (at, lengths) = (now(), pod.log.lengths());
-        let mut tails = Box::new(pod.log.tails());
+        let (at, lengths) = (clock::wall(), log.lengths());
+        let mut tails = Box::new(log.tails());
         if lengths[0] == reported[0] {
             tails.stdout = None;
         }
         if lengths[1] == reported[1] {
             tails.stderr = None;
         }
-        pod.session.report_start();
-        core.report(PodEvent::Reported { key, report: PodReport::Output { at, tails } });
+        report(PodReport::Output { at, tails });
         reported = lengths;
         interval.reported(Instant::now());
-        pod.log.grows_beyond(reported).await;
+        log.grows_beyond(reported).await;
         since = Instant::now();
     }
 }

@@ -21,6 +21,8 @@ use rustix::process::{Pid, WaitOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::io::procfs;
+
 /// Delay between the end of a process and the search for ended processes, so that one search finds several.
 const LOOK_DELAY: Duration = Duration::from_millis(200);
 
@@ -139,8 +141,8 @@ pub(crate) fn reap_children_of(is_abandoned: impl Fn(u32) -> bool) {
 ///
 /// A thread can ask the node to trace it (`PTRACE_TRACEME`). Its process then ends only after the node has reaped the thread.
 pub(crate) fn reap_threads_of(child: u32) {
-    let threads = fs::read_dir(format!("/proc/{child}/task")).into_iter().flatten().flatten();
-    let threads = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
+    let threads = Pid::from_raw(child.cast_signed()).into_iter().flat_map(procfs::threads_of);
+    let threads = threads.map(|thread| thread.as_raw_nonzero().get().cast_unsigned());
     threads.filter(|thread| *thread != child).for_each(reap_unknown);
 }
 

@@ -8,19 +8,20 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::by_user;
 use super::pod_marker::{self, PodMarker};
+use crate::io::executor::Executor;
 use crate::io::executor::cgroups::node_cgroup::Tick;
+use crate::io::executor::context::Core;
 use crate::io::executor::drivers::docker;
 use crate::io::executor::files::{removal, work_dirs};
-use crate::io::executor::launch::identity::Identity;
-use crate::io::executor::{Core, Executor, Layout, directory_id, now};
-use crate::io::machine;
+use crate::io::executor::layout::{Layout, directory_id};
 use crate::io::private::{self, Access};
+use crate::io::{clock, machine, procfs};
 use crate::model::id::{AttemptKey, ObjectId};
 use crate::protocol::previous_run::PreviousRunOutcomes;
 
@@ -59,21 +60,21 @@ impl Executor {
                 keys.extend(found.into_iter().map(|mark| mark.key));
                 std::thread::sleep(SEARCH_INTERVAL);
             }
-            if let Some(groups) = &core.pod_cgroups {
+            if let Some(groups) = &core.cgroups.of_pods {
                 groups.clear_earlier(&origin);
             }
-            if let Some(node_cgroup) = &core.node_cgroup {
+            if let Some(node_cgroup) = &core.cgroups.of_node {
                 node_cgroup.clear_earlier(&origin);
             }
             let public = work_dirs::earlier_public_dirs(origin.directory);
-            for dir in public.iter().map(PathBuf::as_path).chain([core.work_dirs.dir()]) {
-                work_dirs::owners_in(dir).into_iter().for_each(|user| core.leftovers.remove_earlier(user));
+            for dir in public.iter().map(PathBuf::as_path).chain([core.work_dirs.private.dir()]) {
+                work_dirs::owners_in(dir).into_iter().for_each(|user| core.sandboxing.leftovers.remove_earlier(user));
             }
             remove_earlier_work_dirs(&core, public);
             keys
         });
         let mut keys = reaping.await.unwrap_or_default();
-        keys.extend(docker::check_and_clean_up(&self.core).await.into_iter().map(|mark| mark.key));
+        keys.extend(remove_leftover_containers(&self.core).await.into_iter().map(|mark| mark.key));
         keys.sort();
         keys.dedup();
         keys
@@ -82,8 +83,8 @@ impl Executor {
     /// Returns the known ends of pods from earlier starts. `found` are the attempts whose pods were just found
     /// and ended.
     pub async fn previous_outcomes(&self, found: &[AttemptKey]) -> PreviousRunOutcomes {
-        let (core, at) = (Arc::clone(&self.core), now());
-        let reading = tokio::task::spawn_blocking(move || core.guard_reports.of_earlier_starts());
+        let (core, at) = (Arc::clone(&self.core), clock::wall());
+        let reading = tokio::task::spawn_blocking(move || core.reaping.guard_reports.of_earlier_starts());
         let noted = reading.await.unwrap_or_default();
         let mut ends = PreviousRunOutcomes { booted_at: machine::booted_at(), ..PreviousRunOutcomes::default() };
         for (generation, noted) in noted {
@@ -99,7 +100,7 @@ impl Executor {
     /// Releases the log of an attempt whose end was stored. `has_tails` means that the last 16 KiB of its outputs are
     /// stored with the job. Then a log that contains no more is deleted. Otherwise the whole log is kept in files.
     pub fn release_log(&self, key: AttemptKey, has_tails: bool) {
-        let Some(log) = self.core.registry().ended.remove(&key) else { return };
+        let Some(log) = self.core.registry.take_ended_log(key) else { return };
         // Most attempts are short and have no files, so they need no thread here.
         if has_tails && !log.has_files() {
             return;
@@ -112,31 +113,21 @@ impl Executor {
                 tracing::warn!(job = %key.job, %error, "cannot remove the files of a log that is stored with its job");
             }
         };
-        self.core.tracker.spawn_blocking_on(finishing, &self.core.runtime);
+        self.core.tasks.spawn_blocking(finishing);
     }
 
     /// Removes the logs of a job. If pods of the job still run, the logs are removed after their end.
     pub fn sweep(&self, job: ObjectId) {
-        let mut running = false;
-        let mut registry = self.core.registry();
-        for (key, pod) in &registry.pods {
-            if key.job == job {
-                pod.swept.store(true, Ordering::Relaxed);
-                running = true;
-            }
-        }
-        registry.ended.retain(|key, _| key.job != job);
-        drop(registry);
-        if !running {
+        if !self.core.registry.sweep(job) {
             let core = Arc::clone(&self.core);
-            self.core.tracker.spawn_on(async move { core.remove_logs(job).await }, &self.core.runtime);
+            self.core.tasks.spawn(async move { core.remove_logs(job).await });
         }
     }
 
     /// Removes the logs of jobs that wrote nothing for `age` and have no pod here. The job itself may have moved to
     /// other nodes long before, so the logs have their own limit.
     pub fn sweep_older(&self, age: Duration) {
-        let live: BTreeSet<ObjectId> = self.core.registry().pods.keys().map(|key| key.job).collect();
+        let live: BTreeSet<ObjectId> = self.core.registry.keys().iter().map(|key| key.job).collect();
         let dir = self.core.layout.dir.clone();
         let executor = self.clone();
         let sweeping = async move {
@@ -145,13 +136,13 @@ impl Executor {
                 executor.sweep(job);
             }
         };
-        self.core.tracker.spawn_on(sweeping, &self.core.runtime);
+        self.core.tasks.spawn(sweeping);
     }
 }
 
 impl Core {
     pub(crate) async fn remove_logs(&self, job: ObjectId) {
-        let Ok(_one_at_a_time) = self.sweeping.acquire().await else { return };
+        let Ok(_one_at_a_time) = self.reaping.sweeping.acquire().await else { return };
         let dir = self.layout.job(job);
         let removing = tokio::task::spawn_blocking(move || remove_all(&dir));
         if let Ok(Err(error)) = removing.await {
@@ -163,15 +154,15 @@ impl Core {
     pub(crate) async fn kill_escaped_processes(self: &Arc<Self>) {
         let core = Arc::clone(self);
         let killing = tokio::task::spawn_blocking(move || {
-            let younger = pod_marker::processes().filter(|process| !core.older_processes.contains(process));
+            let younger = procfs::processes().filter(|process| !core.reaping.older_processes.contains(process));
             let found = pod_marker::kill_marked_among(younger, |mark| {
-                mark.origin == core.origin && !core.registry().pods.contains_key(&mark.key)
+                mark.origin == core.origin && !core.registry.contains(mark.key)
             });
             // The clock must be read before the registry: all processes of a pod that starts later are younger.
             let now = Tick::now();
-            let since = core.registry().pods.values().map(|pod| pod.since).min();
+            let since = core.registry.earliest_start();
             let unmarked =
-                core.node_cgroup.as_ref().map(|all| all.kill_older_than(since.map_or(now, |at| at.min(now))));
+                core.cgroups.of_node.as_ref().map(|all| all.kill_older_than(since.map_or(now, |at| at.min(now))));
             (found, unmarked.unwrap_or(0))
         });
         let (found, unmarked) = killing.await.unwrap_or_default();
@@ -190,7 +181,7 @@ pub(crate) fn remove_work_dirs_of(dir: &Path) {
     let layout = Layout { dir: dir.to_owned() };
     let public = directory_id(&layout).map(work_dirs::earlier_public_dirs).unwrap_or_default();
     for dir in public.into_iter().chain([layout.work_dirs(), layout.earlier_work_dirs()]) {
-        work_dirs::owners_in(&dir).into_iter().for_each(Identity::kill_all_processes);
+        work_dirs::owners_in(&dir).into_iter().for_each(by_user::kill_all_processes);
         remove_or_warn(&dir);
     }
 }
@@ -204,7 +195,7 @@ fn remove_or_warn(dir: &Path) {
 /// Removes the work directories of earlier starts: those in the data directory, and those in `public`. Blocks for at most
 /// [`EARLIER_DIRS_TIMEOUT`]. A job can leave millions of files, so the removal then continues alone.
 fn remove_earlier_work_dirs(core: &Core, public: Vec<PathBuf>) {
-    let (used, set_aside) = (core.work_dirs.dir(), core.layout.earlier_work_dirs());
+    let (used, set_aside) = (core.work_dirs.private.dir(), core.layout.earlier_work_dirs());
     let new_name = set_aside.join(format!("{:016x}", core.origin.start));
     // A full disk may have no space for the new names.
     if used.exists()
@@ -229,15 +220,41 @@ pub(crate) async fn watch_for_escaped_processes(core: Arc<Core>) {
     let mut pause = ESCAPE_SEARCH_DELAY;
     loop {
         tokio::select! {
-            () = core.closing.cancelled() => return,
-            () = core.escape_search.notified() => {}
+            () = core.tasks.closing.cancelled() => return,
+            () = core.reaping.escape_search.notified() => {}
         }
-        if tokio::time::timeout(pause, core.closing.cancelled()).await.is_ok() {
+        if tokio::time::timeout(pause, core.tasks.closing.cancelled()).await.is_ok() {
             return;
         }
         let begun = Instant::now();
         core.kill_escaped_processes().await;
         pause = ESCAPE_SEARCH_DELAY.max(begun.elapsed() * ESCAPE_SEARCH_IDLE_FACTOR);
+    }
+}
+
+/// Checks the daemon, and removes containers of pods that no longer run, from this or an earlier start of the node.
+/// Returns the markers of the removed containers.
+async fn remove_leftover_containers(core: &Core) -> Vec<PodMarker> {
+    core.docker.check().await;
+    let removed = core.docker.remove_marked(core.origin.directory, |mark| {
+        mark.origin.start != core.origin.start || !core.registry.contains(mark.key)
+    });
+    let removed = removed.await;
+    for mark in &removed {
+        core.reaping.guard.remove_container(&docker::container_name(mark));
+    }
+    removed
+}
+
+/// Checks the daemon regularly until the node shuts down.
+pub(crate) async fn watch_for_leftover_containers(core: Arc<Core>) {
+    if !core.docker.has_socket() {
+        return;
+    }
+    while core.tasks.closing.run_until_cancelled(core.docker.wait_for_next_check()).await.is_some() {
+        for PodMarker { key, .. } in remove_leftover_containers(&core).await {
+            tracing::info!(job = %key.job, "removed a leftover container");
+        }
     }
 }
 

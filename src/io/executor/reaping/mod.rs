@@ -1,10 +1,11 @@
 //! Finds and ends all processes of a pod, also when its node has died.
 
+pub(super) mod by_user;
 pub(super) mod children;
 pub(super) mod cleanup;
 pub(super) mod guard;
+pub(super) mod guard_link;
 pub(super) mod guard_report;
 pub(super) mod pod_marker;
 mod proc_environ;
-pub(super) mod proc_files;
 mod process_group_table;

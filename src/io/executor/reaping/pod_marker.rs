@@ -9,13 +9,11 @@
 //! delays this).
 
 use std::fmt;
-use std::fs;
-use std::os::unix::fs::DirEntryExt;
 
 use rustix::process::{Pid, PidfdFlags, Signal};
 
 use super::proc_environ::EnvironmentReader;
-use super::proc_files;
+use crate::io::procfs::{self, ListedProcess, Stat};
 use crate::model::id::{Actor, AttemptKey, Dot, Generation, NodeId};
 
 /// Name of the environment variable.
@@ -91,16 +89,7 @@ fn parse_claim(text: &str) -> Option<Dot> {
 /// Kills every process on this machine whose marker fulfils `doomed`. If such a process leads a group, the whole group
 /// is killed. Returns one marker for each process found. Blocks, because it reads the environment of every process.
 pub(crate) fn kill_marked(doomed: impl Fn(&PodMarker) -> bool) -> Vec<PodMarker> {
-    kill_marked_among(processes(), doomed)
-}
-
-/// A process, with the inode of its directory in `/proc`. A later process with the same id gets another inode.
-pub(crate) type ListedProcess = (Pid, u64);
-
-/// Lists the processes of this machine. Blocks.
-pub(crate) fn processes() -> impl Iterator<Item = ListedProcess> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| Some((Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?, entry.ino())))
+    kill_marked_among(procfs::processes(), doomed)
 }
 
 /// Like [`kill_marked`], but reads only the environments of these processes.
@@ -135,12 +124,7 @@ fn kill_if(pid: Pid, environments: &mut EnvironmentReader, doomed: impl Fn(&PodM
 /// Whether the process leads its process group. Reads `/proc`, because `getpgid` fails for a group outside of this
 /// process's pid namespace. The kernel shows the number of such a group as 0.
 fn leads_its_group(pid: Pid) -> bool {
-    let stat = proc_files::read(pid, "stat").unwrap_or_default();
-    let pid = pid.as_raw_nonzero().to_string();
-    // The program's name may contain any character. After its closing parenthesis follow the state, the parent and the
-    // group.
-    let group = stat.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(2));
-    group == Some(pid.as_str())
+    Stat::of(pid).and_then(|stat| stat.group()) == Some(pid.as_raw_nonzero().get().cast_unsigned())
 }
 
 fn mark_of(pid: Pid, environments: &mut EnvironmentReader) -> Option<PodMarker> {

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Pid;
 
-use super::proc_files;
 use crate::io::isolated_users::is_isolated_user;
+use crate::io::procfs::Status;
 
 /// How long the kernel may take to return one environment, and all slow ones of a user in one search.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,9 +50,7 @@ enum Skipped {
 impl Skipped {
     /// Returns the processes to skip if this one cannot be read. Returns `None` if it has ended.
     fn because_of(process: Pid) -> Option<Self> {
-        let status = proc_files::read(process, "status")?;
-        let users = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
-        let user = users.split_whitespace().next()?.parse().ok()?;
+        let user = Status::of(process)?.real_user()?;
         let is_own = user == rustix::process::geteuid().as_raw();
         Some(match user {
             _ if is_own => Self::Process(process.as_raw_nonzero()),

@@ -25,9 +25,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Pid;
 
 use super::thread_waits::{self, ThreadState, ThreadWaits};
-use crate::io::executor::Pod;
 use crate::io::executor::cgroups::freezer::Freezer;
 use crate::io::executor::cgroups::open_cgroup::OpenCgroup;
+use crate::io::executor::pod::Pod;
 use crate::model::id::ObjectId;
 
 /// The time between two samples. The monitor needs three samples to pause a job. A sample reads a file for each thread.

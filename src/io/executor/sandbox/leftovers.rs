@@ -13,7 +13,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::io::executor::files::removal::Removal;
-use crate::io::executor::launch::identity::Identity;
+use crate::io::executor::launch::account::Identity;
+use crate::io::executor::reaping::by_user;
 use crate::io::isolated_users::is_isolated_user;
 
 /// Directories in which every user may create files.
@@ -34,8 +35,8 @@ impl Leftovers {
     /// Kills all processes of an isolated user whose attempt has ended, and deletes everything that belongs to the user.
     /// Does nothing for other users. After [`DELETE_TIMEOUT`], the deletion continues alone.
     pub(crate) async fn remove(&self, user: Identity) {
-        if user.is_isolated() {
-            let _ = tokio::task::spawn_blocking(move || user.kill_all_processes()).await;
+        if is_isolated_user(user.uid) {
+            let _ = tokio::task::spawn_blocking(move || by_user::kill_all_processes(user)).await;
             let _ = tokio::time::timeout(DELETE_TIMEOUT, self.delete(user)).await;
         }
     }
@@ -43,8 +44,8 @@ impl Leftovers {
     /// Does the same as [`remove`](Self::remove) for a user of an earlier start of the node, but does not wait for the
     /// deletion. Blocks.
     pub(crate) fn remove_earlier(&self, user: Identity) {
-        if user.is_isolated() {
-            user.kill_all_processes();
+        if is_isolated_user(user.uid) {
+            by_user::kill_all_processes(user);
             drop(self.delete(user));
         }
     }

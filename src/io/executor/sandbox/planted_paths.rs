@@ -15,7 +15,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::io::executor::launch::identity::Account;
+use crate::io::executor::launch::account::Account;
 use crate::io::isolated_users::is_isolated_user;
 use crate::model::roster::{Permission, Role};
 use crate::model::spec::{SEARCH_PATH_VARIABLES, Spec};

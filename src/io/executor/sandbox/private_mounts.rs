@@ -16,9 +16,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 use std::sync::LazyLock;
 
 use rustix::fs::Mode;
@@ -26,8 +24,8 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind, mount_change};
 use rustix::thread::UnshareFlags;
 
-use crate::io::executor::launch::identity::{Identity, is_confined};
-use crate::model::spec::Spec;
+use super::isolation::Isolation;
+use crate::io::executor::launch::account::Identity;
 
 /// The directories that are replaced, with the names of their replacements in the work directory.
 const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", "tmp"), (c"/var/tmp", "var-tmp"), (c"/run/lock", "lock")];
@@ -80,9 +78,9 @@ impl PrivateMounts {
         Ok(Some(Self { temporary, work_dir: c_string(work_dir)?, work_dirs }))
     }
 
-    /// Whether a job with this spec has these mounts, if it runs as another user.
-    pub(crate) fn are_used_for(spec: &Spec) -> bool {
-        is_confined(spec) && *CAN_CREATE_NAMESPACES
+    /// Whether a job with this isolation has these mounts, if it runs as another user.
+    pub(crate) fn are_used_for(isolation: Isolation) -> bool {
+        isolation >= Isolation::Confined && *CAN_CREATE_NAMESPACES
     }
 
     /// Whether the job with these mounts and `work_dir` does not see a file or directory that the node has opened.
@@ -110,28 +108,18 @@ impl PrivateMounts {
         replaced.any(|dir| path.starts_with(&*dir.to_string_lossy()))
     }
 
-    /// Makes `command` start with these mounts. Call this before the steps that change its user.
-    pub(crate) fn apply(self, command: &mut Command) {
-        let in_child = move || {
-            enter_mount_namespace()?;
-            ignore_unsupported(hide_other_processes())?;
-            ignore_unsupported(self.hide_other_work_dirs())?;
-            for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
-                ignore_unsupported(mount_bind(own.as_c_str(), shared))?;
-            }
-            let flags = MountFlags::NOSUID | MountFlags::NODEV;
-            ignore_unsupported(mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None))?;
-            ignore_unsupported(unshare(UnshareFlags::NEWIPC))?;
-            ignore_unsupported(mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None))
-        };
-        #[expect(
-            unsafe_code,
-            reason = "between fork and exec only system calls are made; nothing is allocated or locked"
-        )]
-        // SAFETY: `unshare` and `mount` are async-signal-safe, and the closure uses only values from before the fork.
-        unsafe {
-            command.pre_exec(in_child);
+    /// Gives the new process these mounts. It must still have the user of the node. Async-signal-safe.
+    pub(super) fn enter(&self) -> io::Result<()> {
+        enter_mount_namespace()?;
+        ignore_unsupported(hide_other_processes())?;
+        ignore_unsupported(self.hide_other_work_dirs())?;
+        for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
+            ignore_unsupported(mount_bind(own.as_c_str(), shared))?;
         }
+        let flags = MountFlags::NOSUID | MountFlags::NODEV;
+        ignore_unsupported(mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None))?;
+        ignore_unsupported(unshare(UnshareFlags::NEWIPC))?;
+        ignore_unsupported(mount(c"mqueue", c"/dev/mqueue", c"mqueue", flags, None))
     }
 }
 

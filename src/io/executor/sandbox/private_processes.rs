@@ -12,31 +12,30 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 
 use landlock::{AccessFs, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr, Scope};
 
-/// Makes `command` start in a new domain. Call this after the mounts, and before the steps that change its user.
-///
-/// # Errors
-/// The kernel has Landlock, but lacks the resources for the rules.
-pub(crate) fn apply(command: &mut Command) -> io::Result<()> {
-    let Some(rules) = rules().map_err(io::Error::other)? else { return Ok(()) };
-    let in_child = move || {
+/// The rules of a domain that no process has entered yet.
+pub(super) struct LandlockDomain(OwnedFd);
+
+impl LandlockDomain {
+    /// Returns `None` if the kernel cannot create such a domain.
+    ///
+    /// # Errors
+    /// The kernel has Landlock, but lacks the resources for the rules.
+    pub(super) fn prepare() -> io::Result<Option<Self>> {
+        Ok(rules().map_err(io::Error::other)?.map(Self))
+    }
+
+    /// Moves the new process into the domain. Async-signal-safe.
+    pub(super) fn enter(&self) -> io::Result<()> {
         // A node in a container needs this right for the next call.
         rustix::thread::set_no_new_privs(true)?;
         #[expect(unsafe_code, reason = "the function of the library does not promise to be async-signal-safe")]
         // SAFETY: the call uses no memory of the process.
-        let result = unsafe { libc::syscall(libc::SYS_landlock_restrict_self, rules.as_raw_fd(), 0) };
+        let result = unsafe { libc::syscall(libc::SYS_landlock_restrict_self, self.0.as_raw_fd(), 0) };
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-    };
-    #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
-    // SAFETY: both system calls are async-signal-safe, and the closure uses only values from before the fork.
-    unsafe {
-        command.pre_exec(in_child);
     }
-    Ok(())
 }
 
 /// Returns `None` if the kernel has no Landlock, or would forbid to move files between directories.

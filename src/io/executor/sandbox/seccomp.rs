@@ -14,8 +14,6 @@
 //! Docker allows tracing and sock_diag by default, and its profile cannot be extended. So containers get a profile of their own.
 
 use std::io;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 
 use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W, ENOSYS, EPERM, sock_filter};
 use serde_json::{Value, json};
@@ -139,11 +137,17 @@ pub(crate) fn container_profile() -> Value {
     json!({"defaultAction": "SCMP_ACT_ALLOW", "archMap": instruction_sets, "syscalls": rules})
 }
 
-/// Makes `command` start with the filter. Call this after the step that forbids new rights.
-pub(crate) fn restrict(command: &mut Command) {
-    let filter = filter();
-    let in_child = move || {
-        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut() };
+/// The filter for the process of a confined job.
+pub(super) struct SeccompFilter(Vec<sock_filter>);
+
+impl SeccompFilter {
+    pub(super) fn new() -> Self {
+        Self(filter())
+    }
+
+    /// Applies the filter to the new process, which must have given up new rights. Async-signal-safe.
+    pub(super) fn install(&self) -> io::Result<()> {
+        let program = libc::sock_fprog { len: self.0.len() as u16, filter: self.0.as_ptr().cast_mut() };
         #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
         // SAFETY: the kernel only reads the program, which outlives the call.
         let result = unsafe {
@@ -152,15 +156,10 @@ pub(crate) fn restrict(command: &mut Command) {
         // Only a kernel without seccomp runs the job without the filter. A job could cause other errors, by taking memory.
         let is_done = result == 0 || io::Error::last_os_error().raw_os_error() == Some(libc::EINVAL);
         if is_done { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOMEM)) }
-    };
-    #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
-    // SAFETY: `prctl` is async-signal-safe, and the closure uses only values from before the fork.
-    unsafe {
-        command.pre_exec(in_child);
     }
 }
 
-/// Returns the program for [`restrict`], see seccomp(2). The first rule that matches decides.
+/// Returns the program for [`SeccompFilter`], see seccomp(2). The first rule that matches decides.
 fn filter() -> Vec<sock_filter> {
     let own_limits = Rule { call: PRLIMIT, conditions: vec![equals(0, 0)], error: None };
     let rules: Vec<Rule> = common_rules().into_iter().chain([own_limits, refuse(PRLIMIT, &[], EPERM)]).collect();
@@ -198,6 +197,9 @@ fn if_equal(offset: u32, mask: u32, value: u32, then: Vec<sock_filter>) -> Vec<s
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+
     use super::*;
 
     /// Returns whether the filter answers a call whose other arguments are invalid.
@@ -210,12 +212,12 @@ mod tests {
     }
 
     fn error_of(call: libc::c_long, [first, second, third]: [i32; 3]) -> Option<i32> {
-        let mut command = Command::new("true");
+        let (mut command, filter) = (Command::new("true"), SeccompFilter::new());
         #[expect(unsafe_code, reason = "the test makes its calls between fork and exec")]
         // SAFETY: the calls are async-signal-safe, and fail at their invalid arguments without changing anything.
         unsafe {
             command.pre_exec(|| Ok(rustix::thread::set_no_new_privs(true)?));
-            restrict(&mut command);
+            command.pre_exec(move || filter.install());
             command.pre_exec(move || {
                 let result = libc::syscall(call, first, second as isize, third, -1_isize, -1_isize);
                 if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }

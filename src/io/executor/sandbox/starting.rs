@@ -6,8 +6,6 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 
 use parking_lot::Mutex;
 use rustix::pipe::PipeFlags;
@@ -20,27 +18,26 @@ pub(crate) struct StartingProcess {
     id: Mutex<Option<OwnedFd>>,
 }
 
+/// The new process's end of the pipe for its id.
+pub(super) struct IdReport(OwnedFd);
+
+impl IdReport {
+    /// Reports the id of the new process, which must still have the rights of the node. Async-signal-safe.
+    pub(super) fn send(&self) -> io::Result<()> {
+        let id = rustix::process::getpid().as_raw_nonzero().get();
+        rustix::io::write(&self.0, &id.to_ne_bytes()).map(drop).map_err(Into::into)
+    }
+}
+
 impl StartingProcess {
-    /// Lets the process of `command` report its id. It must still have the rights of the node at this step.
+    /// Returns the pipe through which the new process reports its id.
     ///
     /// # Errors
     /// The node has reached its limit of open files.
-    pub(crate) fn watch(&self, command: &mut Command) -> io::Result<()> {
+    pub(super) fn watch(&self) -> io::Result<IdReport> {
         let (id, report) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-        let in_child = move || {
-            let id = rustix::process::getpid().as_raw_nonzero().get();
-            rustix::io::write(&report, &id.to_ne_bytes()).map(drop).map_err(Into::into)
-        };
-        #[expect(
-            unsafe_code,
-            reason = "between fork and exec only system calls are made; nothing is allocated or locked"
-        )]
-        // SAFETY: `getpid` and `write` are async-signal-safe, and the closure uses only a descriptor from before the fork.
-        unsafe {
-            command.pre_exec(in_child);
-        }
         *self.id.lock() = Some(id);
-        Ok(())
+        Ok(IdReport(report))
     }
 
     /// The start has ended. From now on, [`kill`](Self::kill) does nothing.
@@ -64,7 +61,9 @@ impl StartingProcess {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::CommandExt;
     use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
     use std::sync::Arc;
 
     use super::*;
@@ -73,11 +72,12 @@ mod tests {
     fn process_that_hangs_before_its_program_can_be_killed() {
         let starting = Arc::new(StartingProcess::default());
         let mut command = Command::new("true");
-        starting.watch(&mut command).unwrap();
+        let report = starting.watch().unwrap();
         #[expect(unsafe_code, reason = "the process must stop before it executes its program")]
-        // SAFETY: `kill` is async-signal-safe.
+        // SAFETY: `send` and `kill` are async-signal-safe.
         unsafe {
-            command.pre_exec(|| {
+            command.pre_exec(move || {
+                report.send()?;
                 rustix::process::kill_process(rustix::process::getpid(), Signal::STOP).map_err(Into::into)
             });
         }

@@ -3,12 +3,11 @@
 //! This module reads `status` and `schedstat`, because reading `stat` takes a lock that a job can hold.
 
 use std::collections::HashMap;
-use std::fs;
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
 
-use crate::io::executor::reaping::proc_files;
+use crate::io::procfs::{self, Status};
 
 /// A thread counts as waiting until it has got this much processor time. One time slice is usually shorter.
 const MIN_PROGRESS: Duration = Duration::from_millis(5);
@@ -24,13 +23,13 @@ pub(crate) enum ThreadState {
 
 /// Returns those of `threads` that are in `state`, with the processor time that each has used. Blocks.
 pub(super) fn sample(threads: impl IntoIterator<Item = Pid>, state: ThreadState) -> Vec<(Pid, Duration)> {
-    let line = match state {
-        ThreadState::Runnable => "\nState:\tR",
-        ThreadState::Blocked => "\nState:\tD",
+    let letter = match state {
+        ThreadState::Runnable => 'R',
+        ThreadState::Blocked => 'D',
     };
     let used_time = |thread| {
-        proc_files::read(thread, "status").filter(|status| status.contains(line))?;
-        let nanos = proc_files::read(thread, "schedstat")?.split(' ').next()?.parse().ok()?;
+        Status::of(thread).filter(|status| status.state() == Some(letter))?;
+        let nanos = procfs::read(thread, "schedstat")?.split(' ').next()?.parse().ok()?;
         Some((thread, Duration::from_nanos(nanos)))
     };
     threads.into_iter().filter_map(used_time).collect()
@@ -38,11 +37,7 @@ pub(super) fn sample(threads: impl IntoIterator<Item = Pid>, state: ThreadState)
 
 /// Lists the threads of all processes for which `is_wanted` holds. Blocks.
 pub(super) fn threads_of_machine(is_wanted: impl Fn(&Pid) -> bool) -> impl Iterator<Item = Pid> {
-    let ids_in = |dir: String| {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
-    };
-    ids_in("/proc".to_owned()).filter(is_wanted).flat_map(move |process| ids_in(format!("/proc/{process}/task")))
+    procfs::processes().map(|(process, _)| process).filter(is_wanted).flat_map(procfs::threads_of)
 }
 
 /// The threads that were in one state at the last sample.

@@ -11,7 +11,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::io::executor::launch::identity::is_one_of_few_users;
+use crate::io::executor::launch::account::is_one_of_few_users;
 use crate::io::private::{self, Access};
 
 /// The directory with a lock file for each user.

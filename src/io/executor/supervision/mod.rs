@@ -3,4 +3,5 @@
 pub(super) mod conclusion;
 pub(super) mod oom_kills;
 pub(super) mod pod_deadlines;
+pub(super) mod run;
 pub(super) mod service_checks;

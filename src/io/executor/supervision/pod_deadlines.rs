@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use crate::io::executor::{Core, Pod};
+use crate::io::pod_api::PodSession;
 use crate::model::attempt::Exit;
 use crate::model::spec::Spec;
 use crate::protocol::effect::PodEnd;
@@ -52,7 +53,8 @@ pub(crate) enum StopStep {
 /// The deadlines of one running pod.
 #[derive(Debug)]
 pub(crate) struct PodDeadlines<'a> {
-    pod: &'a Pod,
+    stop: &'a CancellationToken,
+    session: &'a PodSession,
     grace: Duration,
     cause: Option<Cause>,
     /// End of the time limit while there is no cause, then end of the grace period.
@@ -62,10 +64,11 @@ pub(crate) struct PodDeadlines<'a> {
 
 impl<'a> PodDeadlines<'a> {
     /// Starts the time limit of a pod that was just started.
-    pub(crate) fn new(core: &Core, pod: &'a Pod, spec: &Spec) -> Self {
+    pub(crate) fn new(grace: Duration, stop: &'a CancellationToken, session: &'a PodSession, spec: &Spec) -> Self {
         Self {
-            pod,
-            grace: core.config.stop_grace,
+            stop,
+            session,
+            grace,
             cause: None,
             deadline: spec.timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
             silence_limit: spec.heartbeat_timeout,
@@ -87,7 +90,7 @@ impl<'a> PodDeadlines<'a> {
         }
         let cause = tokio::select! {
             biased;
-            () = self.pod.stop.cancelled() => Cause::Stopped,
+            () = self.stop.cancelled() => Cause::Stopped,
             limit = self.silence() => Cause::Silent(limit),
             () = until(self.deadline) => Cause::TimedOut,
         };
@@ -100,7 +103,7 @@ impl<'a> PodDeadlines<'a> {
     async fn silence(&self) -> Duration {
         loop {
             let limit = self.silence_limit.unwrap_or_default();
-            let too_long_at = self.silence_limit.and_then(|limit| self.pod.session.last_report_at().checked_add(limit));
+            let too_long_at = self.silence_limit.and_then(|limit| self.session.last_report_at().checked_add(limit));
             if too_long_at.is_some_and(|at| at <= Instant::now()) {
                 return limit;
             }

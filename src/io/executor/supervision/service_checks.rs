@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,11 +14,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
-use crate::io::executor::launch::identity::Identity;
-use crate::io::executor::{Core, Pod};
+use crate::io::executor::launch::account::Identity;
+use crate::io::executor::pod::Pod;
 use crate::model::id::AttemptKey;
 use crate::model::service::{Check, Service, ServiceInstance};
-use crate::protocol::effect::{PodEvent, PodReport};
+use crate::protocol::effect::PodReport;
 
 /// Interval between two checks. It is also the longest time that a check may take.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,7 +27,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const START_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Checks the services until it is dropped.
-pub(crate) async fn keep_checking(core: &Core, pod: &Pod, key: AttemptKey, services: &[Service]) -> Infallible {
+pub(crate) async fn keep_checking(
+    pod: &Pod,
+    key: AttemptKey,
+    host: IpAddr,
+    services: &[Service],
+    report: impl Fn(PodReport),
+) -> Infallible {
     if services.is_empty() {
         return std::future::pending().await;
     }
@@ -39,8 +45,8 @@ pub(crate) async fn keep_checking(core: &Core, pod: &Pod, key: AttemptKey, servi
             continue;
         }
         let checks = services.iter().map(async |service| {
-            let address = SocketAddr::new(core.config.address, service.port);
-            let check = is_healthy(pod.os_user(), address, &service.check);
+            let address = SocketAddr::new(host, service.port);
+            let check = is_healthy(pod.sandbox.os_user(), address, &service.check);
             ServiceInstance {
                 name: service.name.clone(),
                 port: service.port,
@@ -52,8 +58,7 @@ pub(crate) async fn keep_checking(core: &Core, pod: &Pod, key: AttemptKey, servi
         let are_healthy = instances.iter().all(|instance| instance.is_healthy);
         interval = if are_healthy { CHECK_INTERVAL } else { CHECK_INTERVAL.min(interval * 5 / 4) };
         if instances != reported {
-            pod.session.report_start();
-            core.report(PodEvent::Reported { key, report: PodReport::Services(instances.clone()) });
+            report(PodReport::Services(instances.clone()));
             reported = instances;
         }
         sleep(interval).await;

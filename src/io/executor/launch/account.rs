@@ -1,0 +1,220 @@
+//! Looks up the OS user of a pod, and acts with the rights of that user.
+//!
+//! - User names are looked up in `/etc/passwd`, not through the C library. The library may load modules and ask other
+//!   machines, and is not safe to call from several threads. Users that are known only to another directory service can
+//!   be given as numbers.
+//! - An isolated attempt gets a user id that no other attempt has. It needs no entry in `/etc/passwd`.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::fs::{Access, AtFlags, Gid, Uid};
+use rustix::io::Errno;
+
+use crate::io::isolated_users::{self, FEW_ISOLATED_USERS, ISOLATED_USERS};
+use crate::io::procfs;
+
+/// A user id and a group id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+/// Whether the user is one of so few isolated users that two nodes of a machine can choose the same one.
+pub(crate) fn is_one_of_few_users(uid: u32) -> bool {
+    isolated_users::range_of(uid) == Some(FEW_ISOLATED_USERS)
+}
+
+/// The user of a pod, with the entry from `/etc/passwd` if there is one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Account {
+    pub(crate) identity: Identity,
+    name: Option<String>,
+    home: String,
+}
+
+impl Account {
+    /// Looks up `user`, which is a name, `UID` or `UID:GID`.
+    ///
+    /// # Errors
+    /// A text for people, if there is no user with this name, or if the numbers are invalid. The ids of isolated users are
+    /// invalid, because the node kills all processes of such a user at the end of an attempt.
+    pub(crate) fn of(user: &str) -> Result<Self, String> {
+        let account = Self::look_up(user)?;
+        match isolated_users::range_of(account.identity.uid) {
+            None => Ok(account),
+            Some((first, count)) => Err(format!(
+                "`{user}` has one of the user ids {first} to {}, which isolated jobs get: use another user",
+                first + count - 1
+            )),
+        }
+    }
+
+    fn look_up(user: &str) -> Result<Self, String> {
+        let passwd = || {
+            fs::read_to_string("/etc/passwd")
+                .map_err(|error| format!("cannot read /etc/passwd to look up users: {error}"))
+        };
+        if !user.starts_with(|first: char| first.is_ascii_digit()) {
+            return Self::in_passwd(&passwd()?, |account| account.name.as_deref() == Some(user))
+                .ok_or_else(|| format!("there is no user `{user}` on this node"));
+        }
+        let (uid, gid) = user.split_once(':').unwrap_or((user, user));
+        let identity = match (uid.parse(), gid.parse()) {
+            (Ok(uid), Ok(gid)) if uid != u32::MAX && gid != u32::MAX => Identity { uid, gid },
+            _ => return Err(format!("`{user}` is not a valid user: use a name, UID or UID:GID")),
+        };
+        // Numeric users need no entry in `/etc/passwd`.
+        let known = Self::in_passwd(&passwd().unwrap_or_default(), |account| account.identity.uid == identity.uid);
+        let stranger = || Self { identity, name: None, home: "/".to_owned() };
+        Ok(known.map_or_else(stranger, |account| Self { identity, ..account }))
+    }
+
+    /// A user for a single attempt.
+    ///
+    /// - `start` is random for each start of the node. So a user id is hardly ever used twice, also not by several nodes.
+    /// - `work_dir` is the number of the attempt's directory since that start, and `home` the directory.
+    /// - `take` reserves a user id. It returns `false` if a running attempt has that id, as happens where few users exist.
+    ///
+    /// Returns `None` if all users are taken.
+    pub(super) fn isolated(start: u64, work_dir: u64, home: &Path, take: impl Fn(u32) -> bool) -> Option<Self> {
+        let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+        let tries = 0..u64::from(FEW_ISOLATED_USERS.1);
+        let mut candidates = tries.map(|skipped| isolated_uid(&uid_map, start, work_dir.wrapping_add(skipped)));
+        let uid = candidates.find(|uid| take(*uid))?;
+        Some(Self { identity: Identity { uid, gid: uid }, name: None, home: home.to_string_lossy().into_owned() })
+    }
+
+    fn in_passwd(passwd: &str, is_meant: impl Fn(&Self) -> bool) -> Option<Self> {
+        let account = |line: &str| {
+            let [name, _, uid, gid, _, home, ..] = line.split(':').collect::<Vec<_>>()[..] else { return None };
+            let identity = Identity { uid: uid.parse().ok()?, gid: gid.parse().ok()? };
+            let home = if home.is_empty() { "/" } else { home };
+            Some(Self { identity, name: Some(name.to_owned()), home: home.to_owned() })
+        };
+        passwd.lines().filter_map(account).find(is_meant)
+    }
+
+    /// Sets `HOME`, `USER` and `LOGNAME` to those of this user.
+    pub(super) fn set_user_variables(&self, command: &mut Command) {
+        command.env("HOME", &self.home);
+        for variable in ["USER", "LOGNAME"] {
+            match &self.name {
+                Some(name) => command.env(variable, name),
+                None => command.env_remove(variable),
+            };
+        }
+    }
+}
+
+/// Whether this thread may execute a program, or enter a directory. Within [`Identity::look_up`], the rights of the job
+/// count.
+pub(super) fn may_execute(path: &Path) -> bool {
+    let found = rustix::fs::accessat(rustix::fs::CWD, path, Access::EXEC_OK, AtFlags::EACCESS);
+    // Linux before 5.8 cannot tell. The start of the process then shows it.
+    matches!(found, Ok(()) | Err(Errno::NOSYS))
+}
+
+/// Whether the rights of a user suffice to create files in a directory.
+pub(crate) fn may_write(user: Identity, dir: &Path) -> bool {
+    let found = user.look_up(|| rustix::fs::accessat(rustix::fs::CWD, dir, Access::WRITE_OK, AtFlags::EACCESS));
+    !matches!(found, Ok(Err(Errno::ACCESS | Errno::ROFS)))
+}
+
+fn isolated_uid(uid_map: &str, start: u64, work_dir: u64) -> u32 {
+    let has_all = procfs::id_ranges(uid_map)
+        .any(|range| range.inside <= ISOLATED_USERS.0.into() && range.inside + range.count >= 1 << 31);
+    let (first, count) = if has_all { ISOLATED_USERS } else { FEW_ISOLATED_USERS };
+    first + u32::try_from(start.wrapping_add(work_dir) % u64::from(count)).unwrap_or_default()
+}
+
+impl Identity {
+    /// The user without any rights, who is called `nobody` on most systems.
+    pub(crate) const NOBODY: Self = Self { uid: 65_534, gid: 65_534 };
+
+    /// Looks something up with the rights of this user, which are less than those of a node that runs as root. Blocks.
+    ///
+    /// # Errors
+    /// No thread can be started, or the node may not use the rights of this user.
+    pub(crate) fn look_up<T: Send>(self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
+        if !rustix::process::geteuid().is_root() {
+            return Ok(action());
+        }
+        let with_less_rights = || {
+            // These calls change only the thread. It ends afterwards, so nothing must be undone.
+            rustix::thread::set_thread_groups(&[])?;
+            rustix::thread::set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
+            rustix::thread::set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
+            Ok(action())
+        };
+        std::thread::scope(|scope| {
+            let thread =
+                std::thread::Builder::new().name("look-up".to_owned()).spawn_scoped(scope, with_less_rights)?;
+            thread.join().map_err(|_| io::Error::other("the look-up failed"))?
+        })
+    }
+
+    /// Makes the user the owner of files and directories that this process created.
+    pub(crate) fn owns(self, paths: &[PathBuf]) -> io::Result<()> {
+        for path in paths {
+            // A link would lead to a file of the node.
+            let (owner, group) = (Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)));
+            rustix::fs::chownat(rustix::fs::CWD, path, owner, group, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the kernel ignores the limit of processes (`RLIMIT_NPROC`) for a pod. It does for root, except if root is
+/// only the name of an unprivileged user in a user namespace.
+pub(super) fn is_beyond_limits(identity: Option<Identity>) -> bool {
+    let uid = identity.map_or(rustix::process::geteuid().as_raw(), |identity| identity.uid);
+    uid == 0 && fs::read_to_string("/proc/self/uid_map").map_or(true, |map| root_is_root(&map))
+}
+
+fn root_is_root(uid_map: &str) -> bool {
+    procfs::id_ranges(uid_map).any(|range| range.inside == 0 && range.outside == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_limit_is_ignored_only_for_real_root() {
+        assert!(root_is_root("         0          0 4294967295\n"));
+        assert!(!root_is_root("         0       1000          1\n         1     100000      65536\n"));
+        assert!(!is_beyond_limits(Some(Identity { uid: 5, gid: 0 })));
+    }
+
+    #[test]
+    fn isolated_users_differ_between_attempts() {
+        let (whole, container) = ("0 0 4294967295", "0 100000 65536");
+        assert_eq!([0, 1].map(|attempt| isolated_uid(whole, 7, attempt)), [0x7000_0007, 0x7000_0008]);
+        assert_eq!([0, 1].map(|attempt| isolated_uid(whole, u64::MAX, attempt)), [0x77ff_ffff, 0x7000_0000]);
+        assert!((61_184..63_352).contains(&isolated_uid(container, u64::MAX, 1)));
+    }
+
+    #[test]
+    fn users_can_be_names_or_numbers() {
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nrooter:x:12:13::/:/bin/sh\nbroken:x\n";
+        let called = |name: &str| Account::in_passwd(passwd, |account| account.name.as_deref() == Some(name));
+        assert_eq!(called("rooter").map(|account| account.identity), Some(Identity { uid: 12, gid: 13 }));
+        assert_eq!(called("root").map(|account| account.home), Some("/root".to_owned()));
+        assert_eq!((called("roo"), called("broken")), (None, None));
+        let numbers = |user| Account::of(user).map(|account| account.identity);
+        assert_eq!(numbers("5"), Ok(Identity { uid: 5, gid: 5 }));
+        assert_eq!(numbers("5:6"), Ok(Identity { uid: 5, gid: 6 }));
+        for wrong in ["5:", "5:x", "4294967295", "5x", "no-such-user"] {
+            assert!(Account::of(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn named_user_cannot_have_the_id_of_an_isolated_one() {
+        assert_eq!(["62000", "1900000000", "1000"].map(|user| Account::of(user).is_ok()), [false, false, true]);
+    }
+}

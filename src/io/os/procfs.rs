@@ -1,0 +1,147 @@
+//! Reads and parses the files that describe processes in `/proc`, see proc(5).
+//!
+//! A process can end at any time, so a missing file or field is no error. All reads block.
+
+use std::fs;
+use std::os::unix::fs::DirEntryExt;
+use std::str::FromStr;
+
+use rustix::process::Pid;
+
+/// A process, with the inode of its directory in `/proc`. A later process with the same id gets another inode.
+pub(crate) type ListedProcess = (Pid, u64);
+
+/// Lists the processes of this machine.
+pub(crate) fn processes() -> impl Iterator<Item = ListedProcess> {
+    ids_in("/proc".to_owned())
+}
+
+/// Lists the threads of a process, including its first one.
+pub(crate) fn threads_of(process: Pid) -> impl Iterator<Item = Pid> {
+    ids_in(format!("/proc/{process}/task")).map(|(thread, _)| thread)
+}
+
+fn ids_in(dir: String) -> impl Iterator<Item = ListedProcess> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?, entry.ino())))
+}
+
+/// Returns the text of `/proc/PID/FILE`, or `None` if the process has ended. A process chooses its own name, so the file can
+/// contain bytes that are not UTF-8.
+pub(crate) fn read(process: Pid, file: &str) -> Option<String> {
+    let bytes = fs::read(format!("/proc/{}/{file}", process.as_raw_nonzero())).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The text of `/proc/PID/stat`, see proc_pid_stat(5). A read takes a lock that the process can hold.
+#[derive(Debug)]
+pub(crate) struct Stat(pub(crate) String);
+
+impl Stat {
+    pub(crate) fn of(process: Pid) -> Option<Self> {
+        read(process, "stat").map(Self)
+    }
+
+    /// Whether the process has ended, and is not reaped yet.
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(self.field(3), Some('Z' | 'X'))
+    }
+
+    pub(crate) fn parent(&self) -> Option<u32> {
+        self.field(4)
+    }
+
+    /// The process group. It is 0 for a group outside of the reader's pid namespace.
+    pub(crate) fn group(&self) -> Option<u32> {
+        self.field(5)
+    }
+
+    /// The processor time in user mode and in the kernel, in clock ticks.
+    pub(crate) fn cpu_ticks(&self) -> Option<u64> {
+        Some(self.field::<u64>(14)? + self.field::<u64>(15)?)
+    }
+
+    /// The time from the start of the machine to the start of the process, in clock ticks.
+    pub(crate) fn start_ticks(&self) -> Option<u64> {
+        self.field(22)
+    }
+
+    pub(crate) fn resident_pages(&self) -> Option<u64> {
+        self.field(24)
+    }
+
+    /// Returns a field by its number in the manual. The name of the program may contain any character, and the third field
+    /// follows its closing parenthesis.
+    fn field<T: FromStr>(&self, number: usize) -> Option<T> {
+        self.0.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
+    }
+}
+
+/// The text of `/proc/PID/status`, see proc_pid_status(5).
+#[derive(Debug)]
+pub(crate) struct Status(pub(crate) String);
+
+impl Status {
+    pub(crate) fn of(process: Pid) -> Option<Self> {
+        read(process, "status").map(Self)
+    }
+
+    /// The letter of the state, such as `R` for runnable.
+    pub(crate) fn state(&self) -> Option<char> {
+        self.field("State:")?.chars().next()
+    }
+
+    pub(crate) fn real_user(&self) -> Option<u32> {
+        self.field("Uid:")?.split_whitespace().next()?.parse().ok()
+    }
+
+    /// The process that traces this one, if there is one.
+    pub(crate) fn tracer(&self) -> Option<Pid> {
+        Pid::from_raw(self.field("TracerPid:")?.parse().ok()?)
+    }
+
+    /// The processors that the process may run on, as a list such as `0-2,7`.
+    pub(crate) fn allowed_processors(&self) -> Option<&str> {
+        self.field("Cpus_allowed_list:")
+    }
+
+    fn field(&self, label: &str) -> Option<&str> {
+        self.0.lines().find_map(|line| line.strip_prefix(label)).map(str::trim)
+    }
+}
+
+/// A line of `/proc/PID/uid_map`: `count` ids that begin at `inside` in the user namespace, and at `outside` in its parent.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IdRange {
+    pub(crate) inside: u64,
+    pub(crate) outside: u64,
+    pub(crate) count: u64,
+}
+
+pub(crate) fn id_ranges(uid_map: &str) -> impl Iterator<Item = IdRange> {
+    uid_map.lines().filter_map(|line| {
+        let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
+        Some(IdRange { inside: numbers.next()??, outside: numbers.next()??, count: numbers.next()?? })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_is_read_although_the_name_is_not_utf8() {
+        let status = std::thread::spawn(|| {
+            rustix::thread::set_name(c"\xff").unwrap();
+            Status::of(rustix::thread::gettid())
+        });
+        assert_eq!(status.join().unwrap().unwrap().real_user(), Some(rustix::process::getuid().as_raw()));
+    }
+
+    #[test]
+    fn name_of_a_program_cannot_forge_fields_of_stat() {
+        let stat = Stat("9 (a) Z 1 1) S 7 8 0 0 0 0 0 0 0 0 20 3 0 0 0 0 1 0 500 0 64\n".to_owned());
+        assert_eq!((stat.has_ended(), stat.parent(), stat.group()), (false, Some(7), Some(8)));
+        assert_eq!([stat.cpu_ticks(), stat.start_ticks(), stat.resident_pages()], [23, 500, 64].map(Some));
+    }
+}
