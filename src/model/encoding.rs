@@ -1,11 +1,21 @@
-//! Helps serde to read values within limits of length, depth and memory, and to leave out defaults.
+//! Helps serde to write MessagePack, and to read values within limits of length, depth and memory.
 
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
 use serde::de::{self, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// Writes `value` as MessagePack with field names.
+///
+/// `rmp_serde::to_vec_named` gives the same bytes through a writer type of its own. The code of every record is compiled
+/// once for each writer type, so all callers use `&mut Vec<u8>`.
+pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    let mut bytes = Vec::with_capacity(128);
+    rmp_serde::encode::write_named(&mut bytes, value)?;
+    Ok(bytes)
+}
 
 /// Reads a list, and refuses it if it has more than `MAX` elements.
 pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(

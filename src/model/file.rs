@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::blob::BlobRef;
+use super::encoding;
 use super::id::ObjectId;
 use super::invalid_field::InvalidField;
 use super::stream::Stream;
@@ -99,7 +100,7 @@ impl FileContent {
         let hash = match self {
             Self::Piece(blob) => blob.id.0,
             Self::Pieces(_) | Self::Directory(_) => {
-                let encoded = rmp_serde::to_vec_named(self).expect("MessagePack can write every list of files");
+                let encoded = encoding::to_vec(self).expect("MessagePack can write every list of files");
                 // The key makes this hash differ from that of a file which contains the same bytes.
                 blake3::derive_key("flockwork 2026 list of files", &encoded)
             }

@@ -7,7 +7,7 @@ pub mod blob;
 mod capacity;
 mod cluster;
 mod deprecated;
-mod encoding;
+pub(crate) mod encoding;
 pub mod file;
 pub mod id;
 mod invalid_field;

@@ -32,6 +32,8 @@ use serde::de::{self, DeserializeSeed, IntoDeserializer, MapAccess, SeqAccess, V
 use serde::ser::{Error as _, SerializeMap};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::encoding;
+
 /// The maximum number of unknown fields of one struct. More are refused, because each takes far more memory than bytes
 /// on the wire.
 const MAX_UNKNOWN_FIELDS: usize = 64;
@@ -65,7 +67,7 @@ impl UnknownFields {
     /// # Errors
     /// MessagePack cannot write the value.
     pub fn one(name: &str, value: &impl Serialize) -> Result<Self, rmp_serde::encode::Error> {
-        let raw = RawValue(rmp_serde::to_vec_named(value)?);
+        let raw = RawValue(encoding::to_vec(value)?);
         Ok(Self(Some(Box::new(BTreeMap::from([(name.to_owned(), raw)])))))
     }
 
@@ -105,7 +107,7 @@ impl<'de> Deserialize<'de> for RawValue {
 
 impl Serialize for RawValue {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde_transcode::transcode(&mut rmp_serde::Deserializer::from_read_ref(&self.0), serializer)
+        serde_transcode::transcode(&mut rmp_serde::Deserializer::from_read_ref(self.0.as_slice()), serializer)
             .map_err(S::Error::custom)
     }
 }
@@ -221,25 +223,37 @@ pub(crate) fn write_all<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     if serializer.is_human_readable() {
-        let mut value = serde_json::to_value(known).map_err(S::Error::custom)?;
-        for (name, raw) in unknown.0.iter().flat_map(|fields| fields.iter()) {
-            // JSON is only for users. It cannot show bytes, or maps whose keys are numbers.
-            value[name.as_str()] = serde_json::to_value(raw).unwrap_or(serde_json::Value::Null);
-        }
-        return value.serialize(serializer);
+        return with_unknown(serde_json::to_value(known).map_err(S::Error::custom)?, unknown).serialize(serializer);
     }
-    let encoded = rmp_serde::to_vec_named(known).map_err(S::Error::custom)?;
-    let mut all: BTreeMap<String, RawValue> = rmp_serde::from_slice(&encoded).map_err(S::Error::custom)?;
-    all.extend(unknown.0.iter().flat_map(|fields| fields.iter()).map(|(name, raw)| (name.clone(), raw.clone())));
+    let encoded = encoding::to_vec(known).map_err(S::Error::custom)?;
     let first = fields.iter().position(|field| *field == last_of_0_1).map_or(fields, |last| &fields[..=last]);
-    let mut all: Vec<(String, RawValue)> = all.into_iter().collect();
-    // A stable sort: the later fields stay in the order of their names.
-    all.sort_by_key(|(name, _)| first.iter().position(|field| field == name).unwrap_or(first.len()));
+    let all = in_order(&encoded, unknown, first).map_err(S::Error::custom)?;
     let mut map = serializer.serialize_map(Some(all.len()))?;
     for (name, raw) in &all {
         map.serialize_entry(name, raw)?;
     }
     map.end()
+}
+
+fn with_unknown(mut known: serde_json::Value, unknown: &UnknownFields) -> serde_json::Value {
+    for (name, raw) in unknown.0.iter().flat_map(|fields| fields.iter()) {
+        // JSON is only for users. It cannot show bytes, or maps whose keys are numbers.
+        known[name.as_str()] = serde_json::to_value(raw).unwrap_or(serde_json::Value::Null);
+    }
+    known
+}
+
+/// The fields of the encoded struct `known` and those of `unknown`: the fields in `first`, then the others by name.
+fn in_order(
+    known: &[u8],
+    unknown: &UnknownFields,
+    first: &[&str],
+) -> Result<Vec<(String, RawValue)>, rmp_serde::decode::Error> {
+    let mut later: BTreeMap<String, RawValue> = rmp_serde::from_slice(known)?;
+    later.extend(unknown.0.iter().flat_map(|fields| fields.iter()).map(|(name, raw)| (name.clone(), raw.clone())));
+    let mut all: Vec<(String, RawValue)> = first.iter().filter_map(|name| later.remove_entry(*name)).collect();
+    all.extend(later);
+    Ok(all)
 }
 
 /// The names of the fields of a struct, or of the variants of an enum, in the order of their declaration. `read` must
@@ -319,10 +333,9 @@ impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for Reader<'_, 
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        if self.inner.is_human_readable() {
-            return self.inner.deserialize_struct(name, fields, visitor);
-        }
-        let visitor = StructVisitor { visitor, unknown: self.unknown, of: self.of };
+        // JSON passes through the same wrappers. A second path would compile all derived code twice.
+        let is_json = self.inner.is_human_readable();
+        let visitor = StructVisitor { visitor, is_json, unknown: self.unknown, of: self.of };
         self.inner.deserialize_struct(name, fields, visitor)
     }
 
@@ -334,6 +347,7 @@ impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for Reader<'_, 
 
 struct StructVisitor<'a, V, T> {
     visitor: V,
+    is_json: bool,
     unknown: &'a mut UnknownFields,
     of: PhantomData<T>,
 }
@@ -351,14 +365,15 @@ impl<'de, V: Visitor<'de>, T: Extensible> Visitor<'de> for StructVisitor<'_, V, 
 
     #[inline]
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
-        let Self { visitor, unknown, of } = self;
-        visitor.visit_map(Fields { map, name: "", unknown, of })
+        let Self { visitor, is_json, unknown, of } = self;
+        visitor.visit_map(Fields { map, is_json, name: "", unknown, of })
     }
 }
 
 /// Passes all fields to the derived code, and stores those that it ignores in `unknown`.
 struct Fields<'a, 'de, A, T> {
     map: A,
+    is_json: bool,
     /// The name of the field that was read last.
     name: &'de str,
     unknown: &'a mut UnknownFields,
@@ -370,6 +385,10 @@ impl<'de, A: MapAccess<'de>, T: Extensible> MapAccess<'de> for Fields<'_, 'de, A
 
     #[inline]
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
+        if self.is_json {
+            // A name with an escape cannot be borrowed from the input.
+            return self.map.next_key_seed(seed);
+        }
         let Some(name) = self.map.next_key::<&'de str>()? else {
             return Ok(None);
         };
@@ -433,7 +452,7 @@ impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for FieldReader
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        if !T::HAS_OPEN_ENUMS {
+        if !T::HAS_OPEN_ENUMS || self.inner.is_human_readable() {
             return self.inner.deserialize_enum(name, variants, visitor);
         }
         let variant = <&'de str>::deserialize(self.inner)?;
@@ -447,6 +466,9 @@ impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for FieldReader
 
     /// Derived code calls this for the values of fields that it does not know.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        if self.inner.is_human_readable() {
+            return self.inner.deserialize_ignored_any(visitor);
+        }
         let raw = RawValue::deserialize(self.inner)?;
         self.unknown.insert::<D::Error>(self.name, raw)?;
         visitor.visit_unit()

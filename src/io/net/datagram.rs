@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::model::encoding;
 use crate::model::member::WIRE_VERSION;
 use crate::model::time::Timestamp;
 use crate::model::wire::Probe;
@@ -152,7 +153,7 @@ impl Datagrams {
     /// The first connection with a node brings one.
     pub fn send_probe(&self, addr: SocketAddr, probe: &Probe) -> bool {
         // The time follows the probe. Versions that do not know the time ignore it.
-        let stamped = rmp_serde::to_vec_named(probe).and_then(|mut payload| {
+        let stamped = encoding::to_vec(probe).and_then(|mut payload| {
             rmp_serde::encode::write(&mut payload, &self.shared.clock.wall())?;
             Ok(payload)
         });

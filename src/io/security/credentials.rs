@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::model::encoding;
 use crate::model::id::{KeyId, NodeId};
 use crate::model::invite::{Invite, Secret, Token};
 use crate::model::job::Version;
@@ -156,8 +157,7 @@ impl Credentials {
             (roster.version(), roster.cluster(), roster.statements().cloned().collect::<Vec<_>>())
         };
         let failed = |error| CredentialsError::File { path: self.roster_file.clone(), error };
-        let content =
-            rmp_serde::to_vec_named(&(cluster, statements)).map_err(|error| failed(io::Error::other(error)))?;
+        let content = encoding::to_vec(&(cluster, statements)).map_err(|error| failed(io::Error::other(error)))?;
         private::replace(&self.roster_file, &self.file_key.seal(content)?).map_err(failed)?;
         let roster = self.roster();
         self.is_file_outdated.send_replace(roster.version() != version);

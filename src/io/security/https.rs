@@ -25,6 +25,7 @@ use tokio_rustls::server::TlsStream;
 use super::keys::{Key, is_genuine};
 use super::tls::{SCHEMES, no_tls12};
 use crate::io::private;
+use crate::model::encoding;
 use crate::model::id::KeyId;
 use crate::model::roster::{Roster, Statement};
 
@@ -50,7 +51,7 @@ impl Https {
     /// certificate, so a restart must not change it.
     pub(crate) fn new(key: &Key, proof: &[Statement], names: &[String], file: &Path) -> io::Result<Self> {
         let private = PrivatePkcs8KeyDer::from(key.to_pkcs8().map_err(io::Error::other)?);
-        let proof = rmp_serde::to_vec_named(proof).map_err(io::Error::other)?;
+        let proof = encoding::to_vec(proof).map_err(io::Error::other)?;
         let mut names: Vec<String> = names.iter().map(|name| name.trim_matches(['[', ']']).to_owned()).collect();
         names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
         names.sort();

@@ -34,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::encoding;
 use crate::model::id::{KeyId, NodeId};
 use crate::model::time::Timestamp;
 use crate::model::version::Version;
@@ -191,7 +192,7 @@ impl Content {
     /// # Errors
     /// The content cannot be encoded.
     pub fn encode(&self) -> Result<Vec<u8>, rmp_serde::encode::Error> {
-        rmp_serde::to_vec_named(self)
+        encoding::to_vec(self)
     }
 
     /// The key that the statement introduces.

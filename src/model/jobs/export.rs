@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use self::records::ExportedJob;
 use crate::model::blob::{Blob, BlobId};
-use crate::model::encoding::read_untrusted;
+use crate::model::encoding::{self, read_untrusted};
 use crate::model::file::FileContent;
 use crate::model::time::Timestamp;
 
@@ -99,7 +99,7 @@ impl Writer {
 
     /// Returns the next bytes of the export.
     pub fn write(&mut self, entry: &Entry) -> Vec<u8> {
-        let encoded = rmp_serde::to_vec_named(entry).expect("MessagePack can write every entry");
+        let encoded = encoding::to_vec(entry).expect("MessagePack can write every entry");
         let bytes = [&(encoded.len() as u32).to_be_bytes()[..], &encoded].concat();
         self.hasher.update(&bytes);
         bytes

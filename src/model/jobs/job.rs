@@ -31,7 +31,7 @@ use super::array::{ArrayProgress, TaskOf};
 use super::attempt::Attempt;
 use super::report::Checkpoint;
 use super::spec::Spec;
-use crate::model::encoding::{at_most, is_default, shared};
+use crate::model::encoding::{self, at_most, is_default, shared};
 use crate::model::file::FileContent;
 use crate::model::id::{Clock, Dot, NodeId, ObjectId};
 use crate::model::messages::limits::MAX_NODES;
@@ -368,7 +368,7 @@ impl Job {
 /// Of two copies of one submission, the one with more fields counts: an old version drops fields that it does not know.
 fn submission_order(record: &Job) -> (Timestamp, NodeId, Reverse<Vec<u8>>) {
     let submission = &record.submission;
-    let rest = rmp_serde::to_vec_named(submission).expect("a submission consists of what MessagePack can write");
+    let rest = encoding::to_vec(submission).expect("a submission consists of what MessagePack can write");
     (submission.submitted_at, submission.coordinator, Reverse(rest))
 }
 

@@ -19,7 +19,7 @@ use super::headline::TitleParts;
 use super::queue::Queue;
 use super::schedule::Schedule;
 use super::service::Service;
-use crate::model::encoding::{is_default, memory_for};
+use crate::model::encoding::{self, is_default, memory_for};
 use crate::model::file::FileRef;
 use crate::model::gpu::GpuShares;
 use crate::model::id::{KeyId, ObjectId};
@@ -441,7 +441,7 @@ impl Spec {
     /// Derives the id of the job from an idempotency key and this spec.
     pub(crate) fn id_with_key(&self, key: &str) -> ObjectId {
         let compared = self.without_submitter_context();
-        let canonical = rmp_serde::to_vec_named(&compared).expect("MessagePack can write every spec");
+        let canonical = encoding::to_vec(&compared).expect("MessagePack can write every spec");
         ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), blake3::hash(&canonical).as_bytes())
     }
 
@@ -464,7 +464,7 @@ impl Spec {
 
     /// Estimates the memory of this spec, in bytes. The time to copy, compare or encode the spec grows with this number.
     pub fn memory_bytes(&self) -> usize {
-        memory_for(&rmp_serde::to_vec_named(self).expect("MessagePack can write every spec"))
+        memory_for(&encoding::to_vec(self).expect("MessagePack can write every spec"))
     }
 
     /// How many bytes of each output outlive the node that ran the job. `None` if `keep_output` is invalid.

@@ -27,6 +27,7 @@ use self::entry::{Body, ChangeNumber, MAX_UNPACKED_RECORD_BYTES, is_heavy};
 pub use self::entry::{Entry, Held, MAX_LIGHT_WEIGHT};
 use self::lists::{IdHalves, ListPosition, Lists, join_id, split_id};
 use crate::model::array::TaskCounts;
+use crate::model::encoding;
 use crate::model::id::{JobIdPrefix, ObjectId, Partition};
 use crate::model::job::{Job, JobState, Submission, Version};
 use crate::model::member::PartitionSet;
@@ -317,7 +318,7 @@ impl Records {
 
     /// Whether a job with this submission gets such a large record.
     pub fn is_large(submission: &Submission) -> bool {
-        rmp_serde::to_vec_named(submission).is_ok_and(|encoded| encoded.len() > MAX_UNPACKED_RECORD_BYTES)
+        encoding::to_vec(submission).is_ok_and(|encoded| encoded.len() > MAX_UNPACKED_RECORD_BYTES)
     }
 
     /// Packs the cached records that were not used since the last call, except for `MIN_UNPACKED_RECORDS`.

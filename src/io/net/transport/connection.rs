@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use tokio_util::codec::{Encoder, FramedRead, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 
+use crate::model::encoding;
 use crate::model::id::{Generation, KeyId, NodeId};
 use crate::model::roster::NotAdmitted;
 use crate::model::wire::{Credential, Frame, Hello, UnreadableFrame, memory_for};
@@ -153,7 +154,7 @@ pub(super) enum EncodeError {
 
 /// Encodes `frame` without its length field.
 pub(super) fn encode(frame: &Frame, max_bytes: usize) -> Result<Bytes, EncodeError> {
-    let encoded = rmp_serde::to_vec_named(frame)?;
+    let encoded = encoding::to_vec(frame)?;
     if encoded.len() > max_bytes { Err(EncodeError::TooLong(encoded.len())) } else { Ok(encoded.into()) }
 }
 
@@ -352,7 +353,7 @@ impl Handshake {
     /// node closes the connection afterwards.
     async fn greet(&self, channel: &mut Channel, refusal: Option<&HandshakeError>) -> Result<(), HandshakeError> {
         let mut buffer = BytesMut::new();
-        let encoded = rmp_serde::to_vec_named(&self.hello).map_err(io::Error::other)?;
+        let encoded = encoding::to_vec(&self.hello).map_err(io::Error::other)?;
         append(encoded.into(), &mut buffer)?;
         if let (Some(credentials), Some(Authenticated { key, .. })) = (&self.credentials, &channel.tls) {
             let credential = match refusal {
@@ -360,7 +361,7 @@ impl Handshake {
                 // The other end finds all other reasons in the `Hello`.
                 Some(_) | None => credentials.credential(*key, None),
             };
-            append(rmp_serde::to_vec_named(&credential).map_err(io::Error::other)?.into(), &mut buffer)?;
+            append(encoding::to_vec(&credential).map_err(io::Error::other)?.into(), &mut buffer)?;
         }
         channel.writer.write_all(&buffer).await?;
         Ok(channel.writer.flush().await?)
