@@ -58,7 +58,7 @@ async fn script_sees_what_slurm_promises() {
         "job.sh",
         "#!/bin/sh\n#SBATCH --job-name=train -c 1 --time=5 --mem=64\n#SBATCH -o logs-%x.txt -e errors.txt\n\
          echo $1 $SLURM_JOB_ID $SLURM_JOB_NAME $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE $CHOICE $SLURM_SUBMIT_DIR\n\
-         srun -n 2 sh -c 'echo process $SLURM_PROCID of $SLURM_NTASKS' | sort\n\
+         srun -n 2 -O sh -c 'echo process $SLURM_PROCID of $SLURM_NTASKS' | sort\n\
          echo bad >&2\n\
          sbatch --parsable --wrap 'echo from a job'\n\
          exit 3\n",
@@ -143,7 +143,8 @@ async fn dependencies_signals_and_cancel_work_by_number() {
 
     for (arguments, message) in [
         (&["sbatch", "-N", "2", "--wrap", "x"][..], "flockwork runs a job on one node"),
-        (&["sbatch", "--licenses=a", "--wrap", "x"], "--licenses"),
+        (&["sbatch", "--licenses=a", "--wrap", "x"], "no node has the resource or license `a`"),
+        (&["sbatch", "--hold", "--wrap", "x"], "--hold is not possible"),
         (&["sbatch", "missing.sh"], "missing.sh"),
         (&["scancel", "12345"], "12345"),
         (&["sacct", "-o", "Nonsense"], "Nonsense"),
@@ -155,14 +156,16 @@ async fn dependencies_signals_and_cancel_work_by_number() {
             "{refused:?}"
         );
     }
-    let missing = Path::new("/no/such/dir/x");
+    let noted = site.run(&cluster, &[0], &["sbatch", "--test-only", "-A", "team", "--tmp=1G", "--wrap", "x"]).await;
+    assert!(noted.err.contains("note: without effect in flockwork: --account, --tmp\n"), "{noted:?}");
+    let missing = Path::new("/dev/null/x");
     let failed = site
         .run(&cluster, &[0], &["sbatch", "-W", "-J", "lost", "-o", missing.to_str().unwrap(), "--wrap", "true"])
         .await;
     assert_eq!(failed.code, Some(1));
     let id = cluster.flockwork(&[0], &["ps", "--name", "lost", "-o", "id"]).await.success();
     let log = cluster.flockwork(&[0], &["logs", id.trim()]).await;
-    assert!(log.err.contains("/no/such/dir/x on node node-0"), "{log:?}");
+    assert!(log.err.contains("/dev/null/x on node node-0"), "{log:?}");
 }
 
 #[tokio::test]

@@ -13,10 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tokio::process::Command;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind};
 
-use super::batch_job::BatchJob;
+use super::batch_job::{BatchJob, DEVICE_VARIABLES};
 use super::file_names::FileNameValues;
 use super::links::install_links;
 use super::numbers::JobNumber;
@@ -24,22 +25,49 @@ use super::values::EarlySignal;
 use crate::cli::output::error::{Failure, Outcome};
 
 /// Signals that end this program by default, although the script may handle them.
-const HANDLED_SIGNALS: [SignalKind; 5] = [
-    SignalKind::hangup(),
-    SignalKind::interrupt(),
-    SignalKind::terminate(),
-    SignalKind::user_defined1(),
-    SignalKind::user_defined2(),
-];
+const HANDLED_SIGNALS: [Signal; 5] = [Signal::HUP, Signal::INT, Signal::TERM, Signal::USR1, Signal::USR2];
 
-/// Ignores signals as long as it exists. Child processes do not inherit this.
-pub(super) struct IgnoredSignals(#[expect(dead_code, reason = "the values only have to exist")] Vec<Signal>);
+/// How long `srun` gives this program to record a signal that both have got.
+const SIGNAL_RECORD_DELAY: Duration = Duration::from_millis(500);
 
-impl IgnoredSignals {
+/// Catches signals, so that they do not end this process. Child processes do not inherit this.
+pub(super) struct CaughtSignals(Vec<(Signal, unix::Signal)>);
+
+impl CaughtSignals {
     pub(super) fn new() -> Result<Self, Failure> {
-        let handled = HANDLED_SIGNALS.into_iter().map(signal).collect::<Result<_, _>>();
-        handled.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
+        let catch = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
+        let caught: std::io::Result<_> = HANDLED_SIGNALS.into_iter().map(catch).collect();
+        caught.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
     }
+
+    /// Waits for a signal.
+    pub(super) async fn next(&mut self) -> Signal {
+        std::future::poll_fn(|context| {
+            let arrived =
+                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+            arrived.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
+        })
+        .await
+    }
+}
+
+fn signal_record(signal: Signal, own_dir: &Path) -> PathBuf {
+    own_dir.join(format!("signal-{}", signal.as_raw()))
+}
+
+/// Records the signals that the whole job gets, for [`was_sent_to_job`].
+async fn record_signals(mut signals: CaughtSignals, own_dir: &Path) -> std::convert::Infallible {
+    loop {
+        // Without the record, tasks only get the signal twice.
+        let _ = std::fs::write(signal_record(signals.next().await, own_dir), "sent");
+    }
+}
+
+/// Whether a signal that has just arrived went to all processes of the job.
+pub(super) async fn was_sent_to_job(signal: Signal, own_dir: &Path) -> bool {
+    let earliest = std::time::SystemTime::now() - SIGNAL_RECORD_DELAY;
+    tokio::time::sleep(SIGNAL_RECORD_DELAY).await;
+    signal_record(signal, own_dir).metadata().and_then(|record| record.modified()).is_ok_and(|at| at >= earliest)
 }
 
 /// The variables that a node sets for its jobs: which job and attempt this is, and where it runs.
@@ -73,12 +101,23 @@ impl JobIdentity {
         self.task.as_ref().map_or_else(|| self.number.to_string(), |task| format!("{}_{task}", self.number))
     }
 
+    /// Returns the value of `SLURM_JOB_ID`. Each task of an array has a number of its own.
+    pub(super) fn job_id(&self) -> String {
+        let task = self.task.as_ref().and_then(|task| task.parse().ok());
+        task.map_or_else(|| self.number.to_string(), |task| self.number.of_task(task).to_string())
+    }
+
+    /// Returns the directory for the script, the links and the state of the steps.
+    pub(super) fn own_dir(&self) -> PathBuf {
+        self.dir.join(".slurm")
+    }
+
     /// Returns the values for the names of output files.
     pub(super) fn file_name_values(&self) -> FileNameValues {
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         FileNameValues {
-            job: self.name(),
-            job_and_step: self.name(),
+            job: self.job_id(),
+            step: None,
             array: self.number.to_string(),
             // Slurm uses this number for jobs without tasks.
             task: self.task.clone().unwrap_or_else(|| (u32::MAX - 1).to_string()),
@@ -93,11 +132,16 @@ impl JobIdentity {
     fn variables(&self) -> BTreeMap<&'static str, String> {
         let one = || "1".to_owned();
         let zero = || "0".to_owned();
+        // Programs connect to the names in the list of nodes.
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let mut variables = BTreeMap::from([
-            ("SLURM_JOB_ID", self.name()),
-            ("SLURM_JOBID", self.name()),
-            ("SLURM_JOB_NODELIST", self.node.clone()),
-            ("SLURM_NODELIST", self.node.clone()),
+            ("SLURM_JOB_ID", self.job_id()),
+            ("SLURM_JOBID", self.job_id()),
+            ("SLURM_JOB_UID", rustix::process::getuid().as_raw().to_string()),
+            ("SLURM_JOB_GID", rustix::process::getgid().as_raw().to_string()),
+            ("SLURM_JOB_NODELIST", host.clone()),
+            ("SLURM_NODELIST", host),
+            ("SLURM_GTIDS", zero()),
             ("SLURMD_NODENAME", self.node.clone()),
             ("SLURM_JOB_NUM_NODES", one()),
             ("SLURM_NNODES", one()),
@@ -109,6 +153,11 @@ impl JobIdentity {
         if let Some(task) = &self.task {
             variables.insert("SLURM_ARRAY_JOB_ID", self.number.to_string());
             variables.insert("SLURM_ARRAY_TASK_ID", task.clone());
+        }
+        if std::env::var_os("FLOCKWORK_GPUS").is_some() {
+            // The node's assignment replaces the values of the submitter.
+            variables.extend(DEVICE_VARIABLES.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
+            variables.extend(std::env::var("CUDA_VISIBLE_DEVICES").map(|gpus| ("SLURM_JOB_GPUS", gpus)));
         }
         variables
     }
@@ -122,7 +171,7 @@ pub(super) async fn run() -> Outcome {
     std::io::stdin().read_to_end(&mut description)?;
     let job: BatchJob = serde_json::from_slice(&description).map_err(|_| missing())?;
 
-    let own_dir = identity.dir.join(".slurm");
+    let own_dir = identity.own_dir();
     let links = own_dir.join("bin");
     // An earlier attempt may have left the directory.
     let _ = std::fs::remove_dir_all(&own_dir);
@@ -132,7 +181,9 @@ pub(super) async fn run() -> Outcome {
             let file = own_dir.join("slurm_script");
             write_script(&file, &script.0)
                 .map_err(|error| Failure::internal(format!("cannot write the script {}: {error}", file.display())))?;
-            [vec![file.display().to_string()], job.arguments.clone()].concat()
+            // Only the process of the script knows its id before the script starts.
+            let start = ["/bin/sh", "-c", "export SLURM_TASK_PID=$$; exec \"$0\" \"$@\""].map(str::to_owned);
+            [start.to_vec(), vec![file.display().to_string()], job.arguments.clone()].concat()
         }
         None => job.arguments.clone(),
     };
@@ -144,15 +195,18 @@ pub(super) async fn run() -> Outcome {
 
     let mut command = Command::new(program);
     command.args(arguments).envs(&job.environment).envs(identity.variables()).env("PATH", &path);
+    let files = identity.file_name_values();
     match &job.input {
         Some(input) => {
             let file = own_dir.join("input");
             std::fs::write(&file, &input.0)?;
             command.stdin(File::open(file)?);
         }
-        None => drop(command.stdin(std::process::Stdio::null())),
+        None => {
+            let name = files.fill(job.input_file.as_deref().unwrap_or("none"));
+            command.stdin(open_input(&name, &identity.node)?);
+        }
     }
-    let files = identity.file_name_values();
     if let Some(output) = &job.output {
         let stdout = open_output(&files.fill(output), &identity.node, job.appends)?;
         let stderr = match job.error.as_ref().map(|error| files.fill(error)) {
@@ -164,13 +218,14 @@ pub(super) async fn run() -> Outcome {
     } else if let Some(error) = &job.error {
         command.stderr(open_output(&files.fill(error), &identity.node, job.appends)?);
     }
-    let _ignored = IgnoredSignals::new()?;
+    let signals = CaughtSignals::new()?;
     // `Command` searches a program without a slash in the `PATH` of its child.
     let mut child = command.spawn().map_err(|error| Failure::internal(format!("cannot start {program}: {error}")))?;
     let script = child.id();
     let status = tokio::select! {
         status = child.wait() => status?,
-        () = send_early_signal(&job, script) => child.wait().await?,
+        never = send_early_signal(&job, script) => match never {},
+        never = record_signals(signals, &own_dir) => match never {},
     };
     // The directory is emptied after the attempt in any case. What the job itself left there is reported.
     let _ = std::fs::remove_dir_all(&own_dir);
@@ -192,11 +247,17 @@ fn write_script(file: &Path, content: &[u8]) -> std::io::Result<()> {
     std::io::Write::write_all(&mut script, content)
 }
 
-/// Opens an output file. The message about an error names the node, because the file may exist on others.
+/// Opens the file for standard input.
+pub(super) fn open_input(path: &str, node: &str) -> Result<File, Failure> {
+    File::open(path).map_err(|error| Failure::usage(format!("cannot read the input {path} on node {node}: {error}")))
+}
+
+/// Opens an output file, and creates its directory. The message about an error names the node, because the file may exist on others.
 pub(super) fn open_output(path: &str, node: &str, appends: bool) -> Result<File, Failure> {
     let mut options = OpenOptions::new();
     options.create(true).append(appends).write(true).truncate(!appends);
-    options.open(path).map_err(|error| {
+    let created = Path::new(path).parent().map_or(Ok(()), std::fs::create_dir_all);
+    created.and_then(|()| options.open(path)).map_err(|error| {
         let path = std::path::absolute(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string());
         Failure::new(
             crate::cli::output::error::Kind::Failed,
@@ -211,8 +272,8 @@ pub(super) fn exit_code(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// Sends the signal of `--signal` before the time limit. Never returns if there is none.
-async fn send_early_signal(job: &BatchJob, script: Option<u32>) {
+/// Sends the signal of `--signal` before the time limit. Never returns.
+async fn send_early_signal(job: &BatchJob, script: Option<u32>) -> std::convert::Infallible {
     let (Some(early), Some(limit), Some(script)) = (job.signal, job.time_limit_seconds, script) else {
         return std::future::pending().await;
     };
@@ -220,13 +281,22 @@ async fn send_early_signal(job: &BatchJob, script: Option<u32>) {
     tokio::time::sleep(Duration::from_secs(limit.saturating_sub(seconds_before))).await;
     let receivers = if to_script { vec![script] } else { processes_of_steps(&running_processes()) };
     println!("sent signal {signal} to {} processes, {seconds_before} s before the time limit", receivers.len());
-    for process in receivers {
-        let process = i32::try_from(process).ok().and_then(rustix::process::Pid::from_raw);
-        if let (Some(process), Some(signal)) = (process, rustix::process::Signal::from_named_raw(signal)) {
-            // The process may have ended.
-            let _ = rustix::process::kill_process(process, signal);
-        }
+    if let Some(signal) = Signal::from_named_raw(signal) {
+        send(signal, receivers);
     }
+    std::future::pending().await
+}
+
+fn send(signal: Signal, receivers: Vec<u32>) {
+    for process in receivers.into_iter().filter_map(|id| rustix::process::Pid::from_raw(i32::try_from(id).ok()?)) {
+        // The process may have ended.
+        let _ = rustix::process::kill_process(process, signal);
+    }
+}
+
+/// Sends a signal to the processes that this one has started, and to those that these have started.
+pub(super) fn signal_descendants(signal: Signal) {
+    send(signal, descendants(&running_processes(), vec![std::process::id()], |_| true));
 }
 
 /// A process of this machine.
@@ -265,12 +335,17 @@ fn process_of(id: u32, stat: &str) -> Option<Process> {
 
 /// Returns the processes that `srun` has started, and those that these have started.
 fn processes_of_steps(processes: &[Process]) -> Vec<u32> {
-    let mut found: Vec<u32> = Vec::new();
-    let mut next: Vec<u32> = processes.iter().filter(|process| process.name == "srun").map(|step| step.id).collect();
-    while let Some(parent) = next.pop() {
-        for child in processes.iter().filter(|process| process.parent == parent && process.name != "srun") {
+    let steps = processes.iter().filter(|process| process.name == "srun").map(|step| step.id).collect();
+    descendants(processes, steps, |process| process.name != "srun")
+}
+
+/// Returns the wanted children of `parents`, the wanted children of these, and so on.
+fn descendants(processes: &[Process], mut parents: Vec<u32>, is_wanted: fn(&Process) -> bool) -> Vec<u32> {
+    let mut found = Vec::new();
+    while let Some(parent) = parents.pop() {
+        for child in processes.iter().filter(|process| process.parent == parent && is_wanted(process)) {
             found.push(child.id);
-            next.push(child.id);
+            parents.push(child.id);
         }
     }
     found

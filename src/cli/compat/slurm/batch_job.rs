@@ -24,6 +24,12 @@ pub(super) struct BatchJob {
     /// The standard input of the command.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) input: Option<Stdin>,
+    /// Name of the file for standard input, with placeholders.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) input_file: Option<String>,
+    /// The path of the script on the machine of the submitter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) command: Option<String>,
     /// The environment of the script, besides that of the node.
     pub(super) environment: BTreeMap<String, String>,
     /// Name of the file for standard output, with placeholders. Without one, the node keeps the output.
@@ -44,26 +50,71 @@ pub(super) struct BatchJob {
 /// Variables that describe the session or the account of the submitter. The node that runs the job sets its own.
 const OWN_VARIABLES: [&str; 8] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "OLDPWD", "_"];
 
+/// Variables that name the GPUs of a process. The values of the submitter describe another machine.
+pub(super) const DEVICE_VARIABLES: [&str; 6] = [
+    "CUDA_VISIBLE_DEVICES",
+    "CUDA_DEVICE_ORDER",
+    "GPU_DEVICE_ORDINAL",
+    "HIP_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES",
+    "ZE_AFFINITY_MASK",
+];
+
+/// The value of `--export`: `ALL`, `NONE`, and variables as `NAME` or `NAME=VALUE`.
+pub(super) struct Export<'a> {
+    /// Whether the whole environment is passed on.
+    pub(super) all: bool,
+    entries: Vec<&'a str>,
+}
+
+impl<'a> Export<'a> {
+    /// A comma within quotes belongs to its value. As in Slurm, the quotes do so too.
+    pub(super) fn read(text: Option<&'a str>) -> Self {
+        let mut quote = None;
+        let is_separator = |character: char| {
+            match quote {
+                Some(open) if open == character => quote = None,
+                None if matches!(character, '"' | '\'') => quote = Some(character),
+                Some(_) | None => {}
+            }
+            character == ',' && quote.is_none()
+        };
+        let entries: Vec<&str> = text.unwrap_or("ALL").split(is_separator).map(str::trim).collect();
+        Self { all: entries.iter().any(|entry| entry.eq_ignore_ascii_case("ALL")), entries }
+    }
+
+    /// Whether the list has this name without a value.
+    pub(super) fn names(&self, name: &str) -> bool {
+        self.entries.contains(&name)
+    }
+
+    /// Returns the variables that the list sets.
+    pub(super) fn values(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.entries.iter().filter_map(|entry| entry.split_once('='))
+    }
+}
+
 /// Returns the variables that a job gets from the submitter, by the value of `--export`. The second value says whether
 /// the job also gets the `PATH` and the virtual environment of the submitter.
 ///
-/// Variables of flockwork and Slurm describe another job, so they are left out.
+/// Variables that describe another job are left out: those of flockwork, and within a job those of Slurm.
 pub(super) fn exported(
     export: Option<&str>,
     variables: impl Iterator<Item = (String, String)>,
 ) -> (BTreeMap<String, String>, bool) {
-    let entries: Vec<&str> =
-        export.unwrap_or("ALL").split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
-    let all = entries.contains(&"ALL");
-    let is_named = |name: &str| entries.contains(&name);
-    let belongs_to_job = |name: &str| {
-        OWN_VARIABLES.contains(&name) || name == "PATH" || name.starts_with("FLOCKWORK_") || name.starts_with("SLURM_")
+    let export = Export::read(export);
+    let mut environment: BTreeMap<String, String> = variables.collect();
+    let is_in_job = environment.contains_key("SLURM_JOB_ID");
+    let belongs_to_submitter = |name: &str| {
+        OWN_VARIABLES.contains(&name)
+            || DEVICE_VARIABLES.contains(&name)
+            || name == "PATH"
+            || name.starts_with("FLOCKWORK_")
+            || name.starts_with("SLURM_") && is_in_job
     };
-    let mut environment: BTreeMap<String, String> =
-        variables.filter(|(name, _)| is_named(name) || (all && !belongs_to_job(name))).collect();
-    let given = entries.iter().filter_map(|entry| entry.split_once('='));
-    environment.extend(given.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    (environment, all)
+    environment.retain(|name, _| export.names(name) || export.all && !belongs_to_submitter(name));
+    environment.extend(export.values().map(|(name, value)| (name.to_owned(), value.to_owned())));
+    (environment, export.all)
 }
 
 /// Returns the first variable whose name says that its value is secret.
@@ -85,6 +136,7 @@ mod tests {
             ("B", "{}"),
             ("SLURM_JOB_ID", "7"),
             ("FLOCKWORK_ADDR", "x"),
+            ("CUDA_VISIBLE_DEVICES", "0"),
         ];
         let names = |export| {
             let variables = here.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));

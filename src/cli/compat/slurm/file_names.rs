@@ -3,10 +3,10 @@
 /// The values for the placeholders of a file name.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FileNameValues {
-    /// `%j`: the number of the job. For a task of an array it contains the number of the task.
+    /// `%j`: the number of the job. Each task of an array has its own.
     pub(super) job: String,
-    /// `%J`: the same, and for `srun` the number of the step.
-    pub(super) job_and_step: String,
+    /// `%s`: the number of the step, which `%J` adds to that of the job. A script has none.
+    pub(super) step: Option<u32>,
     /// `%A`: the number of the array, or that of a job without tasks.
     pub(super) array: String,
     /// `%a`: the number of the task in its array.
@@ -22,12 +22,17 @@ pub(super) struct FileNameValues {
 }
 
 impl FileNameValues {
-    /// Replaces the placeholders of `pattern`. `%4a` fills a number up with zeros. A backslash at the beginning turns
-    /// off all placeholders. Unknown ones stay.
+    /// Replaces the placeholders of `pattern`. `%4a` fills a number up with zeros. A backslash turns off all
+    /// placeholders, and is removed. Unknown ones stay. `none` stands for no file.
     pub(super) fn fill(&self, pattern: &str) -> String {
-        if let Some(literal) = pattern.strip_prefix('\\') {
-            return literal.to_owned();
+        if pattern.eq_ignore_ascii_case("none") {
+            return "/dev/null".to_owned();
         }
+        if pattern.contains('\\') {
+            return pattern.replace('\\', "");
+        }
+        let step = self.step.map_or_else(|| "batch".to_owned(), |step| step.to_string());
+        let job_and_step = self.step.map_or_else(|| self.job.clone(), |step| format!("{}.{step}", self.job));
         let mut filled = String::new();
         let mut rest = pattern;
         while let Some(at) = rest.find('%') {
@@ -38,7 +43,9 @@ impl FileNameValues {
             let value = match rest[width_end..].chars().next() {
                 Some('%') => "%",
                 Some('j') => &self.job,
-                Some('J') => &self.job_and_step,
+                Some('J') => &job_and_step,
+                Some('s') => &step,
+                Some('b') => self.task.get(self.task.len().saturating_sub(1)..).unwrap_or_default(),
                 Some('A') => &self.array,
                 Some('a') => &self.task,
                 Some('x') => &self.job_name,
@@ -69,8 +76,8 @@ mod tests {
     #[test]
     fn placeholders_are_replaced() {
         let values = FileNameValues {
-            job: "17_3".into(),
-            job_and_step: "17_3.0".into(),
+            job: "20".into(),
+            step: Some(1),
             array: "17".into(),
             task: "3".into(),
             job_name: "train".into(),
@@ -79,10 +86,10 @@ mod tests {
             user: "ana".into(),
         };
         for (pattern, name) in [
-            ("slurm-%j.out", "slurm-17_3.out"),
+            ("slurm-%j.out", "slurm-20.out"),
             ("%A_%4a.out", "17_0003.out"),
             ("logs/%x-%N-%u-%n%t", "logs/train-node-1-ana-02"),
-            ("%J", "17_3.0"),
+            ("%J-%s-%b", "20.1-1-3"),
             ("100%%", "100%"),
             ("%", "%"),
             ("%q-%5", "%q-%5"),

@@ -4,24 +4,33 @@
 //!   started by such a link, it behaves like that command.
 //! - The commands are HTTP clients, like all others. `sbatch` submits a job whose command is `flockwork slurm batch`, and
 //!   this program then runs the script on the node of the job.
-//! - `options`, `values`, `numbers`, `file_names` and `table` only convert text. The other files act.
+//! - `options`, `header`, `values`, `numbers`, `file_names` and `table` only convert text. The other files act.
 
+mod allocation;
 mod batch;
 mod batch_job;
 mod cancel;
 mod control;
+mod dependencies;
 mod file_names;
+mod header;
 mod job_rows;
 mod links;
 mod listing;
+mod multi_prog;
 mod names;
 mod numbers;
 mod options;
+mod other_options;
+mod placement;
 mod step;
+mod step_shares;
+mod step_streams;
 mod submit;
 mod table;
 mod values;
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
@@ -94,6 +103,27 @@ pub(crate) async fn slurm(command: SlurmCommand, session: impl FnOnce() -> Resul
     }
 }
 
+/// Writes a line to standard error, after the name of the command.
+fn say(program: &str, text: &str) {
+    write_stderr(&format!("{program}: {}\n", printable(text)));
+}
+
+/// Writes a note about a submit. A program that reads the job's number from both outputs together gets none.
+fn advise(program: &str, flags: &options::JobFlags, text: &str) {
+    let file = |stat: rustix::io::Result<rustix::fs::Stat>| stat.ok().map(|stat| (stat.st_dev, stat.st_ino));
+    let is_merged = file(rustix::fs::fstat(std::io::stdout())) == file(rustix::fs::fstat(std::io::stderr()));
+    if !flags.quiet && (!is_merged || std::io::stderr().is_terminal()) {
+        say(program, &format!("note: {text}"));
+    }
+}
+
+fn note_ignored(program: &str, flags: &options::JobFlags) {
+    let names: Vec<String> = flags.ignored.iter().map(|(name, _)| format!("--{name}")).collect();
+    if !names.is_empty() {
+        advise(program, flags, &format!("without effect in flockwork: {}", names.join(", ")));
+    }
+}
+
 async fn call(
     program: SlurmProgram,
     arguments: Vec<String>,
@@ -104,7 +134,7 @@ async fn call(
             let args = options::srun(arguments)?;
             // Within a job of Slurm, `srun` needs no access to the cluster.
             match batch::JobIdentity::of_this_job().filter(|_| std::env::var_os("SLURM_JOB_ID").is_some()) {
-                Some(identity) => Ok(step::run(&identity, &args).await?),
+                Some(identity) => Ok(step::run(&identity, args).await?),
                 None => Ok(submit::run_srun(&session()?, args).await?),
             }
         }

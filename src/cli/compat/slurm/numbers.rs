@@ -15,6 +15,7 @@ use crate::cli::output::error::Failure;
 
 /// The number of hexadecimal digits in a job number. It then has at most 19 decimal digits, and fits into an `i64`.
 const DIGITS: usize = 15;
+const TASK_DIGITS: [usize; 3] = [4, 6, 8];
 
 /// The number of a job that is no task, as Slurm's clients see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -25,6 +26,19 @@ impl JobNumber {
     pub(super) fn of_id(id: &str) -> Option<Self> {
         let ObjectId(bits) = id.parse().ok()?;
         u64::try_from(bits >> (128 - 4 * DIGITS)).ok().map(Self)
+    }
+
+    /// Returns the plain number of a task of this array.
+    pub(super) fn of_task(self, task: u32) -> u64 {
+        let task = u64::from(task);
+        let layout = (1u64..).zip(TASK_DIGITS).find(|(_, digits)| task >> (4 * digits) == 0);
+        let (tag, digits) = layout.expect("8 digits hold every task");
+        tag << (4 * DIGITS) | self.without_last(digits).0 | task
+    }
+
+    /// Sets the last hexadecimal digits to 0.
+    fn without_last(self, digits: usize) -> Self {
+        Self(self.0 >> (4 * digits) << (4 * digits))
     }
 
     /// Returns the first digits of the job's id.

@@ -1,21 +1,26 @@
 //! Reads the options of `sbatch` and `srun`, from the command line, from `SBATCH_*` variables and from `#SBATCH` lines.
 //!
 //! - An option on the command line replaces that of a variable, and this one replaces a line in the script.
-//! - Some options have no meaning here, such as accounts. They are accepted and have no effect, so that job scripts work
-//!   unchanged. Every other unknown option is an error.
+//! - `other_options` lists the options that have no effect or are refused.
 
 use std::time::Duration;
 
-use clap::builder::PossibleValuesParser;
-use clap::{Arg, ArgAction, Args, Command, FromArgMatches, Parser};
+use clap::builder::{PossibleValuesParser, RangedI64ValueParser};
+use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser};
 use flockwork::model::resources::Memory;
 
+use super::header;
+use super::other_options::{self, OF_SBATCH, OF_SRUN, OptionGroup, SHARED};
 use super::values::{self, EarlySignal};
 use crate::cli::output::error::Failure;
 
 /// A value that may be "no limit".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TimeLimit(pub(super) Option<Duration>);
+
+fn positive() -> RangedI64ValueParser<u32> {
+    RangedI64ValueParser::new().range(1..=i64::from(u32::MAX))
+}
 
 /// The options that `sbatch` and `srun` share.
 #[derive(Debug, Clone, Default, Args)]
@@ -24,26 +29,36 @@ pub(super) struct JobFlags {
     pub(super) job_name: Option<String>,
     #[arg(short = 'D', long, alias = "workdir")]
     pub(super) chdir: Option<String>,
-    #[arg(long)]
+    #[arg(short, long)]
     pub(super) begin: Option<String>,
+    #[arg(long)]
+    pub(super) deadline: Option<String>,
+    #[arg(short, long)]
+    pub(super) input: Option<String>,
     #[arg(short, long)]
     pub(super) output: Option<String>,
     #[arg(short, long)]
     pub(super) error: Option<String>,
     #[arg(long, value_parser = PossibleValuesParser::new(["append", "truncate", "a", "t"]))]
-    open_mode: Option<String>,
-    #[arg(short = 'n', long)]
+    pub(super) open_mode: Option<String>,
+    #[arg(short = 'n', long, value_parser = positive())]
     pub(super) ntasks: Option<u32>,
-    #[arg(long)]
+    #[arg(long, alias = "tasks-per-node", value_parser = positive())]
     pub(super) ntasks_per_node: Option<u32>,
-    #[arg(short, long)]
+    #[arg(long, value_parser = positive())]
+    pub(super) ntasks_per_gpu: Option<u32>,
+    #[arg(short, long, value_parser = positive())]
     pub(super) cpus_per_task: Option<u32>,
-    #[arg(short = 'N', long, allow_hyphen_values = true)]
+    #[arg(long, value_parser = positive())]
+    pub(super) cpus_per_gpu: Option<u32>,
+    #[arg(long)]
+    pub(super) mincpus: Option<u32>,
+    #[arg(short = 'O', long)]
+    pub(super) overcommit: bool,
+    #[arg(short = 'N', long)]
     pub(super) nodes: Option<String>,
-    #[arg(long, value_parser = values::memory)]
-    pub(super) mem: Option<Memory>,
-    #[arg(long, value_parser = values::memory)]
-    pub(super) mem_per_cpu: Option<Memory>,
+    #[command(flatten)]
+    pub(super) memory: MemoryFlags,
     #[arg(short, long, value_parser = |text: &str| values::time_limit(text).map(TimeLimit))]
     pub(super) time: Option<TimeLimit>,
     #[arg(long, value_parser = values::early_signal)]
@@ -57,17 +72,37 @@ pub(super) struct JobFlags {
     #[arg(short = 'w', long)]
     pub(super) nodelist: Option<String>,
     #[arg(short = 'G', long, alias = "gpus-per-node", alias = "gpus-per-socket")]
-    gpus: Option<String>,
+    pub(super) gpus: Option<String>,
     #[arg(long)]
-    gpus_per_task: Option<String>,
+    pub(super) gpus_per_task: Option<String>,
     #[arg(long)]
-    gres: Option<String>,
+    pub(super) gres: Option<String>,
+    #[arg(short = 'L', long)]
+    pub(super) licenses: Option<String>,
     #[arg(long, overrides_with = "no_requeue")]
     requeue: bool,
     #[arg(long)]
     pub(super) no_requeue: bool,
     #[arg(long)]
     pub(super) export: Option<String>,
+    #[arg(short = 'Q', long)]
+    pub(super) quiet: bool,
+    #[arg(long, hide = true, action = clap::ArgAction::Help)]
+    usage: Option<bool>,
+    /// The given options that have no effect, each with its value.
+    #[arg(skip)]
+    pub(super) ignored: Vec<(&'static str, Option<String>)>,
+}
+
+/// The three ways to ask for memory, of which a job uses one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Args)]
+pub(super) struct MemoryFlags {
+    #[arg(long, value_parser = values::memory)]
+    pub(super) mem: Option<Memory>,
+    #[arg(long, value_parser = values::memory)]
+    pub(super) mem_per_cpu: Option<Memory>,
+    #[arg(long, value_parser = values::memory)]
+    pub(super) mem_per_gpu: Option<Memory>,
 }
 
 impl JobFlags {
@@ -76,12 +111,7 @@ impl JobFlags {
         self.open_mode.as_ref().is_some_and(|mode| mode.starts_with('a'))
     }
 
-    /// How many processes `srun` starts.
-    pub(super) fn tasks(&self) -> u32 {
-        self.ntasks.or(self.ntasks_per_node).unwrap_or(1).max(1)
-    }
-
-    /// Checks what the options ask for and flockwork does not have.
+    /// Refuses several nodes, and options that exclude each other.
     pub(super) fn check(&self) -> Result<(), Failure> {
         let nodes = self.nodes.as_deref().unwrap_or("1");
         // `1-8` allows any number of nodes from 1 to 8.
@@ -89,38 +119,12 @@ impl JobFlags {
             let message = format!("--nodes={nodes}: flockwork runs a job on one node");
             return Err(Failure::usage(message).with_hint("--array starts many jobs, which run on all nodes"));
         }
+        let MemoryFlags { mem, mem_per_cpu, mem_per_gpu } = self.memory;
+        if [mem, mem_per_cpu, mem_per_gpu].iter().flatten().count() > 1 {
+            return Err(Failure::usage("--mem, --mem-per-cpu and --mem-per-gpu exclude each other"));
+        }
         Ok(())
     }
-
-    /// The number of GPUs that the job needs, and their model if it is given.
-    pub(super) fn gpus(&self) -> Result<(u32, Option<String>), Failure> {
-        if let Some(gpus) = &self.gpus {
-            return gpus_of("--gpus", gpus);
-        }
-        if let Some(gpus) = &self.gpus_per_task {
-            let (number, model) = gpus_of("--gpus-per-task", gpus)?;
-            return Ok((number.saturating_mul(self.tasks()), model));
-        }
-        match self.gres.as_deref() {
-            None | Some("none") => Ok((0, None)),
-            Some("gpu") => Ok((1, None)),
-            Some(gres) => match gres.strip_prefix("gpu:") {
-                Some(gpus) => gpus_of("--gres", gpus),
-                None => Err(Failure::usage(format!("--gres={gres}: only gpu, gpu:N and gpu:MODEL:N are possible"))),
-            },
-        }
-    }
-}
-
-/// Reads `N`, `MODEL` or `MODEL:N`.
-fn gpus_of(option: &str, text: &str) -> Result<(u32, Option<String>), Failure> {
-    let (model, number) = match text.rsplit_once(':') {
-        Some((model, number)) => (Some(model), number),
-        None if text.parse::<u32>().is_err() => (Some(text), "1"),
-        None => (None, text),
-    };
-    let number = number.parse().map_err(|_| Failure::usage(format!("{option}={text}: write N or MODEL:N")))?;
-    Ok((number, model.map(str::to_ascii_lowercase)))
 }
 
 /// The options and arguments of `sbatch`.
@@ -142,7 +146,11 @@ pub(super) struct SbatchArgs {
     pub(super) parsable: bool,
     #[arg(short = 'W', long)]
     pub(super) wait: bool,
-    #[arg(long, allow_hyphen_values = true)]
+    #[arg(long)]
+    pub(super) test_only: bool,
+    #[arg(long)]
+    pub(super) ignore_pbs: bool,
+    #[arg(long)]
     pub(super) wrap: Option<String>,
     /// The script and its arguments [default: the script is read from standard input]
     #[arg(trailing_var_arg = true)]
@@ -162,83 +170,37 @@ pub(super) struct SbatchArgs {
 pub(super) struct SrunArgs {
     #[command(flatten)]
     pub(super) flags: JobFlags,
-    /// Standard input of the command: a file, `all` for that of srun, or `none`
-    #[arg(short, long, value_name = "FILE|all|none")]
-    pub(super) input: Option<String>,
+    #[arg(short, long)]
+    pub(super) label: bool,
+    #[arg(short, long)]
+    pub(super) unbuffered: bool,
+    #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    pub(super) kill_on_bad_exit: Option<u32>,
+    #[arg(short = 'W', long)]
+    pub(super) wait: Option<u32>,
+    #[arg(long)]
+    pub(super) overlap: bool,
+    /// Every step takes only the resources that it asks for
+    #[arg(long)]
+    exact: bool,
+    #[arg(long)]
+    pub(super) multi_prog: bool,
+    #[arg(long)]
+    mpi: Option<String>,
     /// The program and its arguments
     #[arg(trailing_var_arg = true, required = true)]
     pub(super) command: Vec<String>,
 }
 
-/// Whether an option has a value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Takes {
-    Nothing,
-    Value,
-    /// `--name` or `--name=VALUE`.
-    OptionalValue,
-}
-
-/// Options without effect: their letter, their name and their value. `-` stands for no letter.
-const IGNORED: &[(char, &str, Takes)] = &[
-    ('A', "account", Takes::Value),
-    ('q', "qos", Takes::Value),
-    ('M', "clusters", Takes::Value),
-    ('x', "exclude", Takes::Value),
-    ('k', "no-kill", Takes::OptionalValue),
-    ('m', "distribution", Takes::Value),
-    ('s', "oversubscribe", Takes::Nothing),
-    ('Q', "quiet", Takes::Nothing),
-    ('v', "verbose", Takes::Nothing),
-    ('-', "comment", Takes::Value),
-    ('-', "wckey", Takes::Value),
-    ('-', "mail-type", Takes::Value),
-    ('-', "mail-user", Takes::Value),
-    ('-', "exclusive", Takes::OptionalValue),
-    ('-', "nice", Takes::OptionalValue),
-    ('-', "hint", Takes::Value),
-    ('-', "cpus-per-gpu", Takes::Value),
-    ('-', "ntasks-per-core", Takes::Value),
-    ('-', "ntasks-per-gpu", Takes::Value),
-    ('-', "threads-per-core", Takes::Value),
-    ('-', "reservation", Takes::Value),
-    ('-', "propagate", Takes::OptionalValue),
-    ('-', "get-user-env", Takes::OptionalValue),
-    ('-', "kill-on-invalid-dep", Takes::Value),
-];
-
-/// Further options of `srun` without effect.
-const IGNORED_BY_SRUN: &[(char, &str, Takes)] = &[
-    ('u', "unbuffered", Takes::Nothing),
-    ('l', "label", Takes::Nothing),
-    ('K', "kill-on-bad-exit", Takes::OptionalValue),
-    ('O', "overcommit", Takes::Nothing),
-    ('B', "extra-node-info", Takes::Value),
-    ('r', "relative", Takes::Value),
-    ('T', "threads", Takes::Value),
-    ('-', "cpu-bind", Takes::Value),
-    ('-', "mem-bind", Takes::Value),
-    ('-', "gpu-bind", Takes::Value),
-    ('-', "cpu-freq", Takes::Value),
-    ('-', "accel-bind", Takes::Value),
-    ('-', "mpi", Takes::Value),
-    ('-', "jobid", Takes::Value),
-    ('-', "overlap", Takes::Nothing),
-    ('-', "exact", Takes::Nothing),
-    ('-', "multi-prog", Takes::Nothing),
-    ('-', "wait", Takes::Value),
-];
-
-fn with_ignored(command: Command, ignored: &[(char, &'static str, Takes)]) -> Command {
-    command.args(ignored.iter().map(|(letter, name, takes)| {
-        let arg = Arg::new(*name).long(*name).hide(true);
-        let arg = if *letter == '-' { arg } else { arg.short(*letter) };
-        match takes {
-            Takes::Nothing => arg.action(ArgAction::Count),
-            Takes::Value => arg.num_args(1).allow_hyphen_values(true),
-            Takes::OptionalValue => arg.num_args(0..=1).require_equals(true),
+impl SrunArgs {
+    /// Refuses what a step with this number of tasks cannot do.
+    pub(super) fn check(&self, tasks: u32) -> Result<(), Failure> {
+        if let Some(kind) = self.mpi.as_ref().filter(|kind| tasks > 1 && *kind != "none") {
+            return Err(Failure::usage(format!("--mpi={kind}: srun does not connect the ranks of an MPI program"))
+                .with_hint("start the program with mpirun in a script of sbatch"));
         }
-    }))
+        self.flags.check()
+    }
 }
 
 /// Reads the arguments of a command of Slurm. Returns the help text as the error if the user asks for it.
@@ -274,33 +236,71 @@ impl From<Failure> for ParseError {
     }
 }
 
+/// Reads the options of a job. `own` are the further options of its command that have no effect or are refused.
+fn parse_job<T: FromArgMatches + CommandFactory>(
+    arguments: Vec<String>,
+    own: &[OptionGroup],
+    flags_of: fn(&mut T) -> &mut JobFlags,
+) -> Result<T, ParseError> {
+    let groups: Vec<&OptionGroup> = SHARED.iter().chain(own).collect();
+    // As with `getopt`, the word after an option is its value, also if it begins with a hyphen.
+    let command = T::command().mut_args(|arg| {
+        let needs_value = !arg.is_positional() && arg.get_action().takes_values() && !arg.is_require_equals_set();
+        arg.allow_hyphen_values(needs_value)
+    });
+    let matches: ArgMatches = other_options::added_to(command, &groups).try_get_matches_from(arguments)?;
+    let with_value = |name| (name, matches.try_get_one::<String>(name).ok().flatten().cloned());
+    let mut args = T::from_arg_matches(&matches)?;
+    flags_of(&mut args).ignored = other_options::given(&matches, &groups)?.into_iter().map(with_value).collect();
+    Ok(args)
+}
+
 /// Reads the options of `srun`.
-pub(super) fn srun(arguments: Vec<String>) -> Result<SrunArgs, ParseError> {
-    let command = with_ignored(with_ignored(<SrunArgs as clap::CommandFactory>::command(), IGNORED), IGNORED_BY_SRUN);
-    parse(command, arguments)
+pub(super) fn srun(mut arguments: Vec<String>) -> Result<SrunArgs, ParseError> {
+    let read = |arguments| parse_job(arguments, OF_SRUN, |args: &mut SrunArgs| &mut args.flags);
+    read(arguments.clone()).or_else(|error| {
+        // The parser needs `=` before an optional value. Such a word may also belong to the command, so it stays at first.
+        arguments.iter_mut().find(|word| *word == "-K0" || *word == "-K1").ok_or(error)?.insert(2, '=');
+        read(arguments)
+    })
 }
 
 /// Reads the options of `sbatch` on its command line.
 pub(super) fn sbatch(arguments: Vec<String>) -> Result<SbatchArgs, ParseError> {
-    parse(with_ignored(<SbatchArgs as clap::CommandFactory>::command(), IGNORED), arguments)
+    parse_job(arguments, OF_SBATCH, |args: &mut SbatchArgs| &mut args.flags)
 }
 
 /// Variables that replace options of `sbatch`, and the names of these options.
 const VARIABLES: &[(&str, &str)] = &[
+    ("SBATCH_ACCOUNT", "account"),
     ("SBATCH_ARRAY_INX", "array"),
     ("SBATCH_CONSTRAINT", "constraint"),
+    ("SBATCH_CPUS_PER_GPU", "cpus-per-gpu"),
     ("SBATCH_ERROR", "error"),
     ("SBATCH_EXPORT", "export"),
     ("SBATCH_GPUS", "gpus"),
+    ("SBATCH_GPUS_PER_NODE", "gpus-per-node"),
+    ("SBATCH_GPUS_PER_TASK", "gpus-per-task"),
     ("SBATCH_GRES", "gres"),
+    ("SBATCH_INPUT", "input"),
     ("SBATCH_JOB_NAME", "job-name"),
     ("SBATCH_MEM_PER_CPU", "mem-per-cpu"),
+    ("SBATCH_MEM_PER_GPU", "mem-per-gpu"),
     ("SBATCH_MEM_PER_NODE", "mem"),
     ("SBATCH_OPEN_MODE", "open-mode"),
     ("SBATCH_OUTPUT", "output"),
     ("SBATCH_PARTITION", "partition"),
     ("SBATCH_SIGNAL", "signal"),
     ("SBATCH_TIMELIMIT", "time"),
+];
+
+/// Variables that stand for options of `sbatch` without a value.
+const SWITCH_VARIABLES: &[(&str, &str)] = &[
+    ("SBATCH_IGNORE_PBS", "ignore-pbs"),
+    ("SBATCH_NO_REQUEUE", "no-requeue"),
+    ("SBATCH_OVERCOMMIT", "overcommit"),
+    ("SBATCH_REQUEUE", "requeue"),
+    ("SBATCH_WAIT", "wait"),
 ];
 
 /// Adds the options in a script and in the environment to those of the command line. `variable` returns the value of an
@@ -310,29 +310,21 @@ pub(super) fn sbatch_with_script(
     script: &str,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<SbatchArgs, ParseError> {
-    let mut arguments = options_of_script(script)?;
+    let in_script = header::arguments(script)?;
+    let of_script = sbatch(in_script.clone())?;
     // The script can only contain options. This also rejects them at the end of the command line.
-    if let Some(word) = sbatch(arguments.clone())?.script.first() {
+    if let Some(word) = of_script.script.first() {
         return Err(Failure::usage(format!("`{word}` in a line with #SBATCH is no option")).into());
     }
-    for (name, option) in VARIABLES {
-        arguments.extend(variable(name).map(|value| format!("--{option}={value}")));
-    }
+    let values = VARIABLES.iter().filter_map(|(name, option)| Some(format!("--{option}={}", variable(name)?)));
+    let switches = SWITCH_VARIABLES.iter().filter(|(name, _)| variable(name).is_some_and(|value| value != "0"));
+    let in_variables: Vec<String> = values.chain(switches.map(|(_, option)| format!("--{option}"))).collect();
     // The last value of an option counts.
-    arguments.extend_from_slice(command_line);
-    sbatch(arguments)
-}
-
-/// Returns the options in the `#SBATCH` lines before the first command of a script.
-fn options_of_script(script: &str) -> Result<Vec<String>, Failure> {
-    let head = script.lines().take_while(|line| line.trim().is_empty() || line.starts_with('#'));
-    let options = head.filter_map(|line| line.strip_prefix("#SBATCH").filter(|rest| rest.starts_with([' ', '\t'])));
-    let mut words = Vec::new();
-    for line in options {
-        let split = shlex::split(line);
-        words.extend(split.ok_or_else(|| Failure::usage(format!("#SBATCH{line}: a quotation mark is missing")))?);
-    }
-    Ok(words)
+    let mut args = sbatch([&in_script, &in_variables, command_line].concat())?;
+    // One way to ask for memory also replaces the other ways.
+    let memories = [sbatch(command_line.to_vec())?, sbatch(in_variables)?, of_script].map(|args| args.flags.memory);
+    args.flags.memory = memories.into_iter().find(|memory| *memory != MemoryFlags::default()).unwrap_or_default();
+    Ok(args)
 }
 
 #[cfg(test)]
@@ -352,7 +344,7 @@ mod tests {
 
     #[test]
     fn command_line_replaces_variable_and_variable_replaces_script() {
-        let script = "#!/bin/sh\n\n#SBATCH -J 'my job' -c 1 # a comment\n#SBATCH --time=5 --mem=1G\n# text\necho\n#SBATCH -c 9\n";
+        let script = "#!/bin/sh\n\n#SBATCH -J 'my job' -c 1 # a comment\n#SBATCH --time=5 --mem-per-cpu=1G\n# text\necho\n#SBATCH -c 9\n";
         let variable = |name: &str| match name {
             "SBATCH_TIMELIMIT" => Some("6".to_owned()),
             "SBATCH_MEM_PER_NODE" => Some("2G".to_owned()),
@@ -361,7 +353,7 @@ mod tests {
         let args = sbatch_with_script(&words("--mem 3G run.sh --mem 4G"), script, variable).unwrap();
         assert_eq!((args.flags.job_name.as_deref(), args.flags.cpus_per_task), (Some("my job"), Some(1)));
         assert_eq!(args.flags.time, Some(TimeLimit(Some(Duration::from_secs(360)))));
-        assert_eq!(args.flags.mem, Some(Memory { bytes: 3 << 30 }));
+        assert_eq!(args.flags.memory, MemoryFlags { mem: Some(Memory { bytes: 3 << 30 }), ..MemoryFlags::default() });
         assert_eq!(args.script, ["run.sh", "--mem", "4G"]);
         assert!(message(sbatch_with_script(&[], "#SBATCH 'x", |_| None)).contains("quotation mark"));
         assert!(message(sbatch_with_script(&[], "#SBATCH x.sh", |_| None)).contains("x.sh"));
@@ -372,7 +364,10 @@ mod tests {
         let args =
             sbatch(words("-A team --qos=high --exclusive --mail-type=END --comment -x --nice=5 -c2 job.sh")).unwrap();
         assert_eq!((args.flags.cpus_per_task, args.script), (Some(2), vec!["job.sh".to_owned()]));
-        assert!(message(sbatch(words("--licenses=x job.sh"))).contains("--licenses"));
+        assert!(args.flags.ignored.contains(&("account", Some("team".to_owned()))) && args.flags.ignored.len() == 6);
+        assert!(message(sbatch(words("-H job.sh"))).contains("--hold is not possible: a job cannot be held"));
+        let step = srun(words("-K1 grep -K0")).unwrap();
+        assert_eq!((step.kill_on_bad_exit, step.command), (Some(1), words("grep -K0")));
         assert!(message(sbatch(words("--time=soon job.sh"))).contains("soon"));
         let step = srun(words("-n1 --cpu-bind=q --cpus-per-task=1 -u --output o sh -s")).unwrap();
         assert_eq!((step.flags.ntasks, step.command), (Some(1), words("sh -s")));
@@ -383,23 +378,5 @@ mod tests {
         let check = |text: &str| sbatch(words(text)).unwrap().flags.check();
         assert!(check("-N 1").is_ok() && check("--nodes=1-8").is_ok());
         assert!(check("-N 2").unwrap_err().message.contains("flockwork runs a job on one node"));
-    }
-
-    #[test]
-    fn gpus_have_a_number_and_a_model() {
-        let gpus = |text: &str| sbatch(words(text)).unwrap().flags.gpus();
-        for (text, number, model) in [
-            ("-c 2", 0, None),
-            ("--gres=none", 0, None),
-            ("-G 2", 2, None),
-            ("--gpus-per-node=A100:2", 2, Some("a100")),
-            ("--gpus-per-task=2 -n 3", 6, None),
-            ("--gres=gpu", 1, None),
-            ("--gres=gpu:h200", 1, Some("h200")),
-            ("--gres=gpu:h200:4", 4, Some("h200")),
-        ] {
-            assert_eq!(gpus(text).unwrap(), (number, model.map(str::to_owned)), "{text}");
-        }
-        assert!(gpus("--gres=license:1").is_err() && gpus("-G a100:many").is_err());
     }
 }

@@ -1,71 +1,241 @@
-//! `srun` within a job starts processes that belong to the job.
+//! `srun` within a job runs a step: tasks that belong to the job, and use a part of its resources.
+//!
+//! - A step waits until the other steps leave enough processors, memory and GPUs.
+//! - The tasks stay in the process group of the job, so that the node can end them.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::process::Stdio;
+use std::ffi::OsString;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use tokio::process::Command;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use rustix::process::Signal;
+use tokio::process::{Child, Command};
+use tokio::time::Instant;
 
-use super::batch::{IgnoredSignals, JobIdentity, exit_code, open_output};
-use super::options::SrunArgs;
+use super::allocation::{Allocation, gpus_of};
+use super::batch::{CaughtSignals, JobIdentity, exit_code, signal_descendants};
+use super::batch_job::{DEVICE_VARIABLES, Export};
+use super::options::{SrunArgs, TimeLimit};
+use super::step_shares::{Need, Reservation, Share, Steps};
+use super::step_streams::Streams;
+use super::{multi_prog, say};
 use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::settings::text;
 
-/// Starts the command as many times as the options ask for, and returns the highest exit code.
-pub(super) async fn run(identity: &JobIdentity, args: &SrunArgs) -> Outcome {
-    let inherited = || std::env::var("SLURM_NTASKS").ok().and_then(|tasks| tasks.parse().ok());
-    let tasks = args.flags.ntasks.or(args.flags.ntasks_per_node).or_else(inherited).unwrap_or(1);
-    let Some((program, arguments)) = args.command.split_first() else { return Ok(exit::SUCCESS) };
-    let _ignored = IgnoredSignals::new()?;
-    let appends = args.flags.appends() || std::env::var("SLURM_OPEN_MODE").is_ok_and(|mode| mode.starts_with('a'));
-    // Processes with one file share its position, so that they do not overwrite the output of each other.
-    let mut files: BTreeMap<String, File> = BTreeMap::new();
-    let mut processes = Vec::new();
-    for number in 0..tasks {
-        let mut command = Command::new(program);
-        command.args(arguments).kill_on_drop(true);
-        let exports = args.flags.export.iter().flat_map(|list| list.split(','));
-        command.envs(exports.filter_map(|entry| entry.split_once('=')));
+/// The most tasks of one step. Slurm has the same limit for each node by default.
+const MAX_TASKS: u32 = 512;
+
+/// How long tasks may take to end after `SIGTERM`, as with the default `KillWait` of Slurm.
+const KILL_DELAY: Duration = Duration::from_secs(30);
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn number(name: &str) -> Option<u32> {
+    variable(name)?.parse().ok()
+}
+
+/// Returns all that the job has reserved. A job that reserved no memory sets no limit for its steps.
+fn share_of_job() -> Share {
+    let cpus = number("SLURM_JOB_CPUS_PER_NODE").or_else(|| number("SLURM_CPUS_ON_NODE")).unwrap_or(1);
+    let gpus: Vec<String> =
+        variable("SLURM_JOB_GPUS").map(|list| list.split(',').map(str::to_owned).collect()).unwrap_or_default();
+    let amounts = [("NODE", 1), ("CPU", u64::from(cpus)), ("GPU", gpus.len() as u64)];
+    let mebibytes = amounts.into_iter().find_map(|(unit, count)| {
+        number(&format!("SLURM_MEM_PER_{unit}")).map(|each| u64::from(each).saturating_mul(count))
+    });
+    Share { cpus, memory_bytes: mebibytes.map_or(u64::MAX, |total| total.saturating_mul(1 << 20)), gpus }
+}
+
+/// Fills the options that the command line lacks from the variables of the job.
+fn inherit(args: &mut SrunArgs, job: &Share) {
+    let is_on = |name: &str| variable(name).is_some_and(|value| value != "0");
+    let flags = &mut args.flags;
+    let tasks = flags.ntasks.or(flags.ntasks_per_node).or_else(|| number("SLURM_NTASKS")).unwrap_or(1);
+    (flags.ntasks, flags.ntasks_per_node) = (Some(tasks.max(1)), None);
+    // More tasks than the job has divide its processors anew.
+    let inherited = || number("SLURM_CPUS_PER_TASK").map(|cpus| cpus.min(job.cpus / tasks.max(1)));
+    flags.cpus_per_task =
+        flags.cpus_per_task.or_else(|| number("SRUN_CPUS_PER_TASK").or_else(inherited).map(|cpus| cpus.max(1)));
+    if flags.gpus.is_none() && flags.gres.is_none() {
+        flags.gpus_per_task = flags.gpus_per_task.take().or_else(|| variable("SLURM_GPUS_PER_TASK"));
+    }
+    flags.export = flags.export.take().or_else(|| variable("SRUN_EXPORT_ENV").or_else(|| variable("SLURM_EXPORT_ENV")));
+    flags.open_mode = flags.open_mode.take().or_else(|| variable("SLURM_OPEN_MODE"));
+    flags.overcommit |= is_on("SLURM_OVERCOMMIT");
+    args.label |= is_on("SLURM_LABELIO");
+    args.unbuffered |= is_on("SLURM_UNBUFFEREDIO");
+    // A step within a step would wait for the resources of its parent.
+    args.overlap |= is_on("SLURM_OVERLAP") || variable("SLURM_STEP_ID").is_some();
+    args.kill_on_bad_exit = args.kill_on_bad_exit.or_else(|| number("SLURM_KILL_BAD_EXIT"));
+}
+
+/// Runs the tasks of a step, and returns their highest exit code.
+pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
+    let job = share_of_job();
+    inherit(&mut args, &job);
+    let asked = Allocation::of(&args.flags)?;
+    let tasks = asked.tasks.unwrap_or(1);
+    args.check(tasks)?;
+    if tasks > MAX_TASKS {
+        return Err(Failure::usage(format!("--ntasks={tasks}: a step has at most {MAX_TASKS} tasks")));
+    }
+    let commands = commands_of(&args, tasks)?;
+    let need = Need { cpus: asked.cpus, memory_bytes: asked.memory_bytes, gpus: asked.gpus as usize };
+    let part = job.part(need).ok_or_else(|| too_large(need, &job))?;
+    let steps = Steps::open(&identity.own_dir(), job)?;
+    let step = match args.overlap {
+        true => steps.reserve(Need::default()).await?.with_share(part),
+        false => steps.reserve(need).await?,
+    };
+    let environment = environment_of(&args, tasks, &step);
+    let gpus_per_task = args.flags.gpus_per_task.as_ref().map(|text| gpus_of("--gpus-per-task", text)).transpose()?;
+    let mut gpus_of_tasks = gpus_per_task.map(|(each, _)| step.share.gpus.chunks(each.max(1) as usize));
+
+    let signals = CaughtSignals::new()?;
+    let mut streams = Streams::new(&args, tasks);
+    let mut children = Vec::new();
+    let mut names = identity.file_name_values();
+    names.step = Some(step.number);
+    for (task, words) in (0..).zip(&commands) {
+        let Some((program, arguments)) = words.split_first() else { continue };
+        let mut command = Command::new(find_program(program, args.flags.chdir.as_deref()));
+        command.arg0(program).args(arguments).kill_on_drop(true).env_clear().envs(&environment);
+        command.envs(["SLURM_PROCID", "SLURM_LOCALID"].map(|name| (name, u32::to_string(&task))));
+        if let Some(gpus) = gpus_of_tasks.as_mut().and_then(Iterator::next) {
+            command.env("CUDA_VISIBLE_DEVICES", gpus.join(","));
+        }
         if let Some(dir) = &args.flags.chdir {
             command.current_dir(dir);
         }
-        for (name, value) in [
-            ("SLURM_PROCID", number),
-            ("SLURM_LOCALID", number),
-            ("SLURM_NTASKS", tasks),
-            ("SLURM_STEP_NUM_TASKS", tasks),
-            ("SLURM_STEP_ID", 0),
-            ("SLURM_NODEID", 0),
-        ] {
-            command.env(name, value.to_string());
-        }
-        let mut names = identity.file_name_values();
-        names.process = number;
-        names.job_and_step.push_str(".0");
-        let mut open = |pattern: &String| {
-            let name = names.fill(pattern);
-            if !files.contains_key(&name) {
-                files.insert(name.clone(), open_output(&name, &names.node, appends)?);
-            }
-            Ok::<_, Failure>(files[&name].try_clone()?)
-        };
-        match args.input.as_deref() {
-            None | Some("all") => {}
-            Some("none") => drop(command.stdin(Stdio::null())),
-            Some(file) => {
-                let opened = File::open(file);
-                command
-                    .stdin(opened.map_err(|error| Failure::usage(format!("cannot read the input {file}: {error}")))?);
+        names.process = task;
+        match streams.spawn(command, &names)? {
+            Ok(child) => children.push(child),
+            Err(error) => {
+                say("srun", &format!("error: cannot start {program}: {error}"));
+                // Slurm uses the number of the error as the exit code.
+                return Ok(error.raw_os_error().and_then(|code| u8::try_from(code).ok()).unwrap_or(exit::FAILED));
             }
         }
-        if let Some(output) = &args.flags.output {
-            command.stdout(open(output)?).stderr(open(args.flags.error.as_ref().unwrap_or(output))?);
-        } else if let Some(error) = &args.flags.error {
-            command.stderr(open(error)?);
-        }
-        let started = command.spawn();
-        processes.push(started.map_err(|error| Failure::internal(format!("cannot start {program}: {error}")))?);
     }
-    let ended = try_join_all(processes.iter_mut().map(|process| process.wait())).await?;
-    Ok(ended.into_iter().map(exit_code).max().unwrap_or(exit::SUCCESS))
+    streams.broadcast_input();
+    let code = wait_for_tasks(identity, &args, &mut children, signals).await?;
+    streams.finish().await;
+    Ok(code)
+}
+
+fn too_large(need: Need, job: &Share) -> Failure {
+    let (asked, has, unit) = if need.cpus > job.cpus {
+        (u64::from(need.cpus), u64::from(job.cpus), "processors")
+    } else if need.gpus > job.gpus.len() {
+        (need.gpus as u64, job.gpus.len() as u64, "GPUs")
+    } else {
+        (need.memory_bytes >> 20, job.memory_bytes >> 20, "MiB of memory")
+    };
+    Failure::usage(format!("the step asks for {asked} {unit}, and its job has {has}"))
+        .with_hint("ask for more in the options of sbatch; with --overcommit, tasks share processors")
+}
+
+fn commands_of(args: &SrunArgs, tasks: u32) -> Result<Vec<Vec<String>>, Failure> {
+    match args.command.split_first().filter(|_| args.multi_prog) {
+        None => Ok(vec![args.command.clone(); tasks as usize]),
+        Some((file, extra)) => {
+            let content = text::read(file, text::SMALL)?.script();
+            multi_prog::commands(&String::from_utf8_lossy(&content), tasks, extra)
+                .map_err(|why| Failure::usage(format!("--multi-prog {file}: {why}")))
+        }
+    }
+}
+
+/// Searches a program in the `PATH` of `srun`, which its tasks may lack, and then in the working directory.
+fn find_program(program: &str, chdir: Option<&str>) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let dirs = std::env::split_paths(&path).chain([Path::new(chdir.unwrap_or(".")).to_owned()]);
+    let is_program =
+        |file: &PathBuf| file.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
+    let found = dirs.map(|dir| dir.join(program)).find(is_program).filter(|_| !program.contains('/'));
+    found.and_then(|file| std::path::absolute(file).ok()).unwrap_or_else(|| program.into())
+}
+
+/// Returns the variables that all tasks get.
+fn environment_of(args: &SrunArgs, tasks: u32, step: &Reservation) -> BTreeMap<OsString, OsString> {
+    let export = Export::read(args.flags.export.as_deref());
+    let describes_job =
+        |name: &str| name.starts_with("SLURM") || name.starts_with("FLOCKWORK_") || DEVICE_VARIABLES.contains(&name);
+    let is_passed = |name: &str| export.all || export.names(name) || describes_job(name) || name == "TMPDIR";
+    let mut environment: BTreeMap<OsString, OsString> =
+        std::env::vars_os().filter(|(name, _)| is_passed(&name.to_string_lossy())).collect();
+    environment.extend(export.values().map(|(name, value)| (name.into(), value.into())));
+    // This is the id of the script's process.
+    environment.remove(std::ffi::OsStr::new("SLURM_TASK_PID"));
+    let mut set = |name: &str, value: String| environment.insert(name.into(), value.into());
+    for name in ["NTASKS", "NPROCS", "TASKS_PER_NODE", "STEP_NUM_TASKS", "STEP_TASKS_PER_NODE"] {
+        set(&format!("SLURM_{name}"), tasks.to_string());
+    }
+    set("SLURM_STEP_ID", step.number.to_string());
+    set("SLURM_STEPID", step.number.to_string());
+    set("SLURM_STEP_NUM_NODES", "1".to_owned());
+    set("SLURM_STEP_NODELIST", variable("SLURM_JOB_NODELIST").unwrap_or_default());
+    set("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1".to_owned());
+    set("SLURM_GTIDS", (0..tasks).map(|task| task.to_string()).collect::<Vec<_>>().join(","));
+    set("SLURM_CPUS_ON_NODE", step.share.cpus.to_string());
+    set("SLURM_CPUS_PER_TASK", args.flags.cpus_per_task.unwrap_or(1).to_string());
+    if !step.share.gpus.is_empty() || args.flags.gres.as_ref().is_some_and(|list| list.eq_ignore_ascii_case("none")) {
+        set("CUDA_VISIBLE_DEVICES", step.share.gpus.join(","));
+        set("SLURM_STEP_GPUS", step.share.gpus.join(","));
+        set("SLURM_GPUS_ON_NODE", step.share.gpus.len().to_string());
+    }
+    environment
+}
+
+/// Waits for all tasks. Meanwhile it passes signals on, and ends the tasks for `--time`, `--wait` and `-K`.
+async fn wait_for_tasks(
+    identity: &JobIdentity,
+    args: &SrunArgs,
+    children: &mut [Child],
+    mut signals: CaughtSignals,
+) -> Outcome {
+    let after = |wait: Duration, cause: &'static str| Some((Instant::now().checked_add(wait)?, cause));
+    let mut deadline = args.flags.time.and_then(|TimeLimit(limit)| after(limit?, "its time limit"));
+    let mut running: FuturesUnordered<_> =
+        children.iter_mut().enumerate().map(|(task, child)| async move { (task, child.wait().await) }).collect();
+    let (mut highest, mut ending) = (exit::SUCCESS, Signal::TERM);
+    while !running.is_empty() {
+        let (at, cause) = deadline.unwrap_or((Instant::now(), ""));
+        tokio::select! {
+            Some((task, status)) = running.next() => {
+                let code = exit_code(status?);
+                highest = highest.max(code);
+                if code != exit::SUCCESS {
+                    say("srun", &format!("error: task {task} ended with exit code {code}"));
+                }
+                let end = match (args.kill_on_bad_exit, args.wait) {
+                    (Some(1..), _) if code != exit::SUCCESS => after(Duration::ZERO, "--kill-on-bad-exit"),
+                    (_, Some(seconds @ 1..)) => after(Duration::from_secs(seconds.into()), "--wait"),
+                    _ => None,
+                };
+                deadline = deadline.into_iter().chain(end.filter(|_| ending == Signal::TERM)).min();
+            }
+            () = tokio::time::sleep_until(at), if deadline.is_some() => {
+                say("srun", &format!("error: the step is ended because of {cause}"));
+                signal_descendants(std::mem::replace(&mut ending, Signal::KILL));
+                deadline = after(KILL_DELAY, cause);
+            }
+            signal = signals.next() => {
+                tokio::spawn(pass_on(signal, identity.own_dir()));
+            }
+        }
+    }
+    Ok(highest)
+}
+
+/// Sends a signal to the tasks, unless the node has sent it to all processes of the job.
+async fn pass_on(signal: Signal, own_dir: PathBuf) {
+    if !super::batch::was_sent_to_job(signal, &own_dir).await {
+        signal_descendants(signal);
+    }
 }

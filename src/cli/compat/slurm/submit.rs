@@ -3,19 +3,27 @@
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::Path;
+use std::time::Duration;
 
 use flockwork::model::array::{Array, numbers_of, with_literal_braces};
-use flockwork::model::queue::Queue;
+use flockwork::model::job::JobState;
 use flockwork::model::resources::{Cpus, Gpus, Memory};
-use flockwork::model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
+use flockwork::model::spec::{Driver, MAX_SPEC_BYTES, SEARCH_PATH_VARIABLES, Spec, Stdin};
 use jiff::ZonedDateTime;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::batch_job::{BatchJob, COMMAND, exported, first_secret};
+use super::allocation::Allocation;
+use super::batch_job::{BatchJob, COMMAND, Export, exported, first_secret};
+use super::dependencies::dependencies;
 use super::listing::user;
-use super::names::{CLUSTER_NAME, DEFAULT_PARTITION};
-use super::numbers::{JobName, JobNumber, with_numbers};
+use super::names::CLUSTER_NAME;
+use super::numbers::JobNumber;
 use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script};
-use crate::cli::client::jobs::wait_once;
+use super::placement::{Placement, candidates};
+use super::{advise, header, note_ignored, say};
+use crate::cli::client::Request;
+use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::{for_each_job, wait_once};
 use crate::cli::output::error::{Failure, Outcome, exit};
 use crate::cli::session::Session;
 use crate::cli::settings::text;
@@ -23,6 +31,9 @@ use crate::cli::submit::context::SubmitContext;
 use crate::cli::submit::job_options::{check, read_stdin};
 use crate::cli::submit::run::run_spec;
 use crate::cli::submit::send::{accepted, submit_all};
+
+/// How long `srun` waits for the first byte of a pipe. Many callers leave a pipe open and never write to it.
+const FIRST_INPUT_TIMEOUT: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 
 /// The name of the file with the output, for a job and for the tasks of an array.
 const DEFAULT_OUTPUT: [&str; 2] = ["slurm-%j.out", "slurm-%A_%a.out"];
@@ -44,23 +55,45 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
         let message = "the script must begin with #! and the path of its interpreter, such as #!/bin/sh";
         return Err(Failure::usage(message).into());
     }
-    let args = sbatch_with_script(&arguments, &String::from_utf8_lossy(&script), |name| std::env::var(name).ok())?;
+    let script_text = String::from_utf8_lossy(&script);
+    let args = sbatch_with_script(&arguments, &script_text, |name| std::env::var(name).ok())?;
     args.flags.check()?;
+    note_ignored("sbatch", &args.flags);
+    if header::has_foreign_directives(&script_text) && !args.ignore_pbs {
+        advise("sbatch", &args.flags, "lines with #PBS or #BSUB have no effect");
+    }
+    if args.flags.dependency.as_ref().is_some_and(|list| list.contains("aftercorr")) {
+        advise("sbatch", &args.flags, "aftercorr waits until all tasks of the other array have succeeded");
+    }
     let array = args.array.as_deref().map(read_array).transpose()?;
     let output = DEFAULT_OUTPUT[usize::from(array.is_some())];
     let job = BatchJob {
         script: Some(Stdin(script)),
         arguments: args.script.get(1..).unwrap_or_default().to_vec(),
         output: Some(args.flags.output.clone().unwrap_or_else(|| output.to_owned())),
+        error: args.flags.error.clone(),
+        input_file: args.flags.input.clone(),
+        environment: args.array.as_deref().map(array_variables).unwrap_or_default(),
+        command: given
+            .script
+            .first()
+            .and_then(|file| std::path::absolute(file).ok()?.into_os_string().into_string().ok()),
         ..BatchJob::default()
     };
-    let mut spec = spec_of(session, &args.flags, job, array.as_ref().map(|(array, _)| array), default_name).await?;
+    let mut spec = spec_of(session, "sbatch", &args.flags, job, default_name).await?;
     if let Some((array, parallel)) = array {
         let cwd = spec.cwd.map(|dir| if spec.cwd_optional { dir } else { with_literal_braces(&dir) });
         spec = Spec { array: Some(Box::new(array)), parallel, cwd, ..spec };
     }
     check(&spec)?;
     let client = session.client()?.persistent();
+    if args.test_only {
+        let need = Allocation::of(&args.flags)?;
+        let node = candidates(&client).await?.into_iter().find(|node| node.fits(&spec.require, &need));
+        let node = node.ok_or_else(|| Failure::usage("no node has the labels and the capacity for this job"))?;
+        say("sbatch", &format!("the job can run on node {}; it was not submitted", node.name));
+        return Ok(exit::SUCCESS);
+    }
     let outcomes =
         submit_all(session, &client, vec![serde_json::to_value(&spec).map_err(Failure::from)?], &|_| Ok(())).await?;
     let [outcome] = outcomes.as_slice() else {
@@ -69,30 +102,82 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     let id = accepted(&outcome.answer)?;
     let number = JobNumber::of_id(&id).ok_or_else(|| Failure::internal(format!("the job id {id} is invalid")))?;
     let answer = if args.parsable { number.to_string() } else { format!("Submitted batch job {number}") };
-    session.printer.line(&answer).map_err(Failure::from)?;
+    if args.parsable || !args.flags.quiet {
+        session.printer.line(&answer).map_err(Failure::from)?;
+    }
     if !args.wait {
         return Ok(exit::SUCCESS);
     }
-    Ok(wait_once(&client, &id, None).await?.0.exit_code_for_shell())
+    let ended = wait_once(&client, &id, None).await?.0;
+    if ended.tasks.is_none() || ended.state != JobState::Failed {
+        return Ok(ended.exit_code_for_shell());
+    }
+    // An array ends with the highest exit code of its tasks.
+    let mut highest = exit::FAILED;
+    let failed = Request::get("/v1/jobs").query("array", &id).query("state", "failed");
+    for_each_job(&client, failed, |task: Job| highest = highest.max(task.exit_code_for_shell())).await?;
+    Ok(highest)
 }
 
 /// Runs a command as a job, and shows its output.
 pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
-    args.flags.check()?;
-    let name = args.command.first().map_or("srun", String::as_str).to_owned();
-    let name = Path::new(&name).file_name().and_then(|name| name.to_str()).unwrap_or("srun");
-    // Within the job, `srun` starts as many processes as the options ask for.
-    let tasks = format!("--ntasks={}", args.flags.tasks());
-    let arguments = ["srun".to_owned(), tasks].into_iter().chain(args.command).collect();
-    let input = match args.input.as_deref() {
-        None | Some("none") => None,
+    let tasks = Allocation::of(&args.flags)?.tasks.unwrap_or(1);
+    args.check(tasks)?;
+    note_ignored("srun", &args.flags);
+    let name = args.command.first().and_then(|program| Path::new(program).file_name()?.to_str()).unwrap_or("srun");
+    // An `srun` within the job starts the tasks. The job already has the exported variables.
+    let mut step = vec!["srun".to_owned(), format!("--ntasks={tasks}"), "--export=ALL".to_owned()];
+    let switches = [("--label", args.label), ("--unbuffered", args.unbuffered), ("--multi-prog", args.multi_prog)];
+    step.extend(switches.iter().filter(|(_, is_given)| *is_given).map(|(name, _)| (*name).to_owned()));
+    step.extend(args.kill_on_bad_exit.map(|value| format!("--kill-on-bad-exit={value}")));
+    step.extend(args.wait.map(|seconds| format!("--wait={seconds}")));
+    step.extend(args.flags.output.iter().map(|file| format!("--output={file}")));
+    step.extend(args.flags.error.iter().map(|file| format!("--error={file}")));
+    let input = match args.flags.input.as_deref() {
+        None => piped_input()?,
+        Some("none") => None,
         Some("all") => Some(read_stdin("-")?),
+        Some(source) if source.contains('%') || source.parse::<u32>().is_ok() => {
+            step.push(format!("--input={source}"));
+            if source.contains('%') { None } else { piped_input()? }
+        }
         Some(file) => Some(read_stdin(file)?),
     };
-    let job = BatchJob { arguments, input, output: args.flags.output.clone(), ..BatchJob::default() };
-    let spec = spec_of(session, &args.flags, job, None, name).await?;
+    if input.as_ref().is_some_and(|input| input.0.len() > MAX_SPEC_BYTES) {
+        return Err(Failure::usage("outside of a job, srun takes at most 1 MiB of standard input"));
+    }
+    let job = BatchJob { arguments: [step, args.command.clone()].concat(), input, ..BatchJob::default() };
+    let spec = spec_of(session, "srun", &args.flags, job, name).await?;
     check(&spec)?;
     run_spec(session, &spec, true).await
+}
+
+/// Reads all of standard input, which the job gets with its submit. A terminal and a silent pipe give nothing.
+fn piped_input() -> Result<Option<Stdin>, Failure> {
+    let input = std::io::stdin();
+    if input.is_terminal() {
+        return Ok(None);
+    }
+    if poll(&mut [PollFd::new(&input, PollFlags::IN)], Some(&FIRST_INPUT_TIMEOUT)).is_ok_and(|ready| ready > 0) {
+        return Ok(Some(read_stdin("-")?).filter(|input| !input.0.is_empty()));
+    }
+    say("srun", "standard input is silent, so the job gets none; --input=all waits for it, --input=none does not");
+    Ok(None)
+}
+
+/// Returns the variables that describe an array. `text` is the value of `--array`.
+fn array_variables(text: &str) -> BTreeMap<String, String> {
+    let range = text.split_once('%').map_or(text, |(range, _)| range);
+    let numbers = numbers_of(range).unwrap_or_default();
+    let step = range.split_once(':').and_then(|(_, step)| step.parse().ok());
+    let values = [
+        ("MIN", numbers.iter().min().copied()),
+        ("MAX", numbers.iter().max().copied()),
+        ("COUNT", u32::try_from(numbers.len()).ok()),
+        ("STEP", step.filter(|_| !range.contains(',')).or(Some(1))),
+    ];
+    let named = |(name, value): (&str, Option<u32>)| Some((format!("SLURM_ARRAY_TASK_{name}"), value?.to_string()));
+    values.into_iter().filter_map(named).collect()
 }
 
 /// Reads `1-9:2%5`: the numbers of the tasks, and how many of them run at once.
@@ -105,12 +190,12 @@ fn read_array(text: &str) -> Result<(Array, Option<u32>), Failure> {
     Ok((array, parallel.map(read).transpose()?))
 }
 
-/// Returns the spec of a job that runs `job` under the conditions in `flags`.
+/// Returns the spec of a job that runs `job` under the conditions in `flags`. `program` is `sbatch` or `srun`.
 async fn spec_of(
     session: &Session,
+    program: &str,
     flags: &JobFlags,
     mut job: BatchJob,
-    array: Option<&Array>,
     default_name: &str,
 ) -> Result<Spec, Failure> {
     let (environment, has_path) = exported(flags.export.as_deref(), std::env::vars_os().filter_map(in_text));
@@ -121,70 +206,39 @@ async fn spec_of(
     }
     let name = flags.job_name.clone().unwrap_or_else(|| default_name.to_owned());
     let timeout = flags.time.and_then(|limit| limit.0);
-    let cpus = flags.tasks().saturating_mul(flags.cpus_per_task.unwrap_or(1));
-    let has_cpus = flags.cpus_per_task.or(flags.ntasks).or(flags.ntasks_per_node).is_some();
-    let per_cpu = flags.mem_per_cpu.map(|memory| memory.bytes.saturating_mul(cpus.into()));
-    let memory = flags.mem.map(|memory| memory.bytes).or(per_cpu).unwrap_or_default();
+    let delay = time_until("begin", flags.begin.as_deref())?;
+    let total_timeout = time_until("deadline", flags.deadline.as_deref())?;
+    if total_timeout.is_some_and(|left| left <= delay.unwrap_or_default()) {
+        return Err(Failure::usage("--deadline must be after the begin of the job"));
+    }
+    let need = Allocation::of(flags)?;
+    let nodes = match Placement::depends_on_nodes(flags, &need) {
+        true => candidates(&session.client()?.persistent()).await?,
+        false => Vec::new(),
+    };
+    let placement = Placement::choose(flags, &need, &nodes)?;
+    if !placement.unknown.is_empty() {
+        let labels = placement.unknown.join(", ");
+        advise(program, flags, &format!("no node has {labels}; a node with --label 'partition=*' accepts any name"));
+    }
     let context = SubmitContext::read(Driver::Process, Some(flags.chdir.as_deref().unwrap_or(".")), &BTreeMap::new())?;
     let (after, queue) = dependencies(session, flags.dependency.as_deref().unwrap_or_default(), &name).await?;
-    let begin = flags.begin.as_deref().map(|text| {
-        super::values::delay(text, &ZonedDateTime::now())
-            .map_err(|why| Failure::usage(format!("--begin={text}: {why}")))
-    });
 
-    let variables = [
-        ("SLURM_CLUSTER_NAME", CLUSTER_NAME.to_owned()),
-        ("SLURM_JOB_NAME", name.clone()),
-        ("SLURM_JOB_PARTITION", flags.partition.clone().unwrap_or_else(|| DEFAULT_PARTITION.to_owned())),
-        ("SLURM_SUBMIT_DIR", std::env::current_dir().unwrap_or_default().display().to_string()),
-        ("SLURM_SUBMIT_HOST", rustix::system::uname().nodename().to_string_lossy().into_owned()),
-        ("SLURM_NTASKS", flags.tasks().to_string()),
-        ("SLURM_CPUS_PER_TASK", flags.cpus_per_task.unwrap_or(1).to_string()),
-        ("SLURM_CPUS_ON_NODE", cpus.to_string()),
-    ];
     // The node checks search paths, but sees only those in the spec.
-    let (mut env, environment): (BTreeMap<_, _>, _) =
+    let (mut env, mut environment): (BTreeMap<_, _>, _) =
         environment.into_iter().partition(|(name, _)| SEARCH_PATH_VARIABLES.contains(&name.as_str()));
     let mut submitter_env = if has_path { context.submitter_env } else { BTreeMap::new() };
     // The node adds its own directories to this `PATH`, because the job needs them to start.
     submitter_env.extend(env.remove_entry("PATH"));
     env.insert("SLURM_JOB_USER".to_owned(), user());
-    job.environment = environment;
-    job.environment.extend(variables.map(|(name, value)| (name.to_owned(), value)));
-    if memory > 0 {
-        job.environment.insert("SLURM_MEM_PER_NODE".to_owned(), (memory >> 20).to_string());
+    if flags.partition.is_some() {
+        env.insert("SLURM_JOB_PARTITION".to_owned(), placement.partition.clone());
     }
-    if let Some(numbers) = array.and_then(|array| array.numbers().ok()) {
-        for (name, value) in [
-            ("MIN", numbers.first().copied().unwrap_or_default()),
-            ("MAX", numbers.last().copied().unwrap_or_default()),
-            ("COUNT", numbers.len() as u32),
-        ] {
-            job.environment.insert(format!("SLURM_ARRAY_TASK_{name}"), value.to_string());
-        }
-    }
-    (job.error, job.appends) = (flags.error.clone(), flags.appends());
-    if job.appends {
-        // `srun` within the job then appends, too.
-        job.environment.insert("SLURM_OPEN_MODE".to_owned(), "a".to_owned());
-    }
+    environment.append(&mut job.environment);
+    environment.extend(need.variables(flags));
+    environment.extend(submit_variables(flags, &name, &placement.partition));
+    (job.environment, job.appends) = (environment, flags.appends());
     (job.signal, job.time_limit_seconds) = (flags.signal, timeout.map(|limit| limit.as_secs()));
-
-    let mut require: BTreeMap<String, String> = BTreeMap::new();
-    if let Some(partition) = flags.partition.as_ref().filter(|name| *name != DEFAULT_PARTITION) {
-        require.insert("partition".to_owned(), partition.clone());
-    }
-    if let Some(constraint) = &flags.constraint {
-        if constraint.contains(['|', '[', '*', '(']) {
-            return Err(Failure::usage(format!("--constraint={constraint}: only NAME and NAME&NAME are possible")));
-        }
-        require.extend(constraint.split(['&', ',']).map(|name| (name.to_owned(), "yes".to_owned())));
-    }
-    if let Some(node) = &flags.nodelist {
-        require.insert("node".to_owned(), node.clone());
-    }
-    let (gpus, model) = flags.gpus()?;
-    require.extend(model.map(|model| ("gpu.model".to_owned(), model)));
     Ok(Spec {
         command: COMMAND.map(str::to_owned).to_vec(),
         name: Some(name),
@@ -192,97 +246,65 @@ async fn spec_of(
         stdin: Some(Stdin(serde_json::to_vec(&job)?)),
         cwd: context.cwd,
         submitter_env,
-        cpus: if has_cpus { Cpus::whole(cpus) } else { Cpus::default() },
-        memory: Memory { bytes: memory },
-        gpus: Gpus { millis: gpus.saturating_mul(1_000) },
-        require,
+        umask: Some(format!("{:03o}", own_umask())),
+        cpus: if need.reserves_cpus { Cpus::whole(need.cpus) } else { Cpus::default() },
+        memory: Memory { bytes: need.memory_bytes },
+        gpus: Gpus { millis: need.gpus.saturating_mul(1_000) },
+        resources: need.named,
+        require: placement.labels,
         timeout,
+        total_timeout,
         lost_limit: if flags.no_requeue { 0 } else { Spec::default().lost_limit },
-        delay: begin.transpose()?.filter(|delay| !delay.is_zero()),
+        delay: delay.filter(|delay| !delay.is_zero()),
         after,
         queue,
         ..Spec::default()
     })
 }
 
+/// Returns the variables that describe the submit of a job.
+fn submit_variables(flags: &JobFlags, name: &str, partition: &str) -> impl Iterator<Item = (String, String)> {
+    let ignored =
+        |option: &str| flags.ignored.iter().find(|(name, _)| *name == option).and_then(|(_, value)| value.clone());
+    let variables = [
+        ("CLUSTER_NAME", Some(CLUSTER_NAME.to_owned())),
+        ("JOB_NAME", Some(name.to_owned())),
+        ("JOB_PARTITION", Some(partition.to_owned())),
+        ("JOB_ACCOUNT", ignored("account")),
+        ("JOB_QOS", ignored("qos")),
+        ("JOB_DEPENDENCY", flags.dependency.clone()),
+        ("SUBMIT_DIR", std::env::current_dir().ok().map(|dir| dir.display().to_string())),
+        ("SUBMIT_HOST", Some(rustix::system::uname().nodename().to_string_lossy().into_owned())),
+        // `srun` within the job reads these two.
+        ("OPEN_MODE", flags.appends().then(|| "a".to_owned())),
+        ("EXPORT_ENV", flags.export.clone().filter(|list| !Export::read(Some(list)).all)),
+    ];
+    variables.into_iter().filter_map(|(name, value)| Some((format!("SLURM_{name}"), value?)))
+}
+
+/// Returns the time from now until the value of an option.
+fn time_until(option: &str, value: Option<&str>) -> Result<Option<Duration>, Failure> {
+    let read = |text| {
+        super::values::delay(text, &ZonedDateTime::now())
+            .map_err(|why| Failure::usage(format!("--{option}={text}: {why}")))
+    };
+    value.map(read).transpose()
+}
+
+fn own_umask() -> u32 {
+    // The only call that returns the umask also sets it.
+    let umask = rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    rustix::process::umask(umask);
+    umask.bits()
+}
+
 fn in_text((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(String, String)> {
     Some((name.into_string().ok()?, value.into_string().ok()?))
-}
-
-/// A part of `--dependency`.
-#[derive(Debug, PartialEq, Eq)]
-enum Wish {
-    /// The condition and the jobs.
-    After(&'static str, Vec<JobName>),
-    Singleton,
-}
-
-/// Reads `afterok:17:18,afterany:19,singleton`.
-fn wishes(text: &str) -> Result<Vec<Wish>, Failure> {
-    let wrong = |why: String| Failure::usage(format!("--dependency={text}: {why}"));
-    if text.contains('?') {
-        return Err(wrong("flockwork can wait for all of the jobs, and not for any of them".to_owned()));
-    }
-    let read = |part: &str| {
-        let (kind, jobs) = part.split_once(':').unwrap_or((part, ""));
-        let condition = match kind {
-            "singleton" => return Ok(Wish::Singleton),
-            "afterok" => "ok",
-            "afternotok" => "failed",
-            "afterany" => "any",
-            _ => return Err(wrong(format!("`{kind}` must be afterok, afternotok, afterany or singleton"))),
-        };
-        let jobs = jobs.split(':').map(|job| job.parse().map_err(wrong)).collect::<Result<_, _>>()?;
-        Ok(Wish::After(condition, jobs))
-    };
-    text.split(',').filter(|part| !part.is_empty()).map(read).collect()
-}
-
-/// Returns the jobs that must end first, and the queue that lets one job of this name run at once.
-async fn dependencies(
-    session: &Session,
-    text: &str,
-    name: &str,
-) -> Result<(Vec<flockwork::model::dependency::Dependency>, Option<Queue>), Failure> {
-    let (mut after, mut queue) = (Vec::new(), None);
-    for wish in wishes(text)? {
-        match wish {
-            Wish::Singleton => {
-                let usable = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
-                let in_queue = |text: &str| text.to_lowercase().chars().map(usable).collect::<String>();
-                let name = format!("singleton/{}/{}", in_queue(&user()), in_queue(name));
-                queue = Some(Queue { name, limit: 1, for_all: false, rate: None });
-            }
-            Wish::After(condition, jobs) => {
-                let client = session.client()?;
-                for job in jobs.iter().flat_map(JobName::path_names) {
-                    let id = session.resolve(&client, &job).await;
-                    let id = id.map_err(|failure| with_numbers(failure, &jobs))?;
-                    let dependency = format!("{id}:{condition}").parse();
-                    after.push(dependency.map_err(Failure::internal)?);
-                }
-            }
-        }
-    }
-    Ok((after, queue))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dependencies_are_read() {
-        let jobs = |names: &[&str]| names.iter().map(|name| name.parse().unwrap()).collect::<Vec<JobName>>();
-        let read = wishes("afterok:17:18_2,afterany:19,singleton").unwrap();
-        assert_eq!(
-            read,
-            [Wish::After("ok", jobs(&["17", "18_2"])), Wish::After("any", jobs(&["19"])), Wish::Singleton]
-        );
-        for wrong in ["afterok", "after:17", "afterok:x", "afterok:17?afterok:18"] {
-            assert!(wishes(wrong).unwrap_err().message.contains(wrong), "{wrong}");
-        }
-    }
 
     #[test]
     fn array_has_a_range_and_a_limit() {

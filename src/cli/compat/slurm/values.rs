@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use flockwork::model::resources::Memory;
 use jiff::civil::{Date, DateTime, Time};
-use jiff::{Span, ToSpan, ZonedDateTime};
+use jiff::{Span, ZonedDateTime};
 
-/// Reads a time limit: `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. `None` stands for no limit.
+/// Reads a time limit: `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. `None` stands for no limit, as
+/// a limit of zero does.
 pub(super) fn time_limit(text: &str) -> Result<Option<Duration>, String> {
-    if ["UNLIMITED", "INFINITE", "0"].iter().any(|none| text.eq_ignore_ascii_case(none)) {
+    if ["UNLIMITED", "INFINITE", "-1"].iter().any(|none| text.eq_ignore_ascii_case(none)) {
         return Ok(None);
     }
     let parse = || {
@@ -29,7 +30,9 @@ pub(super) fn time_limit(text: &str) -> Result<Option<Duration>, String> {
         let hours = days.unwrap_or_default().checked_mul(24)?.checked_add(hours)?;
         hours.checked_mul(3_600)?.checked_add(minutes.checked_mul(60)?)?.checked_add(seconds).map(Duration::from_secs)
     };
-    parse().map(Some).ok_or_else(|| "write minutes, M:S, H:M:S, D-H, D-H:M or D-H:M:S".to_owned())
+    parse()
+        .map(|limit| Some(limit).filter(|limit| !limit.is_zero()))
+        .ok_or_else(|| "write minutes, M:S, H:M:S, D-H, D-H:M or D-H:M:S".to_owned())
 }
 
 /// Writes a duration as Slurm does: `D-HH:MM:SS`, or without days `HH:MM:SS`.
@@ -86,8 +89,23 @@ pub(super) fn moment(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
         "midnight" => return next(Time::midnight()),
         "noon" => return next(Time::constant(12, 0, 0, 0)),
         "today" => return at(now.date().to_datetime(Time::midnight())),
-        "tomorrow" => return now.checked_add(1.day()).ok(),
+        "tomorrow" => return at(now.date().tomorrow().ok()?.to_datetime(Time::midnight())),
+        "elevenses" => return next(Time::constant(11, 0, 0, 0)),
+        "fika" => return next(Time::constant(15, 0, 0, 0)),
+        "teatime" => return next(Time::constant(16, 0, 0, 0)),
         _ => {}
+    }
+    let compact = lower.replace(' ', "");
+    if let Some(time) = ["%H:%M", "%I:%M%p", "%I:%M:%S%p"].iter().find_map(|form| Time::strptime(form, &compact).ok()) {
+        return next(time);
+    }
+    if let Some(time) =
+        ["%m/%d/%y-%H:%M:%S", "%m/%d/%y-%H:%M"].iter().find_map(|form| DateTime::strptime(form, text).ok())
+    {
+        return at(time);
+    }
+    if let Some(date) = ["%m/%d/%y", "%m.%d.%y"].iter().find_map(|form| Date::strptime(form, text).ok()) {
+        return at(date.to_datetime(Time::midnight()));
     }
     if let Ok(time) = text.parse::<DateTime>() {
         return at(time);
@@ -149,7 +167,9 @@ pub(super) struct EarlySignal {
 
 /// Reads `[B:]SIGNAL[@SECONDS]`.
 pub(super) fn early_signal(text: &str) -> Result<EarlySignal, String> {
-    let (rest, to_script) = text.strip_prefix("B:").map_or((text, false), |rest| (rest, true));
+    // `R:` concerns reservations, which flockwork does not have.
+    let prefixed = text.split_once(':').filter(|(prefix, _)| ["B", "R", "BR", "RB"].contains(prefix));
+    let (rest, to_script) = prefixed.map_or((text, false), |(prefix, rest)| (rest, prefix.contains('B')));
     let (name, seconds) = rest.split_once('@').unwrap_or((rest, "60"));
     let seconds_before = seconds.parse().map_err(|_| format!("`{seconds}` is no number of seconds"))?;
     Ok(EarlySignal { signal: signal(name)?, seconds_before, to_script })
@@ -166,7 +186,9 @@ mod tests {
         {
             assert_eq!(time_limit(text), Ok(Some(Duration::from_secs(seconds))), "{text}");
         }
-        assert_eq!(time_limit("UNLIMITED"), Ok(None));
+        for none in ["UNLIMITED", "0", "00:00:00", "0-0", "-1"] {
+            assert_eq!(time_limit(none), Ok(None), "{none}");
+        }
         for wrong in ["", "x", "1:2:3:4", "-5", "1-", "5m", "99999999999999999999", "18446744073709551615"] {
             assert!(time_limit(wrong).is_err(), "{wrong}");
         }
@@ -195,7 +217,11 @@ mod tests {
             ("13:00", 3_600),
             ("11:00", 82_800),
             ("midnight", 43_200),
-            ("tomorrow", 86_400),
+            ("tomorrow", 43_200),
+            ("teatime", 14_400),
+            ("1:30PM", 5_400),
+            ("9:00", 75_600),
+            ("12/24/26", 43_200),
             ("2026-12-24", 43_200),
             ("2026-12-23T12:30", 1_800),
             ("2026-12-23T12:00:05", 5),
@@ -214,7 +240,7 @@ mod tests {
         assert_eq!(early_signal("USR2@90"), signal(12, 90, false));
         assert_eq!(early_signal("B:SIGTERM@5"), signal(15, 5, true));
         assert_eq!(early_signal("10"), signal(10, 60, false));
-        for wrong in ["", "NOPE", "USR1@", "USR1@soon", "R:USR1"] {
+        for wrong in ["", "NOPE", "USR1@", "USR1@soon", "X:USR1"] {
             assert!(early_signal(wrong).is_err(), "{wrong}");
         }
     }

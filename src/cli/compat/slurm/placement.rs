@@ -1,0 +1,176 @@
+//! Turns the partitions, features and node of a job into the labels that its node must have.
+//!
+//! - A spec cannot require one of several labels. So `-p a,b` and `-C a|b` are decided at the submit.
+//! - Nodes with the label `partition=*` stand in for each partition, feature and GPU model that no node has.
+//! - Otherwise a job with an unknown name waits, because an autoscaler may start such a node.
+
+use std::collections::BTreeMap;
+
+use super::allocation::Allocation;
+use super::names::DEFAULT_PARTITION;
+use super::options::JobFlags;
+use crate::cli::client::{Client, Request};
+use crate::cli::output::error::Failure;
+
+const PARTITION: &str = "partition";
+const ANY_PARTITION: &str = "*";
+
+type Labels = BTreeMap<String, String>;
+
+/// The fields of a node that decide whether it can run a job.
+#[derive(Debug, Clone, Default, serde::Deserialize)]
+#[serde(default)]
+pub(super) struct Candidate {
+    id: String,
+    pub(super) name: String,
+    state: String,
+    labels: Labels,
+    slots: crate::cli::cluster::nodes::Slots,
+    capacity: Capacity,
+}
+
+#[derive(Debug, Clone, Default, serde::Deserialize)]
+#[serde(default)]
+struct Capacity {
+    cpus: f64,
+    memory: flockwork::model::resources::Memory,
+    gpus: f64,
+    resources: BTreeMap<String, u32>,
+}
+
+impl Candidate {
+    fn has(&self, label: &str, value: &str) -> bool {
+        let own = self.labels.get(label).map(String::as_str);
+        own == Some(value)
+            || label == "gpu.model" && own.is_some_and(|model| model.split('-').any(|word| word == value))
+            || label == "node" && (self.name == value || self.id == value)
+    }
+
+    /// Whether the node could run the job if nothing else ran there.
+    pub(super) fn fits(&self, labels: &Labels, need: &Allocation) -> bool {
+        let has = &self.capacity;
+        self.state != "down"
+            && labels.iter().all(|(label, value)| self.has(label, value))
+            && (!need.reserves_cpus || f64::from(need.cpus) <= has.cpus)
+            && need.memory_bytes <= has.memory.bytes
+            && f64::from(need.gpus) <= has.gpus
+            && need.named.iter().all(|(name, count)| has.resources.get(name) >= Some(count))
+    }
+}
+
+/// Returns the nodes of the cluster. Nodes that are down count, so that their partitions stay known.
+pub(super) async fn candidates(client: &Client) -> Result<Vec<Candidate>, Failure> {
+    let mut listed: serde_json::Value = client.read(&Request::get("/v1/nodes")).await?;
+    let nodes: Vec<Candidate> = serde_json::from_value(listed["nodes"].take())?;
+    Ok(nodes.into_iter().filter(|node| node.state != "left").collect())
+}
+
+/// The nodes on which a job may run.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Placement {
+    pub(super) labels: Labels,
+    /// The partition, as the user calls it.
+    pub(super) partition: String,
+    /// The required labels that no node has, as `NAME=VALUE`.
+    pub(super) unknown: Vec<String>,
+}
+
+impl Placement {
+    /// Whether [`Self::choose`] needs the nodes for this job.
+    pub(super) fn depends_on_nodes(flags: &JobFlags, need: &Allocation) -> bool {
+        flags.partition.is_some() || flags.constraint.is_some() || need.gpu_model.is_some() || !need.named.is_empty()
+    }
+
+    /// Chooses the partition and features with the most free slots. Among equal ones, the first one wins.
+    pub(super) fn choose(flags: &JobFlags, need: &Allocation, nodes: &[Candidate]) -> Result<Self, Failure> {
+        let is_offered = |name: &&String| nodes.iter().any(|node| node.capacity.resources.contains_key(*name));
+        if let Some(name) = need.named.keys().find(|name| !is_offered(name)) {
+            return Err(Failure::usage(format!("no node has the resource or license `{name}`"))
+                .with_hint(format!("a node offers it with `flockwork node --resource {name}=NUMBER`")));
+        }
+        let mut fixed = Labels::new();
+        if let Some(node) = &flags.nodelist {
+            if node.contains([',', '[', '/']) {
+                return Err(Failure::usage(format!("--nodelist={node}: flockwork runs a job on one node; name it")));
+            }
+            fixed.insert("node".to_owned(), node.clone());
+        }
+        let partitions = flags.partition.as_deref().filter(|list| !list.is_empty()).unwrap_or(DEFAULT_PARTITION);
+        let features = feature_sets(flags.constraint.as_deref().unwrap_or_default())?;
+        let mut choices = Vec::new();
+        for partition in partitions.split(',') {
+            for set in &features {
+                let mut wanted: Labels = set.iter().map(|name| ((*name).to_owned(), "yes".to_owned())).collect();
+                wanted.extend(need.gpu_model.clone().map(|model| ("gpu.model".to_owned(), model)));
+                wanted.extend((partition != DEFAULT_PARTITION).then(|| (PARTITION.to_owned(), partition.to_owned())));
+                let (mut choice, is_literal) = Self::resolve(partition, wanted, nodes);
+                choice.labels.extend(fixed.clone());
+                let fitting = || nodes.iter().filter(|node| node.fits(&choice.labels, need));
+                let free: u32 = fitting().map(|node| node.slots.total.saturating_sub(node.slots.used)).sum();
+                let rank = (fitting().next().is_some(), choice.unknown.is_empty(), is_literal, free);
+                choices.push((std::cmp::Reverse(rank), choice));
+            }
+        }
+        Ok(choices.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, choice)| choice).unwrap_or_default())
+    }
+
+    /// Replaces unknown labels by the stand-in, if there is one. The second value says whether all labels are known.
+    fn resolve(partition: &str, wanted: Labels, nodes: &[Candidate]) -> (Self, bool) {
+        let is_known = |label: &str, value: &str| nodes.iter().any(|node| node.has(label, value));
+        let (mut labels, mut unknown): (Labels, Labels) =
+            wanted.into_iter().partition(|(label, value)| is_known(label, value));
+        let is_literal = unknown.is_empty();
+        if !is_literal && is_known(PARTITION, ANY_PARTITION) {
+            unknown.clear();
+            labels.entry(PARTITION.to_owned()).or_insert_with(|| ANY_PARTITION.to_owned());
+        }
+        labels.extend(unknown.clone());
+        let unknown = unknown.iter().map(|(label, value)| format!("{label}={value}")).collect();
+        (Self { labels, partition: partition.to_owned(), unknown }, is_literal)
+    }
+}
+
+/// Reads `a&b`, `a|b` or `[a|b]`, and returns the sets of features of which a node needs one.
+fn feature_sets(constraint: &str) -> Result<Vec<Vec<&str>>, Failure> {
+    let list = constraint.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(constraint);
+    if list.contains(['[', '*', '(']) || list.contains('|') && list.contains(['&', ',']) {
+        return Err(Failure::usage(format!("--constraint={constraint}: write NAME, NAME&NAME or NAME|NAME")));
+    }
+    Ok(list.split('|').map(|set| set.split(['&', ',']).filter(|name| !name.is_empty()).collect()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::options::sbatch;
+    use super::*;
+
+    /// Returns the required labels, in a cluster whose nodes have these partitions and free slots.
+    fn required(options: &str, partitions: &[(&str, u32)]) -> Result<String, Failure> {
+        let node = |(name, free): &(&str, u32)| json!({"labels": {"partition": name}, "slots": {"total": free}});
+        let nodes: Vec<Candidate> = serde_json::from_value(partitions.iter().map(node).collect()).unwrap();
+        let flags = sbatch(options.split(' ').map(str::to_owned).collect()).unwrap().flags;
+        let labels = Placement::choose(&flags, &Allocation::of(&flags)?, &nodes)?.labels;
+        Ok(labels.iter().map(|(label, value)| format!("{label}={value}")).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn list_gets_the_partition_with_most_free_slots() {
+        assert_eq!(required("-p x,a,b", &[("a", 0), ("b", 0)]).unwrap(), "partition=a");
+        assert_eq!(required("-p x,a,b", &[("a", 1), ("b", 2)]).unwrap(), "partition=b");
+        assert_eq!(required("-p x -C y", &[("a", 1)]).unwrap(), "partition=x y=yes");
+        for wrong in ["-L x", "-C a&b|c", "-w a,b"] {
+            assert!(required(wrong, &[("a", 1)]).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn star_stands_in_only_for_unknown_names() {
+        let nodes = [("a", 0), ("*", 5)];
+        assert_eq!(required("-p x -C y --gres=gpu:v100:1", &nodes).unwrap(), "partition=*");
+        assert_eq!(required("-p x,a -C y|z", &nodes[..]).unwrap(), "partition=*");
+        assert_eq!(required("-p x,a", &nodes).unwrap(), "partition=a");
+        assert_eq!(required("-p flockwork", &nodes).unwrap(), "");
+    }
+}
