@@ -8,12 +8,12 @@
 //!   no limit, and an unknown load as zero. Unknown memory counts as none, so the node gets only jobs that request no
 //!   memory.
 //!
-//! All values come from small text files that the kernel generates. One sample takes a fifth of a millisecond.
+//! Most values come from small text files that the kernel generates. One sample takes a fifth of a millisecond.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-use super::procfs::{Stat, Status};
+use super::procfs::Stat;
 use crate::model::resources::{Cpus, Memory, Resources};
 use crate::model::time::Timestamp;
 
@@ -32,6 +32,7 @@ pub struct Machine {
     /// `/`, except in tests.
     root: PathBuf,
     disk: PathBuf,
+    processors: u64,
     groups: ControlGroups,
     before: Option<Usage>,
 }
@@ -99,7 +100,13 @@ impl Machine {
 
     fn under(root: &Path, disk: &Path) -> Self {
         let groups = ControlGroups::of_this_process(root);
-        let mut machine = Self { root: root.to_owned(), disk: disk.to_owned(), groups, before: None };
+        let mut machine = Self {
+            root: root.to_owned(),
+            disk: disk.to_owned(),
+            processors: allowed_processors(),
+            groups,
+            before: None,
+        };
         machine.before = machine.usage();
         machine
     }
@@ -107,7 +114,7 @@ impl Machine {
     /// The resources that jobs can use. There is one slot for each processor, rounded up.
     pub fn capacity(&self) -> Resources {
         let granted = self.groups.cpu_quota_millis().unwrap_or(u64::MAX);
-        let millis = u32::try_from(granted.min(self.processors() * 1_000)).unwrap_or(u32::MAX).max(1);
+        let millis = u32::try_from(granted.min(self.processors * 1_000)).unwrap_or(u32::MAX).max(1);
         let memory = self.memory_total().min(self.groups.memory_limit());
         Resources {
             cpus: Cpus { millis },
@@ -138,16 +145,6 @@ impl Machine {
         rustix::fs::statvfs(&self.disk).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    /// The number of processors that this process may run on.
-    fn processors(&self) -> u64 {
-        let status = Status(fs::read_to_string(self.root.join("proc/self/status")).unwrap_or_default());
-        let allowed = status.allowed_processors();
-        match allowed.map(count_in_ranges) {
-            Some(count) if count > 0 => count,
-            _ => std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
-        }
-    }
-
     fn memory_total(&self) -> u64 {
         self.meminfo("MemTotal").unwrap_or(0)
     }
@@ -169,6 +166,15 @@ impl Machine {
         let total = times.iter().fold(0, |sum: u64, time| sum.saturating_add(*time));
         let idle = times.get(3)?.saturating_add(times.get(4).copied().unwrap_or(0));
         Some(Usage { busy: total.saturating_sub(idle), total })
+    }
+}
+
+/// The number of processors that this process may run on. The list in `/proc` would include those that are offline.
+fn allowed_processors() -> u64 {
+    match rustix::thread::sched_getaffinity(Some(rustix::process::getpid())) {
+        Ok(allowed) => allowed.count().into(),
+        // The set of this call has room for 1,024 processors.
+        Err(_) => std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
     }
 }
 
@@ -324,16 +330,6 @@ fn number_in(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-/// The number of values in a list such as "0-3,8".
-fn count_in_ranges(list: &str) -> u64 {
-    let count = |range: &str| -> Option<u64> {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
-        Some(u64::from(last.checked_sub(first)?) + 1)
-    };
-    list.trim().split(',').filter_map(count).sum()
-}
-
 /// Stored files leave a part of the disk free: its size divided by `FREE_SHARE`, but at most `MAX_FREE_BYTES`.
 const FREE_SHARE: u64 = 10;
 const MAX_FREE_BYTES: u64 = 1 << 30;
@@ -423,7 +419,6 @@ mod tests {
     /// A simulated machine with 4 processors and 8 GiB of memory, of which 6 GiB are available.
     fn machine(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
-        write(&root, "proc/self/status", "Name:\tx\nCpus_allowed_list:\t0-2,7\n");
         write(&root, "proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\nMemAvailable:    6291456 kB\n");
         write(&root, "proc/stat", "cpu  100 0 100 800 0 0 0 0 0 0\ncpu0 1 2 3 4\n");
         for (path, text) in files {
@@ -439,7 +434,16 @@ mod tests {
     }
 
     fn watch(root: &tempfile::TempDir) -> Machine {
-        Machine::under(root.path(), root.path())
+        Machine { processors: 4, ..Machine::under(root.path(), root.path()) }
+    }
+
+    #[test]
+    fn offline_processors_are_not_offered() {
+        let root = machine(&[("proc/self/status", "Cpus_allowed_list:\t0-4095\n")]);
+        let online =
+            fs::read_to_string("/proc/stat").unwrap().lines().filter(|line| line.starts_with("cpu")).count() - 1;
+        let slots = Machine::under(root.path(), root.path()).capacity().slots as usize;
+        assert!(slots >= std::thread::available_parallelism().unwrap().get() && slots <= online, "{slots}");
     }
 
     #[test]
@@ -514,7 +518,6 @@ mod tests {
         assert_eq!(machine_of_nothing.sample().cpu_permille, 0);
 
         let odd = machine(&[
-            ("proc/self/status", "Cpus_allowed_list:\t7-2,x,\n"),
             ("proc/meminfo", "MemTotal: 99999999999999999999 kB\nMemAvailable\n"),
             ("proc/stat", "cpu  18446744073709551615 18446744073709551615 1\n"),
             ("proc/self/cgroup", "::\n0::/../..\n"),

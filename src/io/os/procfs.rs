@@ -100,11 +100,6 @@ impl Status {
         Pid::from_raw(self.field("TracerPid:")?.parse().ok()?)
     }
 
-    /// The processors that the process may run on, as a list such as `0-2,7`.
-    pub(crate) fn allowed_processors(&self) -> Option<&str> {
-        self.field("Cpus_allowed_list:")
-    }
-
     fn field(&self, label: &str) -> Option<&str> {
         self.0.lines().find_map(|line| line.strip_prefix(label)).map(str::trim)
     }
