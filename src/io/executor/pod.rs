@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::cgroups::node_cgroup::Tick;
@@ -14,6 +13,7 @@ use super::files::work_dirs::WorkDir;
 use super::launch::pod_access::ApiToken;
 use super::output::log::AttemptLog;
 use super::sandbox::Sandbox;
+use crate::io::clock::BootTime;
 use crate::io::pod_api::PodSession;
 use crate::model::attempt::Usage;
 use crate::model::spec::Spec;
@@ -25,7 +25,7 @@ pub(super) struct Pod {
     /// No process of the pod started before this time.
     pub(super) since: Tick,
     /// When the node told the executor to start the pod. Used to detect that the node was frozen since then.
-    pub(super) requested_at: Instant,
+    pub(super) requested_at: BootTime,
     pub(super) stop: CancellationToken,
     pub(super) session: Arc<PodSession>,
     /// Token with which the pod authenticates at the pod API.
@@ -64,7 +64,7 @@ impl Pod {
     pub(super) fn new(spec: &Spec, session: Arc<PodSession>, token: String, log: AttemptLog) -> Self {
         Self {
             since: Tick::now(),
-            requested_at: Instant::now(),
+            requested_at: BootTime::now(),
             stop: CancellationToken::new(),
             session,
             token,

@@ -5,8 +5,11 @@
 //!   the timers of a suspended node continue where they stopped.
 //! - The wall clock may jump in either direction. It is used for people, schedules and expiry times, but never for
 //!   timeouts.
+//! - Leases use `BootTime`, which counts a suspend, because other nodes continue meanwhile.
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use rustix::time::ClockId;
 
 use crate::io::faults::Faults;
 use crate::model::id::Generation;
@@ -50,8 +53,31 @@ impl Clock {
     pub fn instant(&self, moment: Moment) -> Instant {
         // The platform cannot represent a moment that is too far in the future. In this case the timer ends after a
         // day, and the caller converts the moment again.
-        const MAX_DELAY: std::time::Duration = std::time::Duration::from_secs(86_400);
+        const MAX_DELAY: Duration = Duration::from_secs(86_400);
         self.started.checked_add(moment.since_start()).unwrap_or_else(|| Instant::now() + MAX_DELAY)
+    }
+}
+
+/// The time since the machine has started, including suspends (`CLOCK_BOOTTIME`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BootTime(Duration);
+
+impl BootTime {
+    pub(crate) fn now() -> Self {
+        Self(rustix::time::clock_gettime(ClockId::Boottime).try_into().unwrap_or_default())
+    }
+
+    /// The time since `earlier`, or zero if `earlier` is later.
+    pub(crate) fn since(self, earlier: Self) -> Duration {
+        self.0.saturating_sub(earlier.0)
+    }
+
+    pub(crate) fn plus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(duration))
+    }
+
+    pub(crate) fn minus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(duration))
     }
 }
 
@@ -70,8 +96,6 @@ pub fn latest_generation() -> Generation {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

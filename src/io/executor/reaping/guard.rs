@@ -27,6 +27,7 @@
 //! - If no renewal arrives for [`LEASE_TIMEOUT`], the guard kills the leased pods, including processes that left their
 //!   group. Other nodes wait longer than that before they start such a job again.
 //! - A node that was only slow finds out by its own clock that the leases expired ([`Guard::leases_expired_since`]).
+//! - Both clocks count a suspend of the machine. If the node wakes before the guard, it sends `x` instead of a renewal.
 //!
 //! # Lines in the pipe
 //!
@@ -39,6 +40,7 @@
 //! | `c+name`, `c-name` | a container will be created, was removed |
 //! | `c*name <marker>` | a container with a lease will be created |
 //! | `t` | renews all leases |
+//! | `x` | all leases have expired |
 //! | `d /run/docker.sock` | socket of the Docker daemon |
 //! | `g /sys/fs/cgroup/…` | a control group that contains only processes of this node |
 //! | `n /var/lib/…` | file in which the guard records when it ended pods (`guard_report`) |
@@ -77,6 +79,7 @@ use super::children::Children;
 use super::guard_report;
 use super::pod_marker::{self, NodeRunMarker, PodMarker};
 use super::process_group_table::{self, ProcessGroupSlot, ProcessGroupTable};
+use crate::io::clock::BootTime;
 use crate::io::executor::cgroups::node_cgroup;
 use crate::io::executor::cgroups::pod_cgroups;
 
@@ -105,6 +108,9 @@ pub(super) const LEASE_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The node considers its leases expired this much earlier than the guard does.
 const LEASE_SLACK: Duration = Duration::from_millis(200);
+/// How often the guard reads the clock while there are leases. Its timer stops during a suspend, so a leased pod can run
+/// for this time after the machine wakes.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum time that the guard waits for one answer of Docker, and for all of them together.
 const DOCKER_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -206,9 +212,9 @@ struct ProcessGroupList {
     containers: BTreeMap<String, Option<String>>,
     pipe: Option<OwnedFd>,
     /// When the leases were last renewed. Updated even if there are no leases.
-    renewed_at: Instant,
+    renewed_at: BootTime,
     /// When the node last noticed that the leases had expired.
-    expired_at: Option<Instant>,
+    expired_at: Option<BootTime>,
 }
 
 /// How the guard learned of a process group.
@@ -233,7 +239,7 @@ impl ProcessGroupList {
             groups: BTreeMap::new(),
             containers: BTreeMap::new(),
             pipe: None,
-            renewed_at: Instant::now(),
+            renewed_at: BootTime::now(),
             expired_at: None,
         }
     }
@@ -243,10 +249,17 @@ impl ProcessGroupList {
     }
 
     /// Checks whether the leases have expired since the last renewal.
-    fn check_leases(&mut self, now: Instant) {
-        if now.duration_since(self.renewed_at) + LEASE_SLACK >= LEASE_TIMEOUT {
+    fn check_leases(&mut self, now: BootTime) {
+        if now.since(self.renewed_at) + LEASE_SLACK >= LEASE_TIMEOUT {
             self.expired_at = Some(now);
         }
+    }
+
+    /// Stores the time of a renewal, and returns the line for the guard.
+    fn renew(&mut self, now: BootTime) -> &'static str {
+        self.check_leases(now);
+        let previous = std::mem::replace(&mut self.renewed_at, now);
+        if now.since(previous) < LEASE_TIMEOUT { "t\n" } else { "x\n" }
     }
 }
 
@@ -374,18 +387,16 @@ impl Guard {
     /// Renews the leases, if there are any. Always stores the time, because a lease may follow soon.
     fn renew(&self) {
         let mut list = self.list();
-        let now = Instant::now();
-        list.check_leases(now);
-        list.renewed_at = now;
+        let line = list.renew(BootTime::now());
         if list.has_leases() {
-            self.send_line(&list, "t\n");
+            self.send_line(&list, line);
         }
     }
 
     /// Whether the guard may have ended leased pods since `then`, because this process was frozen or very slow.
-    pub(crate) fn leases_expired_since(&self, then: Instant) -> bool {
+    pub(crate) fn leases_expired_since(&self, then: BootTime) -> bool {
         let mut list = self.list();
-        list.check_leases(Instant::now());
+        list.check_leases(BootTime::now());
         list.expired_at.is_some_and(|at| at >= then)
     }
 
@@ -482,11 +493,11 @@ struct GuardState {
     has_table: bool,
     containers: BTreeMap<String, Option<PodMarker>>,
     /// When the leases expire. `None` if there are none.
-    leases_expire_at: Option<std::time::Instant>,
+    leases_expire_at: Option<BootTime>,
 }
 
 impl GuardState {
-    fn handle_line(&mut self, line: &str, now: std::time::Instant) {
+    fn handle_line(&mut self, line: &str, now: BootTime) {
         let number = |digits: &str| digits.parse::<i32>().ok().filter(|group| *group > 1);
         if let Some(text) = line.strip_prefix("of ") {
             self.origin = NodeRunMarker::parse(text);
@@ -503,7 +514,9 @@ impl GuardState {
             self.report_file = None;
             self.control_groups.clear();
         } else if line == "t" {
-            self.leases_expire_at = self.leases_expire_at.and(now.checked_add(LEASE_TIMEOUT));
+            self.leases_expire_at = self.leases_expire_at.and(Some(now.plus(LEASE_TIMEOUT)));
+        } else if line == "x" {
+            self.kill_leased();
         } else if let Some(group) = line.strip_prefix('+').and_then(number) {
             self.groups.insert(group, None);
         } else if let Some(group) = line.strip_prefix('-').and_then(number) {
@@ -528,10 +541,9 @@ impl GuardState {
     }
 
     /// Starts the lease time with the first lease, and stops it after the last.
-    fn update_lease_expiry(&mut self, now: std::time::Instant) {
+    fn update_lease_expiry(&mut self, now: BootTime) {
         let has_leases = self.groups.values().chain(self.containers.values()).any(Option::is_some);
-        self.leases_expire_at =
-            if has_leases { self.leases_expire_at.or(now.checked_add(LEASE_TIMEOUT)) } else { None };
+        self.leases_expire_at = if has_leases { self.leases_expire_at.or(Some(now.plus(LEASE_TIMEOUT))) } else { None };
     }
 
     /// Kills all leased pods, because the node did not renew their leases.
@@ -648,14 +660,15 @@ pub fn guard_main() -> ! {
     });
     let mut state = GuardState::default();
     loop {
-        let now = std::time::Instant::now();
         let heard = match state.leases_expire_at {
             None => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            Some(at) => lines.recv_timeout(at.saturating_duration_since(now)),
+            Some(at) => lines.recv_timeout(at.since(BootTime::now()).min(LEASE_CHECK_INTERVAL)),
         };
+        let now = BootTime::now();
         match heard {
-            Ok(line) => state.handle_line(&line, std::time::Instant::now()),
-            Err(RecvTimeoutError::Timeout) => state.kill_leased(),
+            Ok(line) => state.handle_line(&line, now),
+            Err(RecvTimeoutError::Timeout) if state.leases_expire_at.is_some_and(|at| at <= now) => state.kill_leased(),
+            Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
@@ -677,5 +690,33 @@ fn ignore_termination_signals() {
     });
     if let Err(error) = ignored {
         let _ = writeln!(io::stderr(), "the pod guard cannot ignore signals: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::{CommandExt, ExitStatusExt};
+
+    use super::*;
+    use crate::model::id::{Actor, AttemptKey, Dot, Generation, NodeId, ObjectId};
+
+    #[test]
+    fn first_renewal_after_a_suspend_kills_leased_pods() {
+        let mut pod = std::process::Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
+        let claim = Dot { actor: Actor { node: NodeId(1), generation: Generation(1) }, counter: 1 };
+        let origin = NodeRunMarker { directory: rand::random(), start: rand::random() };
+        let mark = PodMarker { origin, key: AttemptKey { job: ObjectId(1), claim } };
+        let (mut node, mut guard) = (ProcessGroupList::new(None), GuardState::default());
+        let begun = node.renewed_at;
+        let lines = group_line(pod.id().cast_signed(), Some(&mark.to_string()));
+        lines.lines().for_each(|line| guard.handle_line(line, begun));
+
+        let in_time = begun.plus(RENEWAL_INTERVAL);
+        guard.handle_line(node.renew(in_time).trim_end(), in_time);
+        assert_eq!((node.expired_at, guard.leases_expire_at), (None, Some(in_time.plus(LEASE_TIMEOUT))));
+
+        let woken = in_time.plus(Duration::from_secs(3_600));
+        guard.handle_line(node.renew(woken).trim_end(), woken);
+        assert_eq!((node.expired_at, pod.wait().unwrap().signal()), (Some(woken), Some(Signal::KILL.as_raw())));
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use rustix::process::Pid;
-use tokio::time::Instant;
 
 use super::guard::{Guard, RENEWAL_INTERVAL};
 use super::pod_marker::PodMarker;
+use crate::io::clock::BootTime;
 
 #[derive(Debug)]
 pub(crate) struct GuardLink(Option<Arc<Guard>>);
@@ -42,8 +42,8 @@ impl GuardLink {
 
     /// Whether the node was frozen since `start`, for so long that the guard ends leased pods. Includes one renewal
     /// interval before that time.
-    pub(crate) fn was_frozen_since(&self, start: Instant) -> bool {
-        let since = start.checked_sub(RENEWAL_INTERVAL).unwrap_or(start);
+    pub(crate) fn was_frozen_since(&self, start: BootTime) -> bool {
+        let since = start.minus(RENEWAL_INTERVAL);
         self.0.as_ref().is_some_and(|guard| guard.leases_expired_since(since))
     }
 }
