@@ -24,8 +24,8 @@ use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::note;
 use crate::cli::settings::state::user_folder;
 
-/// How long a node may take to become ready. This includes the time in which it looks for other nodes.
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node may take to become ready. This includes the time in which it looks for GPUs and other nodes.
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The longest line of JSON that a node may print when it is ready, in bytes.
 const MAX_ANNOUNCEMENT_BYTES: u64 = 64 << 10;

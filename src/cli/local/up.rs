@@ -99,7 +99,10 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
         Some(dir) => ClusterDir::kept(dir)?,
         None => ClusterDir::temporary("up")?,
     };
-    let found = gpus::find(args.gpus.clone()).await;
+    let found = tokio::select! {
+        found = find_gpus(args.gpus.clone()) => found,
+        () = interrupts.next() => return Ok(exit::CANCELLED),
+    };
     found.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
     let gpus: GpuList = found.gpus.into_iter().flatten().collect();
     let gpus = gpus.split(args.max.unwrap_or(args.nodes).into());
@@ -163,6 +166,16 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
     drop(folder);
     drop(is_running);
     outcome
+}
+
+/// Finds the GPUs of this machine, with a note if that takes more than a second.
+async fn find_gpus(chosen: Option<GpuList>) -> gpus::Found {
+    let mut finding = std::pin::pin!(gpus::find(chosen));
+    if let Ok(found) = tokio::time::timeout(Duration::from_secs(1), &mut finding).await {
+        return found;
+    }
+    note("waiting for nvidia-smi to list the GPUs");
+    finding.await
 }
 
 fn refuse_second_cluster(session: &Session) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 //! 1. The operator's list counts, else the `CUDA_VISIBLE_DEVICES` of this process. So a node inside of a Slurm job
 //!    offers only the GPUs of that job.
 //! 2. `nvidia-smi` reports the GPUs. Without a list, all of them are offered.
-//! 3. If `nvidia-smi` is missing, fails or hangs, the files of the NVIDIA driver tell the same, except the memory.
+//! 3. If `nvidia-smi` is missing, hangs or fails repeatedly, the files of the NVIDIA driver tell the same, except the memory.
 //!
 //! The index of a GPU is its position in the order of the PCI addresses. The number in `/dev/nvidiaN` may differ.
 
@@ -12,6 +12,7 @@ use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::process::Stdio;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -20,8 +21,21 @@ use tokio::process::Command;
 
 use crate::model::gpu::{Gpu, MAX_GPU_TEXT_BYTES, MAX_GPUS};
 
-/// How long `nvidia-smi` may take. It can hang if a GPU or its driver has failed.
-const NVIDIA_SMI_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long all tries of `nvidia-smi` may take. It can hang if a GPU or its driver has failed.
+const NVIDIA_SMI_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Further time for each GPU that the driver knows. Without persistence mode, `nvidia-smi` initializes them in turn.
+const TIMEOUT_PER_GPU: Duration = Duration::from_secs(3);
+
+/// Limit of the further time. With it, a node is ready before systemd gives up its start after 90 s.
+const MAX_TIMEOUT_FOR_GPUS: Duration = Duration::from_secs(48);
+
+/// How often `nvidia-smi` runs if it fails, and the pause between two tries. It fails while the driver is loading.
+const NVIDIA_SMI_TRIES: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The time after which the log says why the node is not ready yet.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// The GPUs that an operator chose: indexes or UUIDs. Users write `0,1`, or `none` for an empty list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,14 +173,38 @@ pub async fn find(chosen: Option<GpuList>) -> Found {
 
 /// Returns the GPUs that `nvidia-smi` reports. An error without a text means that there is no such program.
 async fn ask_nvidia_smi() -> Result<Vec<FoundGpu>, Option<String>> {
-    let mut command = Command::new("nvidia-smi");
-    command.args(["--query-gpu=index,uuid,name,memory.total", "--format=csv,noheader"]).kill_on_drop(true);
-    let output = match tokio::time::timeout(NVIDIA_SMI_TIMEOUT, command.output()).await {
-        Ok(Ok(output)) => output,
-        Ok(Err(error)) if error.kind() == ErrorKind::NotFound => return Err(None),
-        Ok(Err(error)) => return Err(Some(error.to_string())),
-        Err(_) => return Err(Some(format!("it has not answered within {} seconds", NVIDIA_SMI_TIMEOUT.as_secs()))),
+    let tries = async {
+        for _ in 1..NVIDIA_SMI_TRIES {
+            match run_nvidia_smi().await {
+                Err(Some(reason)) => tracing::debug!(reason, "nvidia-smi has failed; trying again"),
+                answer => return answer,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        run_nvidia_smi().await
     };
+    let overdue = async {
+        tokio::time::sleep(NOTICE_DELAY).await;
+        tracing::info!("waiting for nvidia-smi to list the GPUs");
+        tokio::time::sleep(NVIDIA_SMI_TIMEOUT - NOTICE_DELAY).await;
+        // The GPUs are counted only now, because `nvidia-smi` may have loaded the driver.
+        let gpus = u32::try_from(read_driver_files(Path::new("/")).len()).unwrap_or(u32::MAX);
+        let further = TIMEOUT_PER_GPU.saturating_mul(gpus).min(MAX_TIMEOUT_FOR_GPUS);
+        tokio::time::sleep(further).await;
+        NVIDIA_SMI_TIMEOUT + further
+    };
+    tokio::select! {
+        biased;
+        answer = tries => answer,
+        waited = overdue => Err(Some(format!("it has not answered within {} seconds", waited.as_secs()))),
+    }
+}
+
+async fn run_nvidia_smi() -> Result<Vec<FoundGpu>, Option<String>> {
+    let mut command = Command::new("nvidia-smi");
+    command.args(["--query-gpu=index,uuid,name,memory.total", "--format=csv,noheader"]);
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = output.map_err(|error| (error.kind() != ErrorKind::NotFound).then(|| error.to_string()))?;
     let text = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
         let first_line = text.lines().next().unwrap_or_default().trim();

@@ -7,6 +7,10 @@ use std::path::Path;
 /// time zone. All others are left out, so that a job does not depend on how its node was started.
 const INHERITED_VARIABLES: [&str; 8] = ["HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "LC_CTYPE", "TZ"];
 
+/// Variables that limit the node to some GPUs of AMD or Intel, for example inside of a Slurm job. Without them, its pods
+/// would use the GPUs of others.
+const GPU_VARIABLES: [&str; 2] = ["ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"];
+
 /// The `PATH` of pods if neither the job nor the node's environment has one.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -22,7 +26,8 @@ pub(crate) fn inherited_environment() -> Vec<(&'static str, OsString)> {
     {
         path = longer;
     }
-    let others = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+    let others =
+        INHERITED_VARIABLES.into_iter().chain(GPU_VARIABLES).filter_map(|name| Some((name, std::env::var_os(name)?)));
     let program = program.map(|program| ("FLOCKWORK_PROGRAM", program.into_os_string()));
     [("PATH", path)].into_iter().chain(others).chain(program).collect()
 }
