@@ -110,6 +110,20 @@ async fn container_timeout_cancel_signal_and_memory_limit_work() {
 }
 
 #[tokio::test]
+async fn shared_memory_of_a_container_is_as_large_as_its_memory_limit() {
+    let Some(docker) = Docker::start() else { return };
+    let cluster = cluster_with(&docker, 1).await;
+    let id = cluster
+        .submit(0, with(container_spec("busybox grep /dev/shm /proc/mounts"), json!({"memory": "200MiB"})))
+        .await;
+    cluster.ended(0, &id).await;
+    let mount = cluster.output(0, &id).await;
+    assert!(mount.contains("size=204800k"), "{mount}");
+    let id = cluster.submit(0, container_spec("busybox dd if=/dev/zero of=/dev/shm/batch bs=1M count=80")).await;
+    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+}
+
+#[tokio::test]
 async fn job_with_an_unavailable_image_fails_with_a_reason() {
     let Some(docker) = Docker::start() else { return };
     let cluster = cluster_with(&docker, 1).await;

@@ -217,6 +217,70 @@ async fn node_files_are_private_and_jobs_of_other_users_work() {
 }
 
 #[tokio::test]
+async fn job_keeps_to_the_amd_gpus_of_its_node() {
+    let node = SingleNode::start("ROCR_VISIBLE_DEVICES=2,3 exec \"$0\" \"$@\"").await;
+    assert_eq!(node.run(&["--", "printenv", "ROCR_VISIBLE_DEVICES"]).await.success(), "2,3\n");
+}
+
+/// Starts a node whose name service has an account that is in no file: `ann`, with the groups 4200 and 4300. The
+/// first look-up of `ben`, who has the same ids, fails.
+async fn node_with_directory_server() -> (SingleNode, TempDir) {
+    let programs = TempDir::new().unwrap();
+    let getent = "[ $2 = ben ] && [ ! -e $0.tried ] && : > $0.tried && echo server is down >&2 && exit 1
+                  case $2 in ann | ben | 4100) echo 'ann:*:4100:4200::/home/ann:/bin/sh';; *) exit 2;; esac";
+    write_script(&programs.path().join("getent"), getent);
+    write_script(&programs.path().join("id"), "[ \"$*\" = '-G ann' ] && echo 4200 4300");
+    let node = SingleNode::start(&format!("PATH={}:$PATH exec \"$0\" \"$@\"", programs.path().display())).await;
+    (node, programs)
+}
+
+#[tokio::test]
+async fn job_gets_the_groups_of_its_account_from_the_name_service() {
+    if !is_root() {
+        return skip("only root can start processes as another user");
+    }
+    let (node, _programs) = node_with_directory_server().await;
+    let script = "echo $(/usr/bin/id -u) $(/usr/bin/id -G) $HOME";
+    for (user, expected) in [
+        ("ann", "4100 4200 4300 /home/ann\n"),
+        ("4100", "4100 4200 4300 /home/ann\n"),
+        ("4100:7", "4100 7 /home/ann\n"),
+        ("4101", "4101 4101 /\n"),
+    ] {
+        assert_eq!(node.run(&["--user", user, "--", "sh", "-c", script]).await.success(), expected, "{user}");
+    }
+    let alone = "[ \"$(/usr/bin/id -G)\" = $(/usr/bin/id -u) ]";
+    node.run(&["--user", "isolated", "--", "sh", "-c", alone]).await.success();
+    let unknown = node.run(&["--user", "eve", "--", "true"]).await;
+    assert!(unknown.code == Some(126) && unknown.err.contains("there is no user `eve`"), "{unknown:?}");
+
+    // The node finds the program and the output files with the groups, too.
+    let shared = node.dir.path().join("project");
+    write_script(&shared.join("work"), "echo done > made");
+    std::os::unix::fs::chown(&shared, None, Some(4_300)).unwrap();
+    set_mode(&shared, 0o770);
+    let path = format!("PATH={}", shared.display());
+    let arguments = ["--user", "ann", "--cwd", "project", "--env", &path, "--out", "made", "--", "work"];
+    node.run(&arguments).await.success();
+    let mut fetch = program(node.dir.path());
+    fetch.env("FLOCKWORK_ADDR", &node.address).current_dir(node.dir.path());
+    Running::start(fetch, ["fetch", "last"]).finish().await.success();
+    assert_eq!(std::fs::read_to_string(node.dir.path().join("made")).unwrap(), "done\n");
+}
+
+#[tokio::test]
+async fn failure_of_the_name_service_is_a_fault_of_the_node() {
+    if !is_root() {
+        return skip("only root can start processes as another user");
+    }
+    let (node, _programs) = node_with_directory_server().await;
+    let ran = node.run(&["-o", "json", "--user", "ben", "--", "true"]).await;
+    let job: Value = serde_json::from_str(&ran.out).unwrap();
+    assert_eq!((&job["state"], &job["attempts"][0]["phase"]), (&json!("succeeded"), &json!("returned")), "{job}");
+    assert!(job["attempts"][0]["reason"].as_str().unwrap().contains("server is down"), "{job}");
+}
+
+#[tokio::test]
 async fn node_as_process_1_reaps_orphaned_processes() {
     let unshare = "unshare --pid --fork --mount-proc --kill-child";
     let tried = Command::new("sh").args(["-c", &format!("{unshare} true")]).output().await.unwrap();

@@ -35,6 +35,7 @@ mod containers;
 mod crashes;
 mod deaths;
 mod disks;
+mod docker_faults;
 mod files;
 mod flows;
 mod gpus;

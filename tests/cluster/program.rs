@@ -78,6 +78,15 @@ impl Running {
         line
     }
 
+    /// Waits until standard error has `text`. [`finish`](Self::finish) returns only the rest of standard error.
+    pub async fn wait_for_message(&mut self, text: &str) {
+        let (stderr, mut read) = (self.child.stderr.as_mut().unwrap(), Vec::new());
+        while !String::from_utf8_lossy(&read).contains(text) {
+            let more = timeout(COMMAND_TIMEOUT, stderr.read_buf(&mut read)).await;
+            assert!(matches!(more, Ok(Ok(1..))), "no `{text}` in {:?}", String::from_utf8_lossy(&read));
+        }
+    }
+
     /// Waits until the command has exited.
     pub async fn finish(mut self) -> CommandResult {
         let mut err = String::new();

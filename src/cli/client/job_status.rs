@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flockwork::model::attempt::Phase;
 use flockwork::model::job::JobState;
 
 use super::answers::{Explained, Job};
@@ -23,9 +24,14 @@ pub(crate) async fn show_status(
     mut shown_reason: Option<String>,
 ) -> std::convert::Infallible {
     let mut style = indicatif::ProgressStyle::with_template("{wide_bar} {percent}% {msg}, {elapsed}").ok();
+    let mut shown_fault = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(job) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await else { continue };
+        if let Some(fault) = repeated_fault(&job).filter(|fault| shown_fault.as_ref() != Some(fault)) {
+            note(&format!("{} cannot start yet, and tries again: {fault}", short_id(id)));
+            shown_fault = Some(fault);
+        }
         if job.state == JobState::Pending {
             let asked = client.read::<Explained>(&Request::get(format!("/v1/jobs/{id}/explain"))).await;
             if let Ok(explained) = asked
@@ -41,6 +47,10 @@ pub(crate) async fn show_status(
                 }
                 shown_reason = Some(explained.reason);
             }
+            continue;
+        }
+        // A node can still return an attempt that has not started.
+        if bar.is_none() && job.attempts.iter().any(|attempt| attempt.phase == Phase::Claimed) {
             continue;
         }
         // Progress is shown only with a spinner.
@@ -63,6 +73,18 @@ pub(crate) async fn show_status(
             bar.set_message(printable(&progress.message).into_owned());
         }
     }
+}
+
+/// The node and the reason of the last returned attempt, if the job has not started although nodes have tried twice.
+/// Returned attempts count against no limit, so such a job can wait for ever.
+fn repeated_fault(job: &Job) -> Option<String> {
+    let returned = || job.attempts.iter().filter(|attempt| attempt.phase == Phase::Returned);
+    let has_started = job.attempts.iter().any(|attempt| attempt.started_at.is_some());
+    if returned().count() < 2 || has_started || job.state.is_terminal() {
+        return None;
+    }
+    let last = returned().max_by_key(|attempt| attempt.number)?;
+    Some(format!("{}: {}", last.node_name.as_ref().unwrap_or(&last.node), last.reason.as_ref()?))
 }
 
 pub(crate) fn spinner_text(id: &str) -> String {

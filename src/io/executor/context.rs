@@ -21,6 +21,7 @@ use super::drivers::docker::Docker;
 use super::files::FileStore;
 use super::files::pools::WorkDirPools;
 use super::launch::environment::inherited_environment;
+use super::launch::name_service::NameService;
 use super::launch::permits::MAX_PARALLEL_SPAWNS;
 use super::layout::{Layout, directory_id};
 use super::output::log::AttemptLog;
@@ -80,6 +81,7 @@ pub(super) struct Launching {
     pub(super) dev_null: fs::File,
     /// Environment variables of the node that every pod inherits.
     pub(super) inherited_environment: Vec<(&'static str, OsString)>,
+    pub(super) names: NameService,
     pub(super) permits: Semaphore,
 }
 
@@ -178,6 +180,7 @@ impl Core {
             launching: Launching {
                 dev_null: fs::File::open("/dev/null")?,
                 inherited_environment: inherited_environment(),
+                names: NameService::new(runtime.clone(), Arc::clone(&children)),
                 permits: Semaphore::new(MAX_PARALLEL_SPAWNS),
             },
             work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),

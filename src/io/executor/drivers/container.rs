@@ -42,6 +42,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::docker::{self, call, error_text, status_of};
+use super::docker_faults::{self, Request};
 use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::executor::cgroups::open_cgroup::OpenCgroup;
@@ -49,7 +50,7 @@ use crate::io::executor::cgroups::pod_cgroups;
 use crate::io::executor::context::Core;
 use crate::io::executor::files;
 use crate::io::executor::files::work_dirs::WorkDir;
-use crate::io::executor::launch::account::{Account, Identity};
+use crate::io::executor::launch::account::Identity;
 use crate::io::executor::launch::failure::{could_not_start, node_cannot_start};
 use crate::io::executor::launch::gpu_access::{self, GpuVariables};
 use crate::io::executor::launch::permits::with_permit;
@@ -108,6 +109,14 @@ struct Container<'a> {
     client: bollard::Docker,
     mark: PodMarker,
     name: String,
+    has_gpus: bool,
+}
+
+/// A container that has started.
+struct Started {
+    attached: AttachContainerResults,
+    /// Docker's warnings about settings that it has dropped, such as a memory limit.
+    warnings: Vec<String>,
 }
 
 /// How a container ended.
@@ -126,17 +135,28 @@ enum Ended {
 pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> PodEnd {
     let Some(client) = core.docker.client() else { return node_cannot_start("Docker no longer answers on this node") };
     let mark = PodMarker { origin: core.origin.clone(), key: start.key };
-    let container = Container { core, client, name: docker::container_name(&mark), mark };
+    let has_gpus = gpu_access::device_request(start).is_some();
+    let container = Container { core, client, name: docker::container_name(&mark), mark, has_gpus };
     match container.prepare(pod, start).await {
-        Ok(attached) => container.supervise(pod, start, attached).await,
+        Ok(Started { attached, warnings }) => {
+            let end = container.supervise(pod, start, attached).await;
+            // Only the first note is kept, and the cause of the end matters more.
+            if !warnings.is_empty() {
+                pod.note(format!("Docker warns: {}", warnings.join(" ")));
+            }
+            end
+        }
         Err(end) => end,
     }
 }
 
 impl Container<'_> {
     /// Pulls the image, creates the container, attaches to its output, and starts it.
-    async fn prepare(&self, pod: &Arc<Pod>, start: &PodStart) -> Result<AttachContainerResults, PodEnd> {
+    async fn prepare(&self, pod: &Arc<Pod>, start: &PodStart) -> Result<Started, PodEnd> {
         let spec = &start.submission.spec;
+        if self.has_gpus && docker::is_podman(&self.client).await.map_err(|error| self.failure(&error))? {
+            return Err(node_cannot_start("this node has Podman, which would ignore `gpus`: use a node with Docker"));
+        }
         let work_dir = files::fetch_inputs(&self.core.work_dirs, &self.core.files, pod, spec).await?;
         let saved = read_checkpoint(self.core, start).await?;
         tokio::select! {
@@ -157,22 +177,22 @@ impl Container<'_> {
         let body = with_permit(permit, making).await.map_err(|_| node_cannot_start("this node is shutting down"))??;
         let leased = (spec.on_partition == OnPartition::Pause).then_some(&self.mark);
         self.core.reaping.guard.add_container(&self.name, leased);
-        let attached = self.create_and_start(pod, body, leased.is_some()).await;
-        if attached.is_err() && !self.remove().await {
+        let started = self.create_and_start(pod, body, leased.is_some()).await;
+        if started.is_err() && !self.remove().await {
             self.kill_by_mark().await;
         }
-        attached
+        started
     }
 
-    async fn create_and_start(
-        &self,
-        pod: &Pod,
-        body: ContainerCreateBody,
-        is_leased: bool,
-    ) -> Result<AttachContainerResults, PodEnd> {
+    async fn create_and_start(&self, pod: &Pod, body: ContainerCreateBody, is_leased: bool) -> Result<Started, PodEnd> {
         let stdin = body.open_stdin == Some(true);
         let options = CreateContainerOptions { name: Some(self.name.clone()), ..CreateContainerOptions::default() };
-        call(self.client.create_container(Some(options), body)).await.map_err(|error| self.failure(&error))?;
+        let created = call(self.client.create_container(Some(options), body)).await;
+        let mut warnings = created.map_err(|error| self.failure(&error))?.warnings;
+        warnings.retain(|warning| !warning.is_empty());
+        for warning in &warnings {
+            tracing::warn!(job = %self.mark.key.job, warning, "Docker warns about a container");
+        }
         let attached = call(self.client.attach_container(&self.name, Some(attach_options(stdin)))).await;
         let attached = attached.map_err(|error| self.failure(&error))?;
         if pod.stop.is_cancelled() {
@@ -189,7 +209,7 @@ impl Container<'_> {
             return Err(PodEnd::KilledByGuard);
         }
         crash_points::pass(CrashPoint::Spawn);
-        Ok(attached)
+        Ok(Started { attached, warnings })
     }
 
     /// Pulls the image if the pull policy requires it.
@@ -218,8 +238,14 @@ impl Container<'_> {
             let failed = match tokio::time::timeout(PULL_TIMEOUT, words.next()).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(Ok(_))) => continue,
-                Ok(Some(Err(error))) => error_text(&error),
-                Err(_) => format!("no data for {} seconds", PULL_TIMEOUT.as_secs()),
+                // Docker also sends nothing while the registry of the image hangs.
+                Ok(Some(Err(Error::RequestTimeoutError))) | Err(_) => {
+                    format!("no data for {} seconds", PULL_TIMEOUT.as_secs())
+                }
+                Ok(Some(Err(error))) => match self.fault_of_node(Request::Pull, &error) {
+                    Some(end) => return Err(end),
+                    None => error_text(&error),
+                },
             };
             return Err(could_not_start(REJECTED_EXIT_CODE, format!("the image `{image}` cannot be pulled: {failed}")));
         }
@@ -392,18 +418,20 @@ impl Container<'_> {
         is_gone
     }
 
-    /// Decides whether the node or the job caused a failure. If the daemon rejects a request, it counts as the job's,
-    /// because other nodes would most likely reject it too. If the daemon does not answer, it counts as the node's.
+    /// The end of a pod for which Docker cannot create or start a container.
     fn failure(&self, error: &Error) -> PodEnd {
-        let words = error_text(error);
-        if status_of(error).is_none() {
+        self.fault_of_node(Request::Start { has_gpus: self.has_gpus }, error).unwrap_or_else(|| {
+            could_not_start(REJECTED_EXIT_CODE, format!("Docker rejects the container: {}", error_text(error)))
+        })
+    }
+
+    /// The end of the pod if this node has caused the error.
+    fn fault_of_node(&self, request: Request, error: &Error) -> Option<PodEnd> {
+        if !docker_faults::is_answer(error) {
             self.core.docker.request_check();
-            return node_cannot_start(&format!("Docker does not answer on this node: {words}"));
         }
-        if words.contains("no space left on device") {
-            return node_cannot_start(&format!("the disk of Docker is full on this node: {words}"));
-        }
-        could_not_start(REJECTED_EXIT_CODE, format!("Docker rejects the container: {words}"))
+        let fault = docker_faults::fault_of_node(request, error)?;
+        Some(node_cannot_start(&format!("{fault}: {}", error_text(error))))
     }
 }
 
@@ -443,11 +471,11 @@ fn prepare_directories(
     }
     let account = account?;
     // If the image decides about the user, the node needs no rights of its own either.
-    pod.sandbox.set_container_user(account.as_ref().map_or(Identity::NOBODY, |account| account.identity));
+    pod.sandbox.set_container_user(account.as_ref().map_or(Identity::NOBODY, |account| account.rights.identity));
     let user = match account {
         // The image could give the name of this user to root. Root in a container may do everything on its node, because
-        // both share the network.
-        Some(Account { identity, .. }) => Some(format!("{}:{}", identity.uid, identity.gid)),
+        // both share the network. Further groups are left out, because they could open device files of the image.
+        Some(account) => Some(format!("{}:{}", account.rights.identity.uid, account.rights.identity.gid)),
         None => spec.user.clone(),
     };
     let access = pod_access::variables(&core.config, &pod.api_token, start.key.job, spec, true)?;
@@ -550,6 +578,8 @@ fn limits(spec: &Spec, isolation: Isolation, shares: Shares) -> HostConfig {
         memory,
         // Limit for memory and swap together, so the container gets no swap.
         memory_swap: memory,
+        // Docker's 64 MiB are too little for PyTorch. Only used pages take memory, and they count towards the limit.
+        shm_size: memory.or_else(|| i64::try_from(shares.memory.bytes).ok().filter(|bytes| *bytes > 0)),
         // The container's user may be root, for whom the ulimit has no effect. One more process for Docker's init.
         pids_limit: shares.process_limit(spec, isolation).map(|most| i64::try_from(most).unwrap_or(i64::MAX - 1) + 1),
         cpu_period: cpu_quota.and(Some(pod_cgroups::CPU_PERIOD_US)),

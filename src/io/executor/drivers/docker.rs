@@ -188,6 +188,12 @@ pub(crate) async fn call<T>(answer: impl Future<Output = Result<T, Error>>) -> R
     tokio::time::timeout(CALL_TIMEOUT, answer).await.unwrap_or(Err(Error::RequestTimeoutError))
 }
 
+/// Whether the daemon is Podman, which serves the API of Docker.
+pub(super) async fn is_podman(client: &bollard::Docker) -> Result<bool, Error> {
+    let components = call(client.version()).await?.components.unwrap_or_default();
+    Ok(components.iter().any(|component| component.name.starts_with("Podman")))
+}
+
 /// HTTP status of the daemon's error response. `None` if the daemon did not respond.
 pub(super) fn status_of(error: &Error) -> Option<u16> {
     if let Error::DockerResponseServerError { status_code, .. } = error { Some(*status_code) } else { None }

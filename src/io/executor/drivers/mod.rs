@@ -3,6 +3,7 @@
 pub(super) mod container;
 mod container_files;
 pub(super) mod docker;
+mod docker_faults;
 pub(super) mod handler;
 pub(super) mod job_tasks;
 pub(super) mod process;

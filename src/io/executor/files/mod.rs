@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::pools::WorkDirPools;
 use self::work_dirs::WorkDir;
-use super::launch::account::Identity;
+use super::launch::account::{Identity, Rights};
 use super::launch::failure::{could_not_start, node_cannot_start};
 use super::output::log::AttemptLog;
 use super::pod::Pod;
@@ -184,8 +184,8 @@ pub(super) async fn save(
     let (PodEnd::Exited(exit), Some(store)) = (end, store) else { return Ok(Saved::default()) };
     let (mut outputs, mut notes) = (Outputs::default(), Vec::new());
     let mut left: Vec<(String, Content)> = Vec::new();
-    let user = pod.sandbox.user();
-    let own_user = user.filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
+    let user = pod.sandbox.rights();
+    let own_user = pod.sandbox.user().filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
     let view = &View::of(pod);
     let dir = pod.facts.cwd.get().cloned().unwrap_or_default();
     if !spec.files_out.is_empty() {
@@ -310,10 +310,10 @@ enum Content {
 /// Other processes of its user can delay this for as long as they live. So it has a thread of its own: those of the
 /// runtime are limited, and all other jobs need them.
 async fn with_rights_of<T: Send + 'static>(
-    user: Option<Identity>,
+    user: Option<&Rights>,
     action: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let Some(user) = user else { return tokio::task::spawn_blocking(action).await? };
+    let Some(user) = user.cloned() else { return tokio::task::spawn_blocking(action).await? };
     let (done, result) = oneshot::channel();
     let run = move || {
         // Sending fails if the caller has stopped waiting.

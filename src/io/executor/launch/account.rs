@@ -1,18 +1,18 @@
 //! Looks up the OS user of a pod, and acts with the rights of that user.
 //!
-//! - User names are looked up in `/etc/passwd`, not through the C library. The library may load modules and ask other
-//!   machines, and is not safe to call from several threads. Users that are known only to another directory service can
-//!   be given as numbers.
-//! - An isolated attempt gets a user id that no other attempt has. It needs no entry in `/etc/passwd`.
+//! - A name or `UID` gets the groups of its account (`name_service`). `UID:GID` gets only that group, as in Docker.
+//! - An isolated attempt gets a user id that no other attempt has. It has no account and no further groups.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use rustix::fs::{Access, AtFlags, Gid, Uid};
 use rustix::io::Errno;
 
+use super::name_service::{NameService, PasswdEntry, parse_id};
 use crate::io::isolated_users::{self, FEW_ISOLATED_USERS, ISOLATED_USERS};
 use crate::io::procfs;
 
@@ -28,49 +28,66 @@ pub(crate) fn is_one_of_few_users(uid: u32) -> bool {
     isolated_users::range_of(uid) == Some(FEW_ISOLATED_USERS)
 }
 
-/// The user of a pod, with the entry from `/etc/passwd` if there is one.
+/// The ids that decide which files a pod may use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Rights {
+    pub(crate) identity: Identity,
+    /// The supplementary groups.
+    pub(crate) groups: Arc<[Gid]>,
+}
+
+impl From<Identity> for Rights {
+    fn from(identity: Identity) -> Self {
+        Self { identity, groups: Arc::default() }
+    }
+}
+
+/// Why a user cannot be looked up. The texts are for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum AccountError {
+    /// The user is unknown or not allowed.
+    Invalid(String),
+    /// The name service of this node has failed.
+    Unavailable(String),
+}
+
+/// The user of a pod, with the entry of the name service if there is one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Account {
-    pub(crate) identity: Identity,
+    pub(crate) rights: Rights,
     name: Option<String>,
     home: String,
 }
 
 impl Account {
-    /// Looks up `user`, which is a name, `UID` or `UID:GID`.
+    /// Looks up `user`, which is a name, `UID` or `UID:GID`. Blocks.
     ///
     /// # Errors
-    /// A text for people, if there is no user with this name, or if the numbers are invalid. The ids of isolated users are
+    /// There is no user with this name, the numbers are invalid, or the name service fails. The ids of isolated users are
     /// invalid, because the node kills all processes of such a user at the end of an attempt.
-    pub(crate) fn of(user: &str) -> Result<Self, String> {
-        let account = Self::look_up(user)?;
-        match isolated_users::range_of(account.identity.uid) {
-            None => Ok(account),
-            Some((first, count)) => Err(format!(
+    pub(crate) fn of(user: &str, names: &NameService) -> Result<Self, AccountError> {
+        let (identity, entry) = find_user(user, names)?;
+        if let Some((first, count)) = isolated_users::range_of(identity.uid) {
+            return Err(AccountError::Invalid(format!(
                 "`{user}` has one of the user ids {first} to {}, which isolated jobs get: use another user",
                 first + count - 1
-            )),
+            )));
         }
+        let Some(entry) = entry else { return Ok(Self { rights: identity.into(), name: None, home: "/".to_owned() }) };
+        let groups = if user.contains(':') { Ok(Vec::new()) } else { names.groups_of(&entry) };
+        let groups = groups.map_err(AccountError::Unavailable)?.into_iter().map(Gid::from_raw).collect();
+        Ok(Self { rights: Rights { identity, groups }, name: Some(entry.name), home: entry.home })
     }
 
-    fn look_up(user: &str) -> Result<Self, String> {
-        let passwd = || {
-            fs::read_to_string("/etc/passwd")
-                .map_err(|error| format!("cannot read /etc/passwd to look up users: {error}"))
-        };
-        if !user.starts_with(|first: char| first.is_ascii_digit()) {
-            return Self::in_passwd(&passwd()?, |account| account.name.as_deref() == Some(user))
-                .ok_or_else(|| format!("there is no user `{user}` on this node"));
-        }
-        let (uid, gid) = user.split_once(':').unwrap_or((user, user));
-        let identity = match (uid.parse(), gid.parse()) {
-            (Ok(uid), Ok(gid)) if uid != u32::MAX && gid != u32::MAX => Identity { uid, gid },
-            _ => return Err(format!("`{user}` is not a valid user: use a name, UID or UID:GID")),
-        };
-        // Numeric users need no entry in `/etc/passwd`.
-        let known = Self::in_passwd(&passwd().unwrap_or_default(), |account| account.identity.uid == identity.uid);
-        let stranger = || Self { identity, name: None, home: "/".to_owned() };
-        Ok(known.map_or_else(stranger, |account| Self { identity, ..account }))
+    /// Looks up only the user id of `user`. Blocks.
+    pub(crate) fn uid_of(user: &str, names: &NameService) -> Result<u32, AccountError> {
+        let number = user.split(':').next().and_then(parse_id);
+        number.map_or_else(|| find_user(user, names).map(|(identity, _)| identity.uid), Ok)
+    }
+
+    /// Whether the name service knows an account with this user id. Blocks.
+    pub(crate) fn exists(uid: u32, names: &NameService) -> bool {
+        names.user_by_id(uid).is_ok_and(|entry| entry.is_some())
     }
 
     /// A user for a single attempt.
@@ -85,17 +102,7 @@ impl Account {
         let tries = 0..u64::from(FEW_ISOLATED_USERS.1);
         let mut candidates = tries.map(|skipped| isolated_uid(&uid_map, start, work_dir.wrapping_add(skipped)));
         let uid = candidates.find(|uid| take(*uid))?;
-        Some(Self { identity: Identity { uid, gid: uid }, name: None, home: home.to_string_lossy().into_owned() })
-    }
-
-    fn in_passwd(passwd: &str, is_meant: impl Fn(&Self) -> bool) -> Option<Self> {
-        let account = |line: &str| {
-            let [name, _, uid, gid, _, home, ..] = line.split(':').collect::<Vec<_>>()[..] else { return None };
-            let identity = Identity { uid: uid.parse().ok()?, gid: gid.parse().ok()? };
-            let home = if home.is_empty() { "/" } else { home };
-            Some(Self { identity, name: Some(name.to_owned()), home: home.to_owned() })
-        };
-        passwd.lines().filter_map(account).find(is_meant)
+        Some(Self { rights: Identity { uid, gid: uid }.into(), name: None, home: home.to_string_lossy().into_owned() })
     }
 
     /// Sets `HOME`, `USER` and `LOGNAME` to those of this user.
@@ -110,7 +117,28 @@ impl Account {
     }
 }
 
-/// Whether this thread may execute a program, or enter a directory. Within [`Identity::look_up`], the rights of the job
+/// Returns the ids of `user`, and its account if it has one. Numeric users need none.
+fn find_user(user: &str, names: &NameService) -> Result<(Identity, Option<PasswdEntry>), AccountError> {
+    let with_ids = |entry: PasswdEntry| (Identity { uid: entry.uid, gid: entry.gid }, Some(entry));
+    if !user.starts_with(|first: char| first.is_ascii_digit()) {
+        let entry = names.user_by_name(user).map_err(AccountError::Unavailable)?;
+        return entry
+            .map(with_ids)
+            .ok_or_else(|| AccountError::Invalid(format!("there is no user `{user}` on this node")));
+    }
+    let invalid = || AccountError::Invalid(format!("`{user}` is not a valid user: use a name, UID or UID:GID"));
+    let id = |text: &str| parse_id(text).ok_or_else(invalid);
+    if let Some((uid, gid)) = user.split_once(':') {
+        let identity = Identity { uid: id(uid)?, gid: id(gid)? };
+        // The account gives only the name and the home directory, so this form works without the name service.
+        return Ok((identity, names.user_by_id(identity.uid).ok().flatten()));
+    }
+    let uid = id(user)?;
+    let entry = names.user_by_id(uid).map_err(AccountError::Unavailable)?;
+    Ok(entry.map_or((Identity { uid, gid: uid }, None), with_ids))
+}
+
+/// Whether this thread may execute a program, or enter a directory. Within [`Rights::look_up`], the rights of the job
 /// count.
 pub(super) fn may_execute(path: &Path) -> bool {
     let found = rustix::fs::accessat(rustix::fs::CWD, path, Access::EXEC_OK, AtFlags::EACCESS);
@@ -119,7 +147,7 @@ pub(super) fn may_execute(path: &Path) -> bool {
 }
 
 /// Whether the rights of a user suffice to create files in a directory.
-pub(crate) fn may_write(user: Identity, dir: &Path) -> bool {
+pub(crate) fn may_write(user: &Rights, dir: &Path) -> bool {
     let found = user.look_up(|| rustix::fs::accessat(rustix::fs::CWD, dir, Access::WRITE_OK, AtFlags::EACCESS));
     !matches!(found, Ok(Err(Errno::ACCESS | Errno::ROFS)))
 }
@@ -131,23 +159,20 @@ fn isolated_uid(uid_map: &str, start: u64, work_dir: u64) -> u32 {
     first + u32::try_from(start.wrapping_add(work_dir) % u64::from(count)).unwrap_or_default()
 }
 
-impl Identity {
-    /// The user without any rights, who is called `nobody` on most systems.
-    pub(crate) const NOBODY: Self = Self { uid: 65_534, gid: 65_534 };
-
+impl Rights {
     /// Looks something up with the rights of this user, which are less than those of a node that runs as root. Blocks.
     ///
     /// # Errors
     /// No thread can be started, or the node may not use the rights of this user.
-    pub(crate) fn look_up<T: Send>(self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
+    pub(crate) fn look_up<T: Send>(&self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
         if !rustix::process::geteuid().is_root() {
             return Ok(action());
         }
         let with_less_rights = || {
             // These calls change only the thread. It ends afterwards, so nothing must be undone.
-            rustix::thread::set_thread_groups(&[])?;
-            rustix::thread::set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
-            rustix::thread::set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
+            rustix::thread::set_thread_groups(&self.groups)?;
+            rustix::thread::set_thread_res_gid(None, Gid::from_raw(self.identity.gid), None)?;
+            rustix::thread::set_thread_res_uid(None, Uid::from_raw(self.identity.uid), None)?;
             Ok(action())
         };
         std::thread::scope(|scope| {
@@ -155,6 +180,16 @@ impl Identity {
                 std::thread::Builder::new().name("look-up".to_owned()).spawn_scoped(scope, with_less_rights)?;
             thread.join().map_err(|_| io::Error::other("the look-up failed"))?
         })
+    }
+}
+
+impl Identity {
+    /// The user without any rights, who is called `nobody` on most systems.
+    pub(crate) const NOBODY: Self = Self { uid: 65_534, gid: 65_534 };
+
+    /// Like [`Rights::look_up`], without supplementary groups.
+    pub(crate) fn look_up<T: Send>(self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
+        Rights::from(self).look_up(action)
     }
 
     /// Makes the user the owner of files and directories that this process created.
@@ -200,21 +235,20 @@ mod tests {
 
     #[test]
     fn users_can_be_names_or_numbers() {
-        let passwd = "root:x:0:0:root:/root:/bin/sh\nrooter:x:12:13::/:/bin/sh\nbroken:x\n";
-        let called = |name: &str| Account::in_passwd(passwd, |account| account.name.as_deref() == Some(name));
-        assert_eq!(called("rooter").map(|account| account.identity), Some(Identity { uid: 12, gid: 13 }));
-        assert_eq!(called("root").map(|account| account.home), Some("/root".to_owned()));
-        assert_eq!((called("roo"), called("broken")), (None, None));
-        let numbers = |user| Account::of(user).map(|account| account.identity);
-        assert_eq!(numbers("5"), Ok(Identity { uid: 5, gid: 5 }));
+        let numbers = |user| Account::of(user, NameService::for_tests()).map(|account| account.rights.identity);
+        assert_eq!(numbers("root"), Ok(Identity { uid: 0, gid: 0 }));
+        assert_eq!(numbers("12345678"), Ok(Identity { uid: 12_345_678, gid: 12_345_678 }));
         assert_eq!(numbers("5:6"), Ok(Identity { uid: 5, gid: 6 }));
         for wrong in ["5:", "5:x", "4294967295", "5x", "no-such-user"] {
-            assert!(Account::of(wrong).is_err(), "{wrong}");
+            assert!(matches!(numbers(wrong), Err(AccountError::Invalid(_))), "{wrong}");
         }
     }
 
     #[test]
     fn named_user_cannot_have_the_id_of_an_isolated_one() {
-        assert_eq!(["62000", "1900000000", "1000"].map(|user| Account::of(user).is_ok()), [false, false, true]);
+        assert_eq!(
+            ["62000", "1900000000", "1000"].map(|user| Account::of(user, NameService::for_tests()).is_ok()),
+            [false, false, true]
+        );
     }
 }

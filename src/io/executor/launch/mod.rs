@@ -9,6 +9,7 @@ pub(super) mod account;
 pub(super) mod environment;
 pub(super) mod failure;
 pub(super) mod gpu_access;
+pub(super) mod name_service;
 pub(super) mod permits;
 pub(super) mod pod_access;
 mod start_dir;
@@ -27,7 +28,7 @@ use std::process::{Command, Stdio};
 use rustix::io::Errno;
 use rustix::process::Pid;
 
-use self::account::{Account, Identity};
+use self::account::{Account, AccountError, Identity};
 use self::failure::{could_not_start, node_cannot_start};
 use self::gpu_access::GpuVariables;
 use self::start_dir::{HIDDEN_PATH_REASON, MAX_PATH_DIRS, StartDir};
@@ -95,24 +96,25 @@ pub(super) fn spawn(
     let access = pod_access::variables(&core.config, &pod.api_token, start.key.job, spec, account.is_some())?;
     let mut mounts = None;
     if let Some(account) = &account {
-        pod.sandbox.set_user(account.identity);
+        pod.sandbox.set_user(account.rights.clone());
         if spec.has_input_files() {
             owned.extend(paths_below(&own));
         }
         let reachable = || allow_traversal(&above);
-        if let Err(error) = account.identity.owns(&owned).and_then(|()| reachable()) {
+        if let Err(error) = account.rights.identity.owns(&owned).and_then(|()| reachable()) {
             return Err(could_not_start(126, format!("this node cannot run the job as another user: {error}")));
         }
         if pod.sandbox.isolation() >= Isolation::Confined {
             let [_, work_dir] = &above;
-            mounts = PrivateMounts::prepare(account.identity, work_dir)
+            mounts = PrivateMounts::prepare(account.rights.identity, work_dir)
                 .map_err(|error| node_cannot_start(&format!("cannot create the job's own /tmp: {error}")))?;
         }
     }
     let node = &core.config.node_name;
-    let uid = account.as_ref().map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.identity.uid);
-    let others =
-        core.config.credentials.as_ref().and_then(|credentials| OtherUsers::new(uid, credentials.tokens_ever_made()));
+    let uid =
+        account.as_ref().map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.rights.identity.uid);
+    let tokens = core.config.credentials.as_ref().map(|credentials| credentials.tokens_ever_made());
+    let others = tokens.and_then(|tokens| OtherUsers::new(uid, tokens, &core.launching.names));
     let choose = || {
         let others = others.as_ref();
         let start_dir = StartDir::choose(spec, &own, node, others, mounts.is_some());
@@ -120,7 +122,7 @@ pub(super) fn spawn(
     };
     let (chosen, safe_paths) = match &account {
         Some(account) => account
-            .identity
+            .rights
             .look_up(choose)
             .map_err(|error| node_cannot_start(&format!("this node cannot look up the working directory: {error}")))?,
         None => choose(),
@@ -179,10 +181,13 @@ pub(super) fn account_of(core: &Core, pod: &Pod, spec: &Spec, work_dir: &WorkDir
             let account = Account::isolated(core.origin.start, work_dir.number(), &home, take);
             let reason = cannot_lock.get().map_or("other attempts have all OS users of this machine", String::as_str);
             let account = account.ok_or_else(|| node_cannot_start(reason))?;
-            pod.sandbox.announce_user(account.identity.uid, spec.submitted_by.clone());
+            pod.sandbox.announce_user(account.rights.identity.uid, spec.submitted_by.clone());
             Ok(Some(account))
         }
-        Some(user) => Account::of(user).map(Some).map_err(|why| could_not_start(126, why)),
+        Some(user) => Account::of(user, &core.launching.names).map(Some).map_err(|error| match error {
+            AccountError::Invalid(why) => could_not_start(126, why),
+            AccountError::Unavailable(why) => node_cannot_start(&format!("this node cannot look up `{user}`: {why}")),
+        }),
     }
 }
 
@@ -199,7 +204,7 @@ struct Launch<'a> {
     path: OsString,
     /// The values that replace search paths of the job, because the jobs of `others` may control some entries.
     safe_paths: BTreeMap<&'static str, String>,
-    others: Option<OtherUsers>,
+    others: Option<OtherUsers<'a>>,
     mounts: Option<PrivateMounts>,
     /// The job's directory within the attempt's work directory.
     own: &'a Path,
@@ -317,7 +322,7 @@ impl Launch<'_> {
         let is_path = |name: &&String| name.contains('/') && !(spec.array.is_some() && name.contains('{'));
         let (Some(others), Some(name)) = (&self.others, spec.command.first().filter(is_path)) else { return Ok(()) };
         let check = || others.may_control(&cwd.join(name));
-        match self.account.as_ref().map_or_else(|| Ok(check()), |account| account.identity.look_up(check)) {
+        match self.account.as_ref().map_or_else(|| Ok(check()), |account| account.rights.look_up(check)) {
             Ok(false) => Ok(()),
             Ok(true) => Err(could_not_start(
                 127,
@@ -349,7 +354,7 @@ impl Launch<'_> {
         let find = || find_program(name, path, cwd, is_hidden);
         let Some(account) = &self.account else { return find() };
         let cannot = |error: io::Error| Err(could_not_start(126, format!("cannot look up `{name}`: {error}")));
-        account.identity.look_up(find).unwrap_or_else(cannot)
+        account.rights.look_up(find).unwrap_or_else(cannot)
     }
 
     /// Sets the environment. If a variable is set twice, the later value counts.

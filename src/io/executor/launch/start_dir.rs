@@ -41,7 +41,7 @@ impl StartDir {
         spec: &Spec,
         own: &Path,
         node: &str,
-        others: Option<&OtherUsers>,
+        others: Option<&OtherUsers<'_>>,
         has_private_mounts: bool,
     ) -> Result<Self, String> {
         let Some(cwd) = &spec.cwd else { return Ok(Self { path: own.to_owned(), instead_because: None }) };

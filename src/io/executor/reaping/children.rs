@@ -76,6 +76,11 @@ impl Children {
         status
     }
 
+    /// Removes a process from the list whose status was read in another way, or is not needed.
+    pub(crate) fn forget(&self, child: u32) {
+        self.known().remove(&child);
+    }
+
     /// Reaps orphaned processes until `closing` is cancelled.
     pub(crate) async fn keep_reaping(self: Arc<Self>, closing: CancellationToken) {
         let ended = if self.adopts { signal(SignalKind::child()) } else { return };

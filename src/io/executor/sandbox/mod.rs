@@ -21,7 +21,7 @@ use std::sync::OnceLock;
 
 use self::isolation::Isolation;
 use self::starting::StartingProcess;
-use super::launch::account::Identity;
+use super::launch::account::{Identity, Rights};
 use crate::io::isolated_users::RunningUser;
 use crate::model::spec::Spec;
 
@@ -31,7 +31,7 @@ pub(super) struct Sandbox {
     isolation: Isolation,
     /// The user who runs the pod, if it is not that of the node. Only files of this user are taken as output: the node
     /// could also read others.
-    user: OnceLock<Identity>,
+    user: OnceLock<Rights>,
     /// The user whose rights the node uses towards the pod's container. This is not `user`: with user namespaces, the files
     /// of the container belong to another one.
     container_user: OnceLock<Identity>,
@@ -61,16 +61,21 @@ impl Sandbox {
 
     /// The OS user of the pod's process. `None` for the user of the node, and for containers.
     pub(super) fn user(&self) -> Option<Identity> {
-        self.user.get().copied()
+        self.rights().map(|rights| rights.identity)
+    }
+
+    /// The same user with its groups.
+    pub(super) fn rights(&self) -> Option<&Rights> {
+        self.user.get()
     }
 
     /// The OS user of the pod's process or container. `None` for the user of the node.
     pub(super) fn os_user(&self) -> Option<Identity> {
-        self.user.get().or_else(|| self.container_user.get()).copied()
+        self.user().or_else(|| self.container_user.get().copied())
     }
 
     /// Only the first call has an effect.
-    pub(super) fn set_user(&self, user: Identity) {
+    pub(super) fn set_user(&self, user: Rights) {
         let _ = self.user.set(user);
     }
 

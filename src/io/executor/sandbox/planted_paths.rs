@@ -15,7 +15,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::io::executor::launch::account::Account;
+use crate::io::executor::launch::account::{Account, AccountError};
+use crate::io::executor::launch::name_service::NameService;
 use crate::io::isolated_users::is_isolated_user;
 use crate::model::roster::{Permission, Role};
 use crate::model::spec::{SEARCH_PATH_VARIABLES, Spec};
@@ -28,23 +29,25 @@ const MAX_PARTS_OF_JOB: usize = 16_384;
 
 /// The OS users whose directories a job must not use.
 #[derive(Debug)]
-pub(crate) struct OtherUsers {
+pub(crate) struct OtherUsers<'a> {
     /// The user of the job.
     own: u32,
     /// The users that tokens name. Isolated users count in any case.
     named: Vec<String>,
+    names: &'a NameService,
     checked_parts: AtomicUsize,
 }
 
-impl OtherUsers {
+impl<'a> OtherUsers<'a> {
     /// Returns `None` if only administrators could ever submit jobs. `own` is the user id of the job.
-    pub(crate) fn new(own: u32, mut tokens: Vec<Permission>) -> Option<Self> {
+    pub(crate) fn new(own: u32, mut tokens: Vec<Permission>, names: &'a NameService) -> Option<Self> {
         tokens.retain(|token| token.role == Role::Submit);
-        (!tokens.is_empty()).then(|| Self::of(own, tokens.into_iter().filter_map(|token| token.os_user).collect()))
+        (!tokens.is_empty())
+            .then(|| Self::of(own, tokens.into_iter().filter_map(|token| token.os_user).collect(), names))
     }
 
-    fn of(own: u32, named: Vec<String>) -> Self {
-        Self { own, named, checked_parts: AtomicUsize::new(0) }
+    fn of(own: u32, named: Vec<String>, names: &'a NameService) -> Self {
+        Self { own, named, names, checked_parts: AtomicUsize::new(0) }
     }
 
     /// Returns the search paths of a job without the entries that the users may control. Blocks.
@@ -94,7 +97,12 @@ impl OtherUsers {
     }
 
     fn contains(&self, uid: u32) -> bool {
-        let has_uid = |user: &String| Account::of(user).is_ok_and(|account| account.identity.uid == uid);
+        let has_uid = |user: &String| match Account::uid_of(user, self.names) {
+            Ok(named) => named == uid,
+            // While a directory server is down, both the name of a user and the owner of that user's files are unknown.
+            Err(AccountError::Invalid(_)) => !Account::exists(uid, self.names),
+            Err(AccountError::Unavailable(_)) => true,
+        };
         uid != self.own && self.named.iter().any(has_uid)
     }
 }
@@ -119,12 +127,18 @@ mod tests {
         symlink("/usr", &link).unwrap();
         let maker = rustix::process::geteuid().as_raw();
         let controlled = |own, named: u32| {
-            let others = OtherUsers::of(own, vec![named.to_string()]);
+            let others = OtherUsers::of(own, vec![named.to_string()], NameService::for_tests());
             [&made, &link, &missing, Path::new("/usr/missing")].map(|path| others.may_control(path))
         };
         assert_eq!(controlled(maker + 1, maker), [true, true, true, false]);
         assert_eq!(controlled(maker, maker), [false, false, true, false]);
         assert_eq!(controlled(maker + 1, maker + 2), [false, false, true, false]);
+    }
+
+    #[test]
+    fn unknown_owner_may_be_a_named_user_who_is_unknown_too() {
+        let others = OtherUsers::of(1, vec!["no-such-user".to_owned()], NameService::for_tests());
+        assert_eq!([12_345_678, 0].map(|owner| others.contains(owner)), [true, false]);
     }
 
     #[test]
@@ -136,7 +150,7 @@ mod tests {
         for (link, target) in [("missing", "public/../public/venv"), ("loop", "loop"), ("system", "/usr")] {
             symlink(target, home.path().join(link)).unwrap();
         }
-        let others = OtherUsers::of(rustix::process::geteuid().as_raw(), Vec::new());
+        let others = OtherUsers::of(rustix::process::geteuid().as_raw(), Vec::new(), NameService::for_tests());
         let controlled = ["missing/bin", "loop", "system/bin"].map(|path| others.may_control(&home.path().join(path)));
         assert_eq!(controlled, [true, true, false]);
     }

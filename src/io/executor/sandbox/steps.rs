@@ -31,7 +31,7 @@ use super::shares::Shares;
 use super::socket_pairs::SocketPairs;
 use super::starting::IdReport;
 use crate::io::executor::cgroups::cgroup_entry::CgroupJoin;
-use crate::io::executor::launch::account::Identity;
+use crate::io::executor::launch::account::Rights;
 use crate::model::spec::{Limit, Spec};
 
 /// Error of a new process whose user may not enter the working directory. No other step between fork and exec fails
@@ -56,7 +56,7 @@ pub(crate) struct StartSteps {
 
 /// The values for the steps that only the process of another user takes.
 struct OtherUser {
-    identity: Identity,
+    rights: Rights,
     id_report: IdReport,
     mounts: Option<PrivateMounts>,
     domain: Option<LandlockDomain>,
@@ -97,9 +97,9 @@ impl StartSteps {
                 leave_keyring();
                 forbid_new_rights()?;
                 filter.install()?;
-                become_user(user.identity)?;
+                become_user(&user.rights)?;
             } else {
-                become_user(user.identity)?;
+                become_user(&user.rights)?;
                 leave_keyring();
             }
             enter_as_user(&user.cwd)?;
@@ -145,9 +145,9 @@ impl StartSteps {
     ) -> io::Result<()> {
         let isolation = sandbox.isolation();
         let is_confined = isolation >= Isolation::Confined;
-        let other_user = match sandbox.user() {
-            Some(identity) => Some(OtherUser {
-                identity,
+        let other_user = match sandbox.rights() {
+            Some(rights) => Some(OtherUser {
+                rights: rights.clone(),
                 id_report: sandbox.starting.watch()?,
                 mounts,
                 domain: if is_confined { LandlockDomain::prepare()? } else { None },
@@ -277,12 +277,12 @@ fn close_files_of_node(random: u128) -> io::Result<()> {
     }
 }
 
-/// Makes the process run as this user, without further groups. `Command::uid` would do so before all other steps, also
+/// Makes the process run as this user, with its groups only. `Command::uid` would do so before all other steps, also
 /// before those that need the rights of the node.
-fn become_user(Identity { uid, gid }: Identity) -> io::Result<()> {
-    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+fn become_user(Rights { identity, groups }: &Rights) -> io::Result<()> {
+    let (uid, gid) = (Uid::from_raw(identity.uid), Gid::from_raw(identity.gid));
     // These calls change only one thread, and the new process has only one.
-    match rustix::thread::set_thread_groups(&[]) {
+    match rustix::thread::set_thread_groups(groups) {
         // Only root has this right, and only root can change the user.
         Ok(()) | Err(Errno::PERM) => {}
         Err(error) => return Err(error.into()),

@@ -103,7 +103,7 @@ pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, beg
         known.remark = ended.facts.remark.get().cloned().or_else(seen);
         known.displaced = ended.facts.displaced.get().cloned();
         if by_itself.is_some_and(|exit| exit != Exit::Code(0))
-            && let (Some(user), Some(dir)) = (ended.sandbox.user(), ended.facts.cwd.get())
+            && let (Some(user), Some(dir)) = (ended.sandbox.rights(), ended.facts.cwd.get())
             && !account::may_write(user, dir)
         {
             known.read_only = Some(dir.display().to_string());

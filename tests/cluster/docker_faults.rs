@@ -1,0 +1,180 @@
+//! Tests how nodes react to faults of Docker. A mock serves the API, because a real daemon shows most of them rarely.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::cluster::{Cluster, last_attempt, text};
+
+/// Replaces the answer to requests whose path ends with `path`.
+#[derive(Clone)]
+struct Fault {
+    path: &'static str,
+    answer: String,
+    is_lasting: bool,
+}
+
+/// A daemon that has no image, pulls every image, and whose containers succeed at once.
+struct MockDocker {
+    dir: TempDir,
+    fault: Arc<Mutex<Option<Fault>>>,
+    _server: AbortOnDropHandle<()>,
+}
+
+impl MockDocker {
+    fn start() -> Self {
+        let (dir, fault) = (TempDir::new().unwrap(), Arc::default());
+        let (listener, shared) = (UnixListener::bind(dir.path().join("socket")).unwrap(), Arc::clone(&fault));
+        let server = tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                // A node may close its connection at any time.
+                let _ = serve(stream, &shared).await;
+            }
+        });
+        Self { dir, fault, _server: AbortOnDropHandle::new(server) }
+    }
+
+    fn node_options(&self) -> String {
+        format!("--slots 4 --gpus 0 --docker unix://{}/socket", self.dir.path().display())
+    }
+
+    fn answer_once(&self, path: &'static str, answer: String) {
+        *self.fault.lock() = Some(Fault { path, answer, is_lasting: false });
+    }
+}
+
+async fn serve(stream: UnixStream, fault: &Mutex<Option<Fault>>) -> std::io::Result<()> {
+    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    while stream.read_line(&mut head).await? > "\r\n".len() {}
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    stream.read_exact(&mut vec![0; length.unwrap_or(0)]).await?;
+    let path = head.split([' ', '?']).nth(1).unwrap_or_default();
+    let planned = fault.lock().take_if(|fault| path.ends_with(fault.path));
+    if let Some(lasting) = planned.clone().filter(|fault| fault.is_lasting) {
+        *fault.lock() = Some(lasting);
+    }
+    let answer = planned.map_or_else(|| normal_answer(path), |fault| fault.answer);
+    stream.write_all(answer.as_bytes()).await
+}
+
+fn normal_answer(path: &str) -> String {
+    match path.rsplit('/').take(2).collect::<Vec<_>>()[..] {
+        ["version", ..] => version("Engine"),
+        ["json", "containers"] => answer(200, &json!([])),
+        ["json", _] if path.contains("/images/") => refusal(404, "No such image"),
+        ["create", "containers"] => answer(201, &json!({"Id": "1", "Warnings": []})),
+        ["attach", _] => "HTTP/1.1 101 UPGRADED\r\nconnection: Upgrade\r\nupgrade: tcp\r\n\r\n".to_owned(),
+        ["wait", _] => answer(200, &json!({"StatusCode": 0})),
+        _ => answer(200, &json!({})),
+    }
+}
+
+fn answer(status: u16, body: &Value) -> String {
+    let body = format!("{body}\n");
+    format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}
+
+fn refusal(status: u16, message: &str) -> String {
+    answer(status, &json!({"message": message}))
+}
+
+fn error_in_stream(message: &str) -> String {
+    answer(200, &json!({"errorDetail": {"message": message}, "error": message}))
+}
+
+fn version(component: &str) -> String {
+    answer(200, &json!({"ApiVersion": "1.41", "Components": [{"Name": component, "Version": "4"}]}))
+}
+
+const PULL: &str = "/images/create";
+const CREATE: &str = "/containers/create";
+const FULL_DISK: &str = "failed to register layer: write /usr/lib/a: no space left on device";
+
+fn job_with_gpu() -> Value {
+    json!({"driver": "container", "image": "model:1", "gpus": 1})
+}
+
+#[tokio::test]
+async fn fault_of_the_node_returns_the_attempt() {
+    let docker = MockDocker::start();
+    let cluster = Cluster::with(1, |_| docker.node_options()).await;
+    // From here on, the node has asked for the version of the daemon.
+    cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
+    let cut_off = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\n{}\n\r\n".to_owned();
+    let no_toolkit = "could not select device driver \"nvidia\" with capabilities: [[gpu]]";
+    for (path, answer, expected) in [
+        (PULL, error_in_stream(FULL_DISK), "the disk of Docker is full"),
+        (PULL, refusal(500, "toomanyrequests: You have reached your pull rate limit."), "rate limit of the registry"),
+        (PULL, refusal(429, "slow down"), "rate limit of the registry"),
+        (PULL, error_in_stream("context canceled"), "interrupted the pull"),
+        (PULL, cut_off, "Docker does not answer"),
+        (CREATE, refusal(404, "No such image: model:1"), "lost the image"),
+        ("/start", refusal(500, no_toolkit), "NVIDIA Container Toolkit"),
+        ("/version", version("Podman Engine"), "Podman, which would ignore `gpus`"),
+    ] {
+        docker.answer_once(path, answer);
+        let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
+        let first = &job["attempts"][0];
+        assert_eq!((&job["state"], &first["phase"]), (&json!("succeeded"), &json!("returned")), "{expected}: {job}");
+        assert!(text(&first["reason"]).contains(expected), "{expected}: {job}");
+    }
+}
+
+#[tokio::test]
+async fn fault_of_the_job_fails_it() {
+    let docker = MockDocker::start();
+    let cluster = Cluster::with(1, |_| docker.node_options()).await;
+    for (path, answer) in [
+        (PULL, refusal(404, "manifest for toomanyrequests: not found")),
+        (PULL, error_in_stream("no matching manifest for linux/amd64 in the manifest list entries")),
+        (CREATE, refusal(400, "no command specified")),
+        ("/start", refusal(500, "unable to find user ann")),
+    ] {
+        docker.answer_once(path, answer);
+        let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
+        assert_eq!((&job["state"], &job["exit_code"]), (&json!("failed"), &json!(125)), "{job}");
+    }
+}
+
+#[tokio::test]
+async fn jobs_leave_a_node_whose_docker_has_a_full_disk() {
+    let dockers = [MockDocker::start(), MockDocker::start()];
+    *dockers[0].fault.lock() = Some(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
+    let cluster = Cluster::with(2, |node| dockers[node].node_options()).await;
+    let ids = cluster.submit_all(0, &vec![job_with_gpu(); 6], false).await;
+    for job in cluster.all_ended(0, &ids).await {
+        assert_eq!(
+            (&job["state"], cluster.place_of(&last_attempt(&job)["node_name"])),
+            (&json!("succeeded"), 1),
+            "{job}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn run_says_why_no_node_can_start_its_job() {
+    let docker = MockDocker::start();
+    *docker.fault.lock() = Some(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
+    let cluster = Cluster::with(1, |_| docker.node_options()).await;
+    let mut running = cluster.begin(&[0], &["run", "--image", "model:1", "--", "true"]);
+    running.wait_for_message("cannot start yet, and tries again: node-0: the disk of Docker is full").await;
+    *docker.fault.lock() = None;
+    running.finish().await.success();
+}
+
+#[tokio::test]
+async fn warning_of_docker_is_shown_with_the_attempt_and_logged() {
+    let docker = MockDocker::start();
+    let cluster = Cluster::with(1, |_| docker.node_options()).await;
+    let warning = "Your kernel does not support memory limit capabilities. Limitation discarded.";
+    docker.answer_once(CREATE, answer(201, &json!({"Id": "1", "Warnings": [warning]})));
+    let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
+    assert_eq!(job["state"], "succeeded", "{job}");
+    assert_eq!(last_attempt(&job)["reason"], format!("Docker warns: {warning}"));
+    assert!(cluster.node(0).log().contains(warning));
+}
