@@ -187,8 +187,10 @@ fn is_alive(pid: i32) -> bool {
 async fn wait_until_gone(pid: i32) {
     let Ok(process) = rustix::process::pidfd_open(Pid::from_raw(pid).unwrap(), PidfdFlags::empty()) else { return };
     let timeout = Timespec { tv_sec: TEST_TIMEOUT.as_secs().try_into().unwrap(), tv_nsec: 0 };
-    let poll = move || rustix::event::poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&timeout)).unwrap();
-    assert_eq!(tokio::task::spawn_blocking(poll).await.unwrap(), 1, "process {pid} still runs");
+    let poll = move || rustix::event::poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&timeout));
+    // The end of a child process of any test can interrupt the call.
+    let ended = tokio::task::spawn_blocking(move || rustix::io::retry_on_intr(poll).unwrap());
+    assert_eq!(ended.await.unwrap(), 1, "process {pid} still runs");
 }
 
 const OK: PodEnd = PodEnd::Exited(Exit::Code(0));
