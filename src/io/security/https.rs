@@ -29,8 +29,15 @@ use crate::model::encoding;
 use crate::model::id::KeyId;
 use crate::model::roster::{Roster, Statement};
 
-/// The id of the certificate extension with the statements. The arc 2.25 is for random numbers.
-const PROOF_EXTENSION: [u64; 3] = [2, 25, 3_806_531_480_729_916_455];
+/// The id of the certificate extension with the statements: a random UUID in seven parts, below an arc that Microsoft
+/// keeps for such ids. Programs in Go refuse a certificate if one of these numbers has more than 31 bits.
+///
+/// Clients search for [`PROOF_MARKER`], so they also accept the other id of versions up to 0.2.0.
+const PROOF_EXTENSION: [u64; 14] =
+    [1, 2, 840, 113_556, 1, 8_000, 2_554, 62_097, 25_674, 61_975, 16_487, 47_075, 2_231_211, 14_841_919];
+
+/// The version of the certificate's layout. A node replaces a stored certificate that has another one.
+const LAYOUT: u32 = 2;
 
 /// The beginning of the extension's content. Clients search for it, and so need no parser for certificates. The
 /// statements have signatures of their own, so their place in the certificate does not matter.
@@ -57,7 +64,7 @@ impl Https {
         names.sort();
         names.dedup();
         let content = blake3::hash(&[names.join(" ").as_bytes(), &proof].concat()).to_hex();
-        let first_line = format!("flockwork certificate {content}\n");
+        let first_line = format!("flockwork certificate {LAYOUT} {content}\n");
         let stored = std::fs::read_to_string(file).ok().filter(|text| text.starts_with(&first_line));
         let text = match stored {
             Some(text) => text,
@@ -89,6 +96,8 @@ impl Https {
 
 fn certificate(key: &Key, proof: Vec<u8>, names: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(names)?;
+    // The default depends only on the key. Firefox refuses a certificate with the issuer and the number of another one.
+    params.serial_number = Some(rand::random::<u128>().to_be_bytes().to_vec().into());
     params.distinguished_name = DistinguishedName::new();
     // Some programs refuse a list of certificates with equal subjects.
     params.distinguished_name.push(DnType::CommonName, format!("flockwork {}", key.id()));
@@ -230,5 +239,28 @@ mod tests {
         assert_eq!(std::fs::read(&file).unwrap(), before, "a restart keeps the certificate");
         Https::new(&key, &proof, &names[..1], &file).unwrap();
         assert_ne!(std::fs::read(&file).unwrap(), before, "other names need another certificate");
+    }
+
+    /// Returns the serial number of the certificate in `file`, with its tag and its length.
+    fn serial_number(file: &Path) -> Vec<u8> {
+        let certificate = CertificateDer::from_pem_file(file).unwrap();
+        // Two headers of sequences and the version come before it.
+        let rest = &certificate[4 + 4 + 5..];
+        assert_eq!(rest[0], 0x02, "the tag of an integer");
+        rest[..2 + usize::from(rest[1])].to_vec()
+    }
+
+    #[test]
+    fn certificate_of_an_earlier_layout_is_replaced_by_one_with_another_serial_number() {
+        let dir = tempfile::tempdir().unwrap();
+        let (key, proof) = member_of(&Key::random().1);
+        let file = dir.path().join("certificate.pem");
+        Https::new(&key, &proof, &[], &file).unwrap();
+        let before = serial_number(&file);
+        // The first line had no number up to version 0.2.0.
+        let text = std::fs::read_to_string(&file).unwrap().replace(&format!("certificate {LAYOUT} "), "certificate ");
+        std::fs::write(&file, text).unwrap();
+        Https::new(&key, &proof, &[], &file).unwrap();
+        assert_ne!(serial_number(&file), before);
     }
 }
