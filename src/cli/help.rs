@@ -348,7 +348,9 @@ Examples:
   flockwork traces http://localhost:4318
   flockwork submit --retries 1000 -- flockwork traces http://otel.example:4318
 
-The id of a job is also the id of its trace. At its start, the command also sends the newest 1,000 jobs that have ended.";
+The id of a job is also the id of its trace. At its start, the command also sends the newest 1,000 jobs that have ended.
+
+Without URL, the command uses OTEL_EXPORTER_OTLP_TRACES_ENDPOINT, which includes the path, or else OTEL_EXPORTER_OTLP_ENDPOINT.";
 
 pub(crate) const VERSION: &str = "\
 Examples:

@@ -463,7 +463,7 @@ fn perform<'a>(
         ClusterCommand::Status(args) => status::status(session, *args).boxed_local(),
         ClusterCommand::Merges(args) => merges::merges(session, *args).boxed_local(),
         ClusterCommand::Events => events::events(session).boxed_local(),
-        ClusterCommand::Traces(args) => traces::traces(session, args).boxed_local(),
+        ClusterCommand::Traces(args) => traces::traces(session, args, matches).boxed_local(),
         ClusterCommand::Version => nodes::version(session).boxed_local(),
         ClusterCommand::Debug(args) => nodes::debug(session, args).boxed_local(),
     }

@@ -7,10 +7,9 @@
 //! - The spans have the JSON form of OTLP over HTTP. Their ids are computed ([`flockwork::model::trace`]), so a collector
 //!   can recognize a span that was sent twice.
 
-use std::collections::VecDeque;
-use std::time::Duration;
+mod collector;
 
-use clap::Args;
+use clap::{ArgMatches, Args};
 use flockwork::model::attempt::Phase;
 use flockwork::model::id::ObjectId;
 use flockwork::model::job::JobState;
@@ -19,24 +18,18 @@ use flockwork::model::trace::Span;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::collector::Collector;
 use crate::cli::client::answers::{Attempt, Job, JobsPage};
 use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind, Outcome};
+use crate::cli::output::error::{Failure, Outcome};
 use crate::cli::output::render::note;
 use crate::cli::session::Session;
-use crate::cli::submit::job_options::key_value;
 
 /// The number of the newest jobs that are sent when the command starts, and after a gap in the events.
 const NEWEST_JOBS: u32 = 1_000;
 
 /// The number of jobs in one request to the collector.
 const MAX_JOBS_PER_REQUEST: usize = 100;
-
-/// How long the collector may take to answer.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The delay before a request that failed is repeated.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The kind of a span that is neither a request nor an answer.
 const INTERNAL: u32 = 1;
@@ -49,11 +42,16 @@ const ERROR: u32 = 2;
 pub(crate) struct TracesArgs {
     /// Address of the collector for OTLP over HTTP, such as http://localhost:4318
     #[arg(value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
-    collector: String,
+    collector: Option<String>,
     /// Headers for the collector, separated by commas
-    #[arg(long, value_name = "NAME=VALUE,...", env = "OTEL_EXPORTER_OTLP_HEADERS", hide_env_values = true,
-          value_delimiter = ',', value_parser = key_value)]
-    headers: Vec<(String, String)>,
+    #[arg(
+        long,
+        value_name = "NAME=VALUE,...",
+        env = "OTEL_EXPORTER_OTLP_HEADERS",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    headers: Vec<String>,
 }
 
 /// The used fields of a `job` event.
@@ -63,12 +61,12 @@ struct Changed {
     state: JobState,
 }
 
-pub(crate) async fn traces(session: &Session, args: &TracesArgs) -> Outcome {
+pub(crate) async fn traces(session: &Session, args: &TracesArgs, matches: &ArgMatches) -> Outcome {
     let client = session.client()?.persistent();
-    let collector = Collector::new(args)?;
+    let collector = Collector::new(args, matches)?;
     loop {
         let mut stream = client.open(&Request::get("/v1/events").accept("text/event-stream")).await?;
-        collector.send_newest(&client).await?;
+        send_newest(&collector, &client).await?;
         let lost = loop {
             let line = match stream.next_line().await {
                 Ok(Some(line)) => line,
@@ -76,14 +74,14 @@ pub(crate) async fn traces(session: &Session, args: &TracesArgs) -> Outcome {
                 Err(why) => break why,
             };
             if line.starts_with(b"event: lagged") {
-                collector.send_newest(&client).await?;
+                send_newest(&collector, &client).await?;
             }
             let changed = line.strip_prefix(b"data: ").and_then(|data| serde_json::from_slice::<Changed>(data).ok());
             if let Some(Changed { id, state }) = changed
                 && state.is_terminal()
             {
                 match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
-                    Ok(job) => collector.send(vec![job]).await?,
+                    Ok(job) => send(&collector, &[job]).await?,
                     Err(failure) => note(&format!("no trace of {id}: {failure}")),
                 }
             }
@@ -92,59 +90,22 @@ pub(crate) async fn traces(session: &Session, args: &TracesArgs) -> Outcome {
     }
 }
 
-/// The program that receives the traces.
-struct Collector {
-    http: reqwest::Client,
-    url: String,
-    headers: Vec<(String, String)>,
+/// Sends the newest jobs that have ended. Some of them may have been sent before.
+async fn send_newest(collector: &Collector, client: &Client) -> Result<(), Failure> {
+    let mut page: JobsPage<Job> = client.read(&Request::get("/v1/jobs").query("limit", NEWEST_JOBS)).await?;
+    page.jobs.retain(|job| job.state.is_terminal());
+    send(collector, &page.jobs).await
 }
 
-impl Collector {
-    fn new(args: &TracesArgs) -> Result<Self, Failure> {
-        // The receiver could redirect this program to a node, which would trust its OS user.
-        let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(SEND_TIMEOUT).build();
-        let http = http.map_err(|error| Failure::internal(format!("cannot create an HTTP client: {error}")))?;
-        let base = args.collector.trim_end_matches('/');
-        if !base.starts_with("http://") && !base.starts_with("https://") {
-            return Err(Failure::usage(format!("`{base}` is no address of a collector: it must begin with http://")));
-        }
-        Ok(Self { http, url: format!("{base}/v1/traces"), headers: args.headers.clone() })
+/// Sends the traces of these jobs.
+async fn send(collector: &Collector, jobs: &[Job]) -> Result<(), Failure> {
+    for some in jobs.chunks(MAX_JOBS_PER_REQUEST) {
+        let spans: Vec<Value> = some.iter().flat_map(spans_of).collect();
+        let scope = json!({"scope": {"name": "flockwork", "version": env!("CARGO_PKG_VERSION")}, "spans": spans});
+        let resource = json!({"attributes": [attribute("service.name", "flockwork")]});
+        collector.export(&json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]})).await?;
     }
-
-    /// Sends the newest jobs that have ended. Some of them may have been sent before.
-    async fn send_newest(&self, client: &Client) -> Result<(), Failure> {
-        let page: JobsPage<Job> = client.read(&Request::get("/v1/jobs").query("limit", NEWEST_JOBS)).await?;
-        self.send(page.jobs.into_iter().filter(|job| job.state.is_terminal()).collect()).await
-    }
-
-    /// Sends the traces of these jobs. Repeats it until the collector has accepted them.
-    async fn send(&self, jobs: Vec<Job>) -> Result<(), Failure> {
-        let mut jobs = VecDeque::from(jobs);
-        while !jobs.is_empty() {
-            let some = jobs.drain(..jobs.len().min(MAX_JOBS_PER_REQUEST));
-            let spans: Vec<Value> = some.flat_map(|job| spans_of(&job)).collect();
-            let scope = json!({"scope": {"name": "flockwork", "version": env!("CARGO_PKG_VERSION")}, "spans": spans});
-            let resource = json!({"attributes": [attribute("service.name", "flockwork")]});
-            let body = json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]});
-            loop {
-                let request = self.headers.iter().fold(self.http.post(&self.url), |request, (name, value)| {
-                    request.header(name.as_str(), value.as_str())
-                });
-                let why = match request.json(&body).send().await {
-                    Ok(answer) if answer.status().is_success() => break,
-                    Ok(answer) if answer.status().is_client_error() && answer.status() != 429 => {
-                        let message = format!("the collector refuses the traces with status {}", answer.status());
-                        return Err(Failure::new(Kind::Refused, message));
-                    }
-                    Ok(answer) => format!("it answers with status {}", answer.status()),
-                    Err(error) => format!("{:#}", anyhow::Error::from(error)),
-                };
-                note(&format!("the collector cannot be used, and is tried again: {why}"));
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 fn attribute(name: &str, value: &str) -> Value {

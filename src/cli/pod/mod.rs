@@ -89,8 +89,9 @@ impl PodApi {
         let client = match self.client.get() {
             Some(client) => client,
             None => {
-                // The node is on this machine, so the proxy settings of the environment must not apply.
-                let client = reqwest::Client::builder().no_proxy().timeout(ANSWER_TIMEOUT).build();
+                // The node is on this machine, so the proxy settings of the environment must not apply. It
+                // speaks plain HTTP, so the client loads no certificates, which a small image lacks.
+                let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(ANSWER_TIMEOUT).build();
                 let client = client.map_err(unreachable)?;
                 self.client.get_or_init(|| client)
             }
