@@ -420,7 +420,7 @@ fn perform<'a>(
         ClusterCommand::Down => background_cluster::down(session).boxed_local(),
         ClusterCommand::Demo(args) => demo::demo(session, args).boxed_local(),
         ClusterCommand::Node(args) => async move {
-            let plan = options::NodePlan::settle(&args.settings, matches, sources)?;
+            let plan = options::NodePlan::settle(&args.settings, matches, sources)?.claim_data_dir()?;
             serve::serve(session, &plan, args).await
         }
         .boxed_local(),

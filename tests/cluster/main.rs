@@ -61,6 +61,7 @@ mod security;
 mod service_manager;
 mod services;
 mod settings;
+mod shared_home;
 mod slurm;
 mod specs;
 mod task_names;

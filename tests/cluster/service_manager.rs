@@ -1,5 +1,9 @@
 //! Tests what a node reports to systemd.
 
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::SocketAddr;
+use std::path::Path;
+
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::net::UnixDatagram;
@@ -13,14 +17,43 @@ use crate::seconds;
 async fn node_reports_to_systemd_until_it_ends() {
     let home = TempDir::new().unwrap();
     let path = home.path().join("notify");
-    let systemd = UnixDatagram::bind(&path).unwrap();
+    check_reports(home.path(), UnixDatagram::bind(&path).unwrap(), path.to_str().unwrap()).await;
+}
+
+#[tokio::test]
+async fn node_reports_to_an_abstract_socket() {
+    let home = TempDir::new().unwrap();
+    let name = home.path().to_str().unwrap();
+    let systemd = std::os::unix::net::UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name).unwrap()).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    check_reports(home.path(), UnixDatagram::from_std(systemd).unwrap(), &format!("@{name}")).await;
+}
+
+/// The unit forbids a restart after the exit code 2.
+#[tokio::test]
+async fn name_without_an_address_gives_an_exit_code_that_allows_a_restart() {
+    let home = TempDir::new().unwrap();
+    let run = async |arguments: &[&str]| Running::start(program(home.path()), arguments).finish().await;
+    // The name is too long for DNS, so the lookup fails without a query.
+    let host = format!("{}.invalid", "a".repeat(64));
+    let address = format!("{host}:7071");
+    let invite = run(&["invite", "--new-cluster", &address]).await.success();
+    for (option, value) in [("--listen", &*address), ("--http", &address), ("--advertise", &host), ("--join", &invite)]
+    {
+        let result = run(&["node", option, value]).await;
+        assert_eq!(result.code, Some(1), "{result:?}");
+        assert!(result.err.contains(option) && result.err.contains(&host), "{result:?}");
+    }
+}
+
+async fn check_reports(home: &Path, systemd: UnixDatagram, address: &str) {
     let receive = async || {
         let mut buffer = [0; 4096];
         let received = timeout(seconds(60), systemd.recv(&mut buffer)).await.expect("a message in time").unwrap();
         String::from_utf8(buffer[..received].to_vec()).unwrap()
     };
-    let mut command = program(home.path());
-    command.env("NOTIFY_SOCKET", &path);
+    let mut command = program(home);
+    command.env("NOTIFY_SOCKET", address);
     let node = ["node", "--profile", "local", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--docker", "off"];
     let node = Running::start(command, node);
 

@@ -5,6 +5,8 @@
 //! - Its messages go to a file in the state directory of the user, because the nodes may run for longer than the
 //!   terminal.
 
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 
 use rustix::io::Errno;
@@ -85,6 +87,15 @@ pub(super) fn leave_terminal() -> Result<(), Failure> {
     left.map(drop).map_err(|error| Failure::internal(format!("cannot leave the terminal: {error}")))
 }
 
+/// Whether the process `pid` of this machine has `file` open. A lock alone can be held on another machine, where the id
+/// means another process.
+fn has_open(pid: i32, file: &File) -> bool {
+    let (Ok(wanted), Ok(open)) = (file.metadata(), std::fs::read_dir(format!("/proc/{pid}/fd"))) else { return false };
+    let mut open = open.flatten().filter_map(|entry| std::fs::metadata(entry.path()).ok());
+    pid.cast_unsigned() != std::process::id()
+        && open.any(|open| (open.dev(), open.ino()) == (wanted.dev(), wanted.ino()))
+}
+
 /// Stops the local cluster, and returns when its last process has ended.
 pub(crate) async fn down(session: &Session) -> Outcome {
     let Some((cluster, file)) = session.state.open_local_cluster() else {
@@ -92,7 +103,15 @@ pub(crate) async fn down(session: &Session) -> Outcome {
             .with_hint("`flockwork up -d` starts one; a node that was started otherwise stops with SIGTERM"));
     };
     let pid = Pid::from_raw(cluster.pid).ok_or_else(|| Failure::internal("the local cluster has no process id"))?;
-    match rustix::process::kill_process(pid, Signal::TERM) {
+    let signalled = if has_open(cluster.pid, &file) {
+        rustix::process::kill_process(pid, Signal::TERM)
+    } else if file.try_lock_shared().is_ok() {
+        Ok(())
+    } else {
+        return Err(Failure::new(Kind::Failed, "your local cluster runs on another machine, or in another container")
+            .with_hint(format!("run `flockwork down` there, or send SIGTERM to its process {}", cluster.pid)));
+    };
+    match signalled {
         // The cluster may have stopped in the meantime.
         Ok(()) | Err(Errno::SRCH) => {}
         Err(error) => return Err(Failure::internal(format!("cannot stop process {pid:?}: {error}"))),

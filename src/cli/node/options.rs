@@ -4,7 +4,7 @@
 //! - Without `--insecure`, other nodes need an invite, and clients on other machines a token.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use clap::builder::FalseyValueParser;
@@ -21,10 +21,15 @@ use flockwork::node::options::{DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_
 use std::time::Duration;
 
 use crate::cli::access::invites;
-use crate::cli::output::error::Failure;
-use crate::cli::settings::config::{Setting, Sources, timing};
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::output::render::note;
+use crate::cli::settings::config::{Setting, Source, Sources, timing};
+use crate::cli::settings::shared_home;
 use crate::cli::settings::state::user_folder;
 use crate::cli::submit::job_options::{key_value, named_resource};
+
+/// The name of the default data directory.
+const DATA_DIR_NAME: &str = "node";
 
 /// `flockwork node`.
 #[derive(Debug, Clone, Args)]
@@ -52,10 +57,10 @@ pub(crate) struct NodeFlags {
     /// Directory for its identity, job records and job logs [default: ~/.local/share/flockwork/node]
     #[arg(long, value_name = "DIR", env = "FLOCKWORK_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// Address for other nodes, TCP and UDP; port 0 selects a free port [default: 127.0.0.1:7071]
+    /// Address for other nodes, TCP and UDP; :PORT keeps the default host, and port 0 selects a free port [default: 127.0.0.1:7071]
     #[arg(long, value_name = "HOST:PORT", env = "FLOCKWORK_LISTEN")]
     listen: Option<String>,
-    /// Address for clients; port 0 selects a free port [default: 127.0.0.1:7070]
+    /// Address for clients; :PORT keeps the default host, and port 0 selects a free port [default: 127.0.0.1:7070]
     #[arg(long, value_name = "HOST:PORT", env = "FLOCKWORK_HTTP")]
     http: Option<String>,
     /// Host name that other nodes and clients use, if it differs from --listen and --http
@@ -163,21 +168,22 @@ impl NodePlan {
     pub(crate) fn settle(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
         let flags = flags.clone();
         let file = sources.file.node.clone();
-        let data_dir = user_folder("XDG_DATA_HOME", ".local/share").map(|folder| folder.join("node"));
-        let loopback = |port: u16| format!("127.0.0.1:{port}");
+        let data_dir = data_folder().map(|folder| shared_home::own_path(&folder, DATA_DIR_NAME));
         let profile = sources.settle("profile", flags.profile, file.profile, Profile::default());
         // A flag that is off counts as not given, so the settings file can still turn it on.
         let insecure = flags.insecure.then_some(true);
         let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
         let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
-        // A node that joins another machine must be in reach of it.
-        let member = join.as_ref().and_then(|invite| invite.addresses.first());
-        let own_address = member.and_then(|member| invites::own_address_towards(member));
-        let default_address = |port: u16| {
-            own_address.map_or_else(|| loopback(port), |address| SocketAddr::new(address, port).to_string())
+        let listen = sources.settle("listen", flags.listen, file.listen, format!(":{DEFAULT_CLUSTER_PORT}"));
+        let http = sources.settle("http", flags.http, file.http, format!(":{DEFAULT_HTTP_PORT}"));
+        let members = join.as_ref().map_or(&[][..], |invite| &invite.addresses);
+        let default_host = match default_host(members) {
+            Err(failure) if port_alone(&listen.value).is_some() => return Err(failure),
+            host => host.unwrap_or(Ipv4Addr::LOCALHOST.into()),
         };
-        let listen = sources.settle("listen", flags.listen, file.listen, default_address(DEFAULT_CLUSTER_PORT));
-        let http = sources.settle("http", flags.http, file.http, default_address(DEFAULT_HTTP_PORT));
+        let with_host =
+            |text: String| port_alone(&text).map_or(text, |port| SocketAddr::new(default_host, port).to_string());
+        let (listen, http) = (listen.map(with_host), http.map(with_host));
         let was_typed = matches.value_source("insecure") != Some(clap::parser::ValueSource::DefaultValue);
         let plan = Self {
             name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
@@ -235,6 +241,26 @@ impl NodePlan {
         crate::cli::submit::warnings::of_duration("retention", plan.retention.value);
         crate::cli::submit::warnings::of_duration("forget_after", plan.forget_after.value);
         Ok(plan)
+    }
+
+    /// Reserves the default data directory for this machine, if the node uses it.
+    pub(crate) fn claim_data_dir(mut self) -> Result<Self, Failure> {
+        let Some(folder) = data_folder().filter(|_| self.data_dir.source == Source::Default) else { return Ok(self) };
+        shared_home::claim(&folder).map_err(|error| {
+            Failure::new(Kind::Failed, format!("cannot write to the directory {}: {error}", folder.display()))
+        })?;
+        // Another machine may have been faster.
+        self.data_dir.value = shared_home::own_path(&folder, DATA_DIR_NAME);
+        let existing = shared_home::all_paths(&folder, DATA_DIR_NAME);
+        if let Some(other) = existing.first().filter(|_| !existing.contains(&self.data_dir.value)) {
+            note(&format!(
+                "warning: this node is new, with its data in {}, because {} belongs to another machine. If this machine \
+                 had another host name before, stop the node, and name its earlier directory with --data-dir",
+                self.data_dir.value.display(),
+                other.display(),
+            ));
+        }
+        Ok(self)
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -303,13 +329,11 @@ impl NodePlan {
     }
 
     /// Returns every setting with its name in the settings file, its value and its source.
-    pub(crate) fn entries(
-        &self,
-    ) -> Vec<(&'static str, Option<serde_json::Value>, crate::cli::settings::config::Source)> {
+    pub(crate) fn entries(&self) -> Vec<(&'static str, Option<serde_json::Value>, Source)> {
         fn entry<T: serde::Serialize>(
             name: &'static str,
             setting: &Setting<T>,
-        ) -> (&'static str, Option<serde_json::Value>, crate::cli::settings::config::Source) {
+        ) -> (&'static str, Option<serde_json::Value>, Source) {
             let value = serde_json::to_value(&setting.value).ok().filter(|value| !value.is_null());
             (name, value, setting.source.clone())
         }
@@ -342,6 +366,31 @@ impl NodePlan {
     }
 }
 
+/// Returns the directory that contains the default data directory.
+fn data_folder() -> Option<PathBuf> {
+    user_folder("XDG_DATA_HOME", ".local/share")
+}
+
+/// Returns the port of `:PORT`.
+fn port_alone(text: &str) -> Option<u16> {
+    text.strip_prefix(':')?.parse().ok()
+}
+
+/// Returns the address from which this machine reaches the `members` in an invite. Without members, it is loopback.
+///
+/// # Errors
+/// No name of a member can be resolved. On loopback, the node would stay cut off when the name service is back.
+fn default_host(members: &[String]) -> Result<IpAddr, Failure> {
+    if let Some(own) = members.iter().find_map(|member| invites::own_address_towards(member)) {
+        return Ok(own);
+    }
+    let errors: Option<Vec<_>> = members.iter().map(|member| member.to_socket_addrs().err()).collect();
+    match members.iter().zip(errors.unwrap_or_default()).next() {
+        Some((member, error)) => Err(unresolved(format!("--join: {member} in the invite: {error}"))),
+        None => Ok(Ipv4Addr::LOCALHOST.into()),
+    }
+}
+
 /// Returns the default socket of the Docker command line.
 fn default_docker() -> String {
     std::env::var("DOCKER_HOST")
@@ -357,7 +406,7 @@ pub(super) fn docker_socket(setting: &Setting<String>) -> Result<Option<PathBuf>
         _ if text == "off" => Ok(None),
         Some(path) if path.starts_with('/') && !path.contains(char::is_control) => Ok(Some(path.into())),
         // DOCKER_HOST names a daemon on another machine, which cannot run the pods of this node.
-        _ if setting.source == crate::cli::settings::config::Source::Default => Ok(None),
+        _ if setting.source == Source::Default => Ok(None),
         _ => Err(Failure::usage(format!("--docker {text}: write unix:///PATH, or off"))
             .with_hint("Docker must run on this machine: containers share its network and directories")),
     }
@@ -386,9 +435,20 @@ fn address(name: &str, setting: Setting<String>) -> Result<Setting<SocketAddr>, 
 }
 
 fn resolve(name: &str, host: &str, port: u16) -> Result<SocketAddr, Failure> {
-    let wrong = |why: String| Failure::usage(format!("--{name} {host}: {why}"));
+    let is_ip = host.split('%').next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok());
+    let is_name = !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+    if !is_ip && !is_name {
+        return Err(Failure::usage(format!("--{name} {host}: the host must be a name or an IP address")));
+    }
+    let wrong = |why: String| unresolved(format!("--{name} {host}: {why}"));
     let mut found = (host, port).to_socket_addrs().map_err(|error| wrong(error.to_string()))?;
     found.next().ok_or_else(|| wrong("the name has no address".to_owned()))
+}
+
+/// The failure for a name without an address. It is no usage error, after which systemd would never start the node again.
+/// Even the answer that a name does not exist can pass: a new machine can start before its DNS record is made.
+fn unresolved(message: String) -> Failure {
+    Failure::new(Kind::Failed, message).with_hint("check the name; if it is right, try again when DNS answers")
 }
 
 fn profile(text: &str) -> Result<Profile, String> {
@@ -405,7 +465,6 @@ mod tests {
     use clap::{CommandFactory, FromArgMatches};
 
     use super::*;
-    use crate::cli::output::error::Kind;
 
     fn plan(arguments: &[&str]) -> Result<NodePlan, Failure> {
         let all = ["flockwork", "node", "--config", "/dev/null", "--data-dir", "/tmp/x"].iter().chain(arguments);
@@ -436,8 +495,10 @@ mod tests {
             joining.options(Resources { slots: 4, ..Resources::default() }, None, joining.http.value).unwrap();
         assert_eq!(
             (options.seeds, options.invite),
-            (vec!["127.0.0.1:8".to_owned(), "127.0.0.1:9".to_owned()], Some(invite))
+            (vec!["127.0.0.1:8".to_owned(), "127.0.0.1:9".to_owned()], Some(invite.clone()))
         );
+        let free_ports = plan(&["--join", &invite.to_string(), "--listen", ":0", "--http", ":0"]).unwrap();
+        assert_eq!([free_ports.listen.value, free_ports.http.value], ["127.0.0.1:0".parse().unwrap(); 2]);
         let damaged = plan(&["--join", "fwi_abc@127.0.0.1:9"]).unwrap_err();
         assert!(damaged.kind == Kind::Usage && damaged.message.contains("damaged"), "{}", damaged.message);
     }
@@ -476,6 +537,7 @@ mod tests {
             (&["--resource", "License=1"], "License"),
             (&["--name", ""], "name"),
             (&["--listen", "7071"], "--listen"),
+            (&["--advertise", "a.example:7071"], "--advertise"),
             (&["--allow-host", "build:7070"], "--allow-host"),
             (&["--docker", "tcp://10.0.0.1:2375"], "--docker"),
             (&["--listen", "127.0.0.1:99999"], "--listen"),

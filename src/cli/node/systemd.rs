@@ -5,7 +5,9 @@
 //! - For systemd, the node is ready when it listens. Otherwise, systemd would end a node that waits for its seeds.
 
 use std::io::ErrorKind;
-use std::os::unix::net::UnixDatagram;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use flockwork::node::handle::Handle;
 
@@ -13,7 +15,11 @@ use flockwork::node::handle::Handle;
 pub(crate) async fn report(node: Handle) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let connected = UnixDatagram::unbound().and_then(|socket| {
-        socket.connect(&path)?;
+        let address = match path.as_bytes().strip_prefix(b"@") {
+            Some(name) => SocketAddr::from_abstract_name(name)?,
+            None => SocketAddr::from_pathname(&path)?,
+        };
+        socket.connect_addr(&address)?;
         socket.set_nonblocking(true)?;
         Ok(socket)
     });

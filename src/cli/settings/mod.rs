@@ -2,5 +2,6 @@
 
 pub(super) mod config;
 pub(super) mod login;
+pub(super) mod shared_home;
 pub(super) mod state;
 pub(super) mod text;

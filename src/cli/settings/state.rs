@@ -5,6 +5,7 @@
 //! - The files are in `$XDG_STATE_HOME/flockwork`, by default `~/.local/state/flockwork`.
 //! - Most commands work without them. Without a home directory, or with a full disk, `last`, the automatic address of a
 //!   local cluster, `up -d` and `down` are missing.
+//! - Each machine that shares the directory has its own local cluster ([`shared_home`]). The other files are the user's.
 //! - Each file is written under a temporary name and then renamed, so readers never see an incomplete file.
 //! - `flockwork up` locks the file of its cluster while it runs. Without that lock, the file is out of date. A process
 //!   id alone could belong to another program by now.
@@ -19,6 +20,7 @@ use flockwork::model::id::ObjectId;
 use flockwork::model::invite::{Invite, Token};
 use serde::{Deserialize, Serialize};
 
+use super::shared_home;
 use crate::cli::output::error::{Failure, Kind};
 
 const LAST_JOB: &str = "last";
@@ -128,7 +130,7 @@ impl StateFolder {
         let temporary = self.write_temporary(LOCAL_CLUSTER, &serde_json::to_vec_pretty(cluster)?)?;
         let lock = File::options().read(true).write(true).open(&temporary)?;
         lock.lock()?;
-        std::fs::rename(&temporary, temporary.with_file_name(LOCAL_CLUSTER))?;
+        std::fs::rename(&temporary, self.claim(LOCAL_CLUSTER)?)?;
         Ok(lock)
     }
 
@@ -139,20 +141,27 @@ impl StateFolder {
 
     /// Returns the local cluster that runs now, and its file. Another process can lock the file when `up` has ended.
     pub(crate) fn open_local_cluster(&self) -> Option<(LocalCluster, File)> {
-        let file = File::open(self.path(LOCAL_CLUSTER)?).ok()?;
+        let file = File::open(shared_home::own_path(self.0.as_ref()?, LOCAL_CLUSTER)).ok()?;
         let cluster = serde_json::from_reader(&file).ok()?;
         matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some((cluster, file))
     }
 
     /// Creates an empty file for messages of a local cluster in the background, and returns its path.
     pub(crate) fn create_cluster_log(&self) -> io::Result<(PathBuf, File)> {
-        let path = self.create()?.join(CLUSTER_LOG);
+        let path = self.claim(CLUSTER_LOG)?;
         let file = private::file_options().create(true).write(true).truncate(true).open(&path)?;
         Ok((path, file))
     }
 
     fn path(&self, name: &str) -> Option<PathBuf> {
         self.0.as_ref().map(|folder| folder.join(name))
+    }
+
+    /// Returns the path for a file of which each machine has its own.
+    fn claim(&self, name: &str) -> io::Result<PathBuf> {
+        let folder = self.create()?;
+        shared_home::claim(folder)?;
+        Ok(shared_home::own_path(folder, name))
     }
 
     fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
@@ -162,7 +171,8 @@ impl StateFolder {
 
     /// Writes a file beside the file `name`, and returns its path.
     fn write_temporary(&self, name: &str, content: &[u8]) -> io::Result<PathBuf> {
-        let temporary = self.create()?.join(format!("{name}.{}", std::process::id()));
+        // Process ids repeat between machines, so the name is random.
+        let temporary = self.create()?.join(format!("{name}.{:016x}", rand::random::<u64>()));
         private::write(&temporary, content)?;
         Ok(temporary)
     }
