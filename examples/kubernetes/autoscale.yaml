@@ -14,7 +14,8 @@ spec:
   triggers:
     - type: metrics-api
       metadata:
-        url: https://flockwork:7070/v1/autoscale
+        # KEDA runs in a namespace of its own. Replace `default` if the nodes are in another one.
+        url: https://flockwork.default.svc:7070/v1/autoscale
         valueLocation: needed
         targetValue: "1"
         authMode: bearer

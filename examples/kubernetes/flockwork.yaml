@@ -8,6 +8,12 @@
 #   kubectl exec flockwork-0 -- /flockwork run -- /flockwork --version
 #
 # The image contains only flockwork. Build your own from it for jobs that need other programs.
+#
+# Jobs share the memory limit of their node's container. If they exceed it, Kubernetes 1.28 and later kills all processes
+# of the container, so also the node and its other jobs. No setting of a pod changes that. Do one of these:
+#
+# - Set `singleProcessOOMKill: true` in the configuration of the kubelet (1.32 and later). Then only a job is killed.
+# - Submit jobs with `--mem 1GiB --limit address_space=1GiB`. A process then gets an error before the memory is used up.
 apiVersion: v1
 kind: Service
 metadata:
@@ -55,6 +61,7 @@ spec:
             - {name: FLOCKWORK_LISTEN, value: "0.0.0.0:7071"}
             - {name: FLOCKWORK_HTTP, value: "0.0.0.0:7070"}
             - {name: FLOCKWORK_DATA_DIR, value: /data}
+            - {name: FLOCKWORK_MEMORY, value: 3584MiB} # for jobs; the rest of the limit is for the node
           ports:
             - {name: https, containerPort: 7070}
             - {name: cluster-tcp, containerPort: 7071}
@@ -70,8 +77,10 @@ spec:
             preStop:
               exec: {command: [/flockwork, drain, --self, --deadline, 5m]}
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 4Gi}
+            # The node offers its limits to jobs, so the requests are equal to them. Without a limit, it would offer all
+            # processors of its host.
+            requests: {cpu: "2", memory: 4Gi}
+            limits: {cpu: "2", memory: 4Gi}
           volumeMounts:
             - {name: data, mountPath: /data}
   volumeClaimTemplates:

@@ -3,7 +3,9 @@
 #
 # - /openapi.json: openapi-spec-validator accepts it, and a client that openapi-python-client generates from it works.
 # - /metrics: promtool accepts it.
-# - examples/monitoring: promtool accepts the alerts, and a Prometheus server has data for the whole dashboard.
+# - examples/monitoring: promtool accepts the alerts, and a Prometheus server has data for the whole dashboard. It also
+#   reads the nodes over HTTPS.
+# - `flockwork traces` follows OTLP, and the scripts in examples/autoscale work. Their partners are stand-ins.
 #
 # Usage: tests/interfaces/run.sh [FLOCKWORK]. Without the path of a program, the debug build is made and used.
 # Needs python3 with venv and pip, and the Debian package prometheus. If something is missing, its checks are
@@ -54,9 +56,19 @@ if command -v promtool >/dev/null; then
 else
     skip "/metrics, because there is no promtool (Debian package prometheus)"
 fi
+with_cluster() { # with_cluster SCRIPT ARGUMENT...
+    HOME=$dir FLOCKWORK_ADDR=${nodes//$'\n'/,} python3 "$here/$1" "$flockwork" "${@:2}"
+}
+with_cluster otlp.py
 if command -v prometheus >/dev/null; then
-    HOME=$dir FLOCKWORK_ADDR=${nodes//$'\n'/,} python3 "$here/monitoring.py" "$flockwork" "$dir"
+    with_cluster prometheus_https.py "$dir"
+    with_cluster monitoring.py "$dir"
 else
-    skip "the dashboard, because there is no prometheus (Debian package prometheus)"
+    skip "the dashboard and HTTPS, because there is no prometheus (Debian package prometheus)"
 fi
+# A node of the first cluster may have been killed.
+stop_cluster
+start_cluster
+nodes=$(grep -o '"http_addr":"[^"]*"' "$dir/cluster.json" | cut -d'"' -f4)
+with_cluster autoscale_hooks.py
 exit $skipped
