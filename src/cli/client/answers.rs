@@ -50,6 +50,9 @@ pub(crate) struct Job {
     pub(crate) retry_of: Option<String>,
     #[serde(default)]
     pub(crate) reason: Option<String>,
+    /// The kind of obstacle of a pending job, such as `resources`.
+    #[serde(default)]
+    pub(crate) waiting_for: Option<String>,
     #[serde(default)]
     pub(crate) silent_node: Option<SilentNode>,
     #[serde(default)]

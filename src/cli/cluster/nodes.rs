@@ -136,7 +136,7 @@ pub(crate) struct Load {
 pub(crate) struct Resources {
     pub(crate) cpus: f64,
     pub(crate) memory: Memory,
-    gpus: f64,
+    pub(crate) gpus: f64,
     resources: BTreeMap<String, u32>,
 }
 

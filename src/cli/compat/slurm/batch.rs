@@ -21,6 +21,7 @@ use super::batch_job::{BatchJob, DEVICE_VARIABLES};
 use super::file_names::FileNameValues;
 use super::links::install_links;
 use super::numbers::JobNumber;
+use super::signals::{Receivers, relay};
 use super::values::EarlySignal;
 use crate::cli::output::error::{Failure, Outcome};
 
@@ -225,6 +226,7 @@ pub(super) async fn run() -> Outcome {
     let status = tokio::select! {
         status = child.wait() => status?,
         never = send_early_signal(&job, script) => match never {},
+        never = relay(|signal, receivers| deliver(signal, receivers, script)) => match never {},
         never = record_signals(signals, &own_dir) => match never {},
     };
     // The directory is emptied after the attempt in any case. What the job itself left there is reported.
@@ -285,6 +287,22 @@ async fn send_early_signal(job: &BatchJob, script: Option<u32>) -> std::convert:
         send(signal, receivers);
     }
     std::future::pending().await
+}
+
+/// Sends a signal of `scancel`. `srun` itself gets none, because it would pass the signal on once more.
+fn deliver(signal: i32, receivers: Receivers, script: Option<u32>) {
+    let processes = running_processes();
+    let mut ids = match receivers {
+        Receivers::Steps => processes_of_steps(&processes),
+        Receivers::Script => Vec::from_iter(script),
+        Receivers::All => descendants(&processes, vec![std::process::id()], |_| true),
+    };
+    if receivers == Receivers::All {
+        ids.retain(|id| !processes.iter().any(|process| process.id == *id && process.name == "srun"));
+    }
+    if let Some(signal) = Signal::from_named_raw(signal) {
+        send(signal, ids);
+    }
 }
 
 fn send(signal: Signal, receivers: Vec<u32>) {

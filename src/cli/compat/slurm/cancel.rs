@@ -1,43 +1,71 @@
-//! `scancel` cancels jobs, or single tasks of arrays.
+//! `scancel` cancels jobs or single tasks of arrays, or sends a signal to them.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use clap::{CommandFactory, Parser};
+use flockwork::model::job::JobState;
+use futures_util::{StreamExt, stream};
 
-use super::job_rows::{Selection, SlurmState, read};
+use super::host_lists::host_names;
+use super::job_rows::{JobRow, Selection, find, read};
 use super::listing::user;
-use super::numbers::{JobName, with_numbers};
+use super::numbers::{JobName, job_names, split_list, with_numbers};
 use super::options::{ParseError, parse};
+use super::signals::{self, Receivers};
+use super::states::SlurmState;
 use super::values::signal;
+use crate::cli::client::Client;
 use crate::cli::jobs::cancel_and_retry::cancel_all;
-use crate::cli::output::error::{Failure, exit};
+use crate::cli::output::error::{Failure, Kind, exit};
+use crate::cli::output::render::{printable, write_stderr};
 use crate::cli::session::Session;
 
-/// The signals that end a job. SIGKILL follows in any case if the job does not end.
-const ENDING_SIGNALS: [i32; 3] = [2, 9, 15];
+/// How many jobs get a signal at the same time.
+const MAX_CONCURRENT_SIGNALS: usize = 64;
 
 /// The options of `scancel`.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "scancel", version, about = "Cancel jobs", no_binary_name = true, infer_long_args = true)]
+#[command(
+    name = "scancel",
+    version,
+    about = "Cancel jobs, or send a signal to them",
+    no_binary_name = true,
+    infer_long_args = true,
+    args_override_self = true
+)]
 struct ScancelArgs {
     /// Numbers of jobs (N), or of tasks (N_3 or N_[1-5])
-    jobs: Vec<JobName>,
+    jobs: Vec<String>,
+    /// Only jobs with these names
     #[arg(short, long, alias = "jobname")]
     name: Option<String>,
+    /// Only jobs in this state: PENDING or RUNNING
     #[arg(short = 't', long)]
     state: Option<String>,
+    /// Only the jobs of this user
     #[arg(short, long)]
     user: Option<String>,
-    /// Cancel the jobs of this user
+    /// Only your jobs
     #[arg(long)]
     me: bool,
+    /// Only jobs of this partition
+    #[arg(short, long)]
+    partition: Option<String>,
+    /// Only jobs on these nodes
+    #[arg(short = 'w', long)]
+    nodelist: Option<String>,
+    /// Send this signal to the processes that srun has started. KILL cancels the job
     #[arg(short, long, value_parser = signal)]
     signal: Option<i32>,
-    #[arg(short, long, hide = true)]
+    /// Send the signal only to the shell of the script
+    #[arg(short, long)]
     batch: bool,
-    #[arg(short, long, hide = true)]
+    /// Send the signal to the script and all its processes
+    #[arg(short, long)]
     full: bool,
-    #[arg(short = 'Q', long, hide = true)]
+    /// Accept numbers of jobs that have ended or do not exist
+    #[arg(short = 'Q', long)]
     quiet: bool,
     #[arg(short, long, hide = true)]
     verbose: bool,
@@ -45,39 +73,117 @@ struct ScancelArgs {
     clusters: Option<String>,
 }
 
+impl ScancelArgs {
+    /// Whether an option selects by a value that only jobs of `sbatch` and `srun` have.
+    fn is_only_for_slurm_jobs(&self) -> bool {
+        self.user.is_some() || self.me || self.partition.is_some() || self.nodelist.is_some()
+    }
+
+    fn has_filter(&self) -> bool {
+        self.is_only_for_slurm_jobs() || self.name.is_some() || self.state.is_some()
+    }
+}
+
 pub(super) async fn scancel(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
     let args: ScancelArgs = parse(ScancelArgs::command(), arguments)?;
-    if args.signal.is_some_and(|signal| !ENDING_SIGNALS.contains(&signal)) {
-        return Err(Failure::usage("--signal must be TERM, INT or KILL: other signals cannot be sent to a job").into());
+    let jobs = job_names(&args.jobs)?;
+    if jobs.is_empty() && !args.has_filter() {
+        let message = "name the jobs by their numbers, or select them with --name, --state or --me";
+        return Err(Failure::usage(message).into());
+    }
+    let mut named = args.jobs.iter().flat_map(|list| split_list(list));
+    if let Some(step) = named.find(|job| job.contains('.') && !job.ends_with(".batch")) {
+        return Err(Failure::usage(format!("{step} is a step, and only whole jobs can be named")).into());
     }
     let client = session.client()?;
-    let users = args.user.clone().or_else(|| args.me.then(user));
-    let is_selection = args.name.is_some() || args.state.is_some() || users.is_some();
-    let names: Vec<String> = if is_selection {
-        let by_user = users.is_some();
-        let selection = Selection { jobs: args.jobs.clone(), names: args.name, users, only_open: true };
-        let states = args.state.as_deref().map(SlurmState::read_list);
-        let rows = read(&client, &selection).await?;
-        let rows = rows.into_iter().filter(|row| states.as_ref().is_none_or(|states| states.contains(&row.state)));
-        // Jobs of other commands of flockwork have no user of Slurm.
-        let rows = rows.filter(|row| !by_user || !row.user.is_empty());
-        // Most tasks of a waiting array do not exist yet, so the array itself is cancelled.
-        let are_whole = args.state.is_none() && args.jobs.is_empty();
-        let names = rows.map(|row| if are_whole { row.number.to_string() } else { row.id() });
-        let names: BTreeSet<String> = names.collect();
-        let names = names.iter().map(|name| name.parse::<JobName>()).collect::<Result<Vec<_>, _>>();
-        names.map_err(Failure::internal)?.iter().flat_map(JobName::path_names).collect()
-    } else {
-        args.jobs.iter().flat_map(JobName::path_names).collect()
+    let mut failures = match args.signal.filter(|signal| *signal != rustix::process::Signal::KILL.as_raw()) {
+        Some(signal) => send_signal(&client, &args, &jobs, signal).await?,
+        None => cancel_all(&client, &names_to_cancel(&client, &args, &jobs).await?, "scancel").await?,
     };
-    if names.is_empty() && !is_selection {
-        return Err(
-            Failure::usage("name the jobs by their numbers, or select them with --name, --state or --me").into()
-        );
+    failures.retain(|failure| !args.quiet || failure.kind != Kind::NotFound);
+    let Some(last) = failures.pop() else { return Ok(exit::SUCCESS) };
+    for failure in failures {
+        write_stderr(&format!("scancel: error: {}\n", printable(&with_numbers(failure, &jobs).message)));
     }
-    let refused = cancel_all(&client, &names, "scancel").await?;
-    match refused.into_iter().next() {
-        Some(failure) => Err(with_numbers(failure, &args.jobs).into()),
-        None => Ok(exit::SUCCESS),
+    Err(with_numbers(last, &jobs).into())
+}
+
+/// Returns the jobs and tasks that have not ended, and that the arguments select.
+async fn selected(client: &Client, args: &ScancelArgs, jobs: &[JobName]) -> Result<Vec<JobRow>, Failure> {
+    let states = args.state.as_deref().map(SlurmState::read_list).transpose()?;
+    let selection = Selection {
+        jobs: jobs.to_vec(),
+        names: args.name.clone(),
+        users: args.user.clone().or_else(|| args.me.then(user)),
+        partitions: args.partition.clone(),
+        nodes: args.nodelist.as_deref().map(host_names).transpose()?,
+        only_open: true,
+        with_details: false,
+    };
+    let mut rows = read(client, &selection).await?;
+    rows.retain(|row| {
+        states.as_ref().is_none_or(|states| states.contains(&row.state))
+            && !(args.is_only_for_slurm_jobs() && row.user.is_empty())
+            // A schedule is in a state also between its runs.
+            && !(row.is_schedule && args.state.is_some())
+    });
+    Ok(rows)
+}
+
+/// Returns the names under which nodes know the jobs to cancel.
+async fn names_to_cancel(client: &Client, args: &ScancelArgs, jobs: &[JobName]) -> Result<Vec<String>, Failure> {
+    if !args.has_filter() {
+        return Ok(jobs.iter().flat_map(JobName::path_names).collect());
     }
+    // One cancel ends an array with all its tasks.
+    let are_whole = args.state.is_none() && args.nodelist.is_none() && jobs.is_empty();
+    let rows = selected(client, args, jobs).await?;
+    let names: BTreeSet<String> =
+        rows.iter().map(|row| if are_whole { row.number.to_string() } else { row.id() }).collect();
+    Ok(job_names(&Vec::from_iter(names))?.iter().flat_map(JobName::path_names).collect())
+}
+
+/// Sends a signal to the selected jobs that run. Returns why some jobs did not get it.
+async fn send_signal(
+    client: &Client,
+    args: &ScancelArgs,
+    jobs: &[JobName],
+    signal: i32,
+) -> Result<Vec<Failure>, Failure> {
+    let receivers = match (args.full, args.batch || args.jobs.iter().any(|job| job.ends_with(".batch"))) {
+        (true, _) => Receivers::All,
+        (false, true) => Receivers::Script,
+        (false, false) => Receivers::Steps,
+    };
+    let rows = selected(client, args, jobs).await?;
+    let (running, waiting): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.state != SlurmState::Pending);
+    let mut failures = Vec::new();
+    let named = args.jobs.iter().flat_map(|list| split_list(list)).zip(jobs).filter(|_| !args.has_filter());
+    for (text, job) in named {
+        let is_among = |rows: &[&JobRow]| {
+            rows.iter().flat_map(|row| (*row).clone().split()).any(|row| job.includes(row.number, row.task()))
+        };
+        if !is_among(&running) {
+            failures.push(if is_among(&waiting) {
+                Failure::new(Kind::Refused, format!("job {text} got no signal: it has not started"))
+            } else {
+                Failure::new(Kind::NotFound, format!("Kill job error on job id {text}: Invalid job id specified"))
+            });
+        }
+    }
+    let send = async |row: &JobRow| {
+        // A node that does not answer says nothing about the job.
+        let is_running = async || {
+            let job = find(client, &row.job_id).await;
+            job.map_or(true, |job| job.is_some_and(|job| job.state == JobState::Running))
+        };
+        let sent = if row.user.is_empty() {
+            Err(Failure::new(Kind::Refused, "only jobs of sbatch and srun can get one"))
+        } else {
+            signals::send(Path::new(&row.dir), &row.job_id, (signal, receivers), is_running).await
+        };
+        sent.err().map(|why| Failure { message: format!("job {} got no signal: {}", row.id(), why.message), ..why })
+    };
+    let refused: Vec<_> = stream::iter(running).map(send).buffered(MAX_CONCURRENT_SIGNALS).collect().await;
+    Ok(failures.into_iter().chain(refused.into_iter().flatten()).collect())
 }

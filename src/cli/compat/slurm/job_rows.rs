@@ -1,4 +1,4 @@
-//! Reads jobs from the cluster, and describes them as Slurm does, for `squeue`, `sacct` and `scontrol`.
+//! Reads jobs from the cluster, and describes them as Slurm does, for `squeue`, `sacct`, `scontrol` and `scancel`.
 //!
 //! The tasks of an array are jobs of their own, `N_3`. Tasks that wait are one row, `N_[4-9%2]`, as in Slurm.
 
@@ -6,16 +6,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flockwork::model::array::Array;
-use flockwork::model::attempt::Phase;
 use flockwork::model::job::JobState;
 use flockwork::model::resources::Memory;
 use flockwork::model::time::{Timestamp, duration};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
+use super::job_details::JobDetails;
 use super::names::DEFAULT_PARTITION;
 use super::numbers::{JobName, JobNumber};
-use super::values::clock_text;
+use super::states::SlurmState;
+use super::table::accepts;
 use crate::cli::client::answers::Job;
 use crate::cli::client::jobs::{for_each_job, note_missing_jobs};
 use crate::cli::client::{Client, Request};
@@ -23,99 +24,46 @@ use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::now;
 
 /// How many jobs are read at the same time.
-const MAX_CONCURRENT: usize = 16;
+pub(super) const MAX_CONCURRENT: usize = 16;
 
-/// A state of Slurm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SlurmState {
-    Pending,
-    Running,
-    Completing,
-    Completed,
-    Failed,
-    OutOfMemory,
-    NodeFail,
-    Timeout,
-    Cancelled,
-}
-
-impl SlurmState {
-    const ALL: [Self; 9] = [
-        Self::Pending,
-        Self::Running,
-        Self::Completing,
-        Self::Completed,
-        Self::Failed,
-        Self::OutOfMemory,
-        Self::NodeFail,
-        Self::Timeout,
-        Self::Cancelled,
-    ];
-
-    /// Returns the long name and the short one.
-    pub(super) fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Pending => ("PENDING", "PD"),
-            Self::Running => ("RUNNING", "R"),
-            Self::Completing => ("COMPLETING", "CG"),
-            Self::Completed => ("COMPLETED", "CD"),
-            Self::Failed => ("FAILED", "F"),
-            Self::OutOfMemory => ("OUT_OF_MEMORY", "OOM"),
-            Self::NodeFail => ("NODE_FAIL", "NF"),
-            Self::Timeout => ("TIMEOUT", "TO"),
-            Self::Cancelled => ("CANCELLED", "CA"),
-        }
-    }
-
-    pub(super) fn is_open(self) -> bool {
-        matches!(self, Self::Pending | Self::Running | Self::Completing)
-    }
-
-    /// Reads `PD,running` or `all`. States that flockwork does not have match no job.
-    pub(super) fn read_list(text: &str) -> Vec<Self> {
-        let names: Vec<String> = text.split(',').map(|name| name.trim().to_ascii_uppercase()).collect();
-        let is_named = |state: &Self| {
-            let (long, short) = state.names();
-            names.iter().any(|name| name == long || name == short || name == "ALL")
-        };
-        Self::ALL.into_iter().filter(is_named).collect()
-    }
-
-    fn of(job: &Job) -> Self {
-        let reason = job.reason.as_deref().unwrap_or_default();
-        match job.state {
-            JobState::Pending => Self::Pending,
-            JobState::Running if reason.starts_with("stopping") => Self::Completing,
-            JobState::Running => Self::Running,
-            JobState::Succeeded => Self::Completed,
-            JobState::Cancelled => Self::Cancelled,
-            JobState::Failed if job.timed_out => Self::Timeout,
-            JobState::Failed if reason.contains("out of memory") => Self::OutOfMemory,
-            JobState::Failed => match job.representative_attempt() {
-                Some(attempt) if attempt.phase == Phase::Lost => Self::NodeFail,
-                Some(_) | None => Self::Failed,
-            },
-        }
-    }
+/// The tasks of an array that a row stands for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Tasks {
+    /// The job is no array.
+    None,
+    One(u32),
+    /// Tasks that have not started. `text` is such as `4-9%2`.
+    Several {
+        numbers: Vec<u32>,
+        text: String,
+    },
 }
 
 /// A job, or all waiting tasks of an array.
 #[derive(Debug, Clone)]
 pub(super) struct JobRow {
+    /// The id in flockwork. Waiting tasks have that of their array.
+    pub(super) job_id: String,
     pub(super) number: JobNumber,
-    /// `3`, or `[4-9%2]` for several tasks.
-    pub(super) task: Option<String>,
+    pub(super) tasks: Tasks,
     pub(super) state: SlurmState,
     pub(super) name: String,
+    /// Empty if no command of Slurm has submitted the job.
     pub(super) user: String,
+    pub(super) is_schedule: bool,
     pub(super) partition: String,
     pub(super) nodes: String,
-    pub(super) reason: String,
+    /// One word of Slurm, because programs split lines at spaces.
+    pub(super) reason: &'static str,
+    /// The reason as a sentence of flockwork.
+    pub(super) explanation: String,
     pub(super) dir: String,
     pub(super) cpus: u64,
+    pub(super) gpus: u64,
     pub(super) memory: Memory,
     pub(super) time_limit: Option<Duration>,
     pub(super) priority: i64,
+    pub(super) may_requeue: bool,
     pub(super) submitted_at: Option<Timestamp>,
     pub(super) started_at: Option<Timestamp>,
     pub(super) ended_at: Option<Timestamp>,
@@ -124,43 +72,97 @@ pub(super) struct JobRow {
     pub(super) restarts: usize,
     pub(super) peak_memory: Option<Memory>,
     pub(super) cpu_time: Option<Duration>,
+    /// Empty unless the selection asks for details.
+    pub(super) details: JobDetails,
 }
 
 impl JobRow {
-    fn new(job: &Job) -> Option<Self> {
+    pub(super) fn new(job: &Job) -> Option<Self> {
         let spec = &job.spec;
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let number = JobNumber::of_id(job.array.as_ref().unwrap_or(&job.id))?;
-        let attempt = job.representative_attempt();
+        let state = SlurmState::of(job);
+        let attempt = job.representative_attempt().filter(|_| state != SlurmState::Pending);
         let usage = attempt.and_then(|attempt| attempt.usage.as_ref());
+        // Nodes hide the variables of other people's jobs.
+        let named_partition = text(&spec["env"]["SLURM_JOB_PARTITION"]).filter(|name| name != "(hidden)");
+        let partition = named_partition.or_else(|| text(&spec["require"]["partition"]));
+        // `slurm batch` reports the signal that has stopped its script as a shell does.
+        let is_stopped = matches!(state, SlurmState::Cancelled | SlurmState::Timeout | SlurmState::OutOfMemory);
+        let (exit_code, signal) = match job.exit_code {
+            Some(code @ 129..=192) if is_stopped => (0, code - 128),
+            code => (code.unwrap_or_default(), job.signal.unwrap_or_default()),
+        };
         Some(Self {
+            job_id: job.id.clone(),
             number,
-            task: job.array.as_ref().and(job.number).map(|task| task.to_string()),
-            state: SlurmState::of(job),
+            tasks: job.array.as_ref().and(job.number).map_or(Tasks::None, Tasks::One),
+            state,
             name: job.title(),
             user: text(&spec["env"]["SLURM_JOB_USER"]).unwrap_or_default(),
-            partition: text(&spec["require"]["partition"]).unwrap_or_else(|| DEFAULT_PARTITION.to_owned()),
+            is_schedule: spec["schedule"].is_object(),
+            partition: partition.unwrap_or_else(|| DEFAULT_PARTITION.to_owned()),
             nodes: attempt.map(|attempt| attempt.node_label().to_owned()).unwrap_or_default(),
-            reason: job.reason.clone().unwrap_or_default(),
+            reason: state.reason(job),
+            explanation: job.reason.clone().unwrap_or_default(),
             dir: text(&spec["cwd"]).unwrap_or_default(),
             cpus: spec["cpus"].as_f64().unwrap_or_default().ceil().max(1.0) as u64,
+            gpus: spec["gpus"].as_f64().unwrap_or_default().ceil() as u64,
             memory: text(&spec["memory"]).and_then(|memory| memory.parse().ok()).unwrap_or_default(),
             time_limit: text(&spec["timeout"]).and_then(|timeout| duration::parse(&timeout).ok()),
             priority: spec["priority"].as_i64().unwrap_or_default(),
+            may_requeue: spec["lost_limit"] != 0,
             submitted_at: job.submitted_at,
-            started_at: job.started_at,
+            started_at: job.started_at.filter(|_| state != SlurmState::Pending),
             ended_at: job.ended_at,
-            exit_code: job.exit_code.unwrap_or_default(),
-            signal: job.signal.unwrap_or_default(),
+            exit_code,
+            signal,
             restarts: job.attempts.len().saturating_sub(1),
             peak_memory: usage.and_then(|usage| usage.peak_memory_bytes).map(|bytes| Memory { bytes }),
             cpu_time: usage.and_then(|usage| usage.cpu_ms).map(Duration::from_millis),
+            details: JobDetails::default(),
         })
     }
 
     /// Returns `N`, `N_3` or `N_[4-9%2]`.
     pub(super) fn id(&self) -> String {
-        self.task.as_ref().map_or_else(|| self.number.to_string(), |task| format!("{}_{task}", self.number))
+        match &self.tasks {
+            Tasks::None => self.number.to_string(),
+            Tasks::One(task) => format!("{}_{task}", self.number),
+            Tasks::Several { text, .. } => format!("{}_[{text}]", self.number),
+        }
+    }
+
+    /// Returns the value of `SLURM_JOB_ID`. Several tasks have the number of their array.
+    pub(super) fn plain_id(&self) -> String {
+        self.task().map_or_else(|| self.number.to_string(), |task| self.number.of_task(task).to_string())
+    }
+
+    /// Returns the number of the task, if the row is a single one.
+    pub(super) fn task(&self) -> Option<u32> {
+        match self.tasks {
+            Tasks::One(task) => Some(task),
+            Tasks::None | Tasks::Several { .. } => None,
+        }
+    }
+
+    /// Returns `3` or `4-9%2`, if the job is an array.
+    pub(super) fn tasks_text(&self) -> Option<String> {
+        match &self.tasks {
+            Tasks::None => None,
+            Tasks::One(task) => Some(task.to_string()),
+            Tasks::Several { text, .. } => Some(text.clone()),
+        }
+    }
+
+    /// Returns one row for each task.
+    pub(super) fn split(mut self) -> Vec<Self> {
+        match std::mem::replace(&mut self.tasks, Tasks::None) {
+            Tasks::Several { numbers, .. } => {
+                numbers.into_iter().map(|task| Self { tasks: Tasks::One(task), ..self.clone() }).collect()
+            }
+            tasks @ (Tasks::None | Tasks::One(_)) => vec![Self { tasks, ..self }],
+        }
     }
 
     /// Returns how long the job has run.
@@ -168,14 +170,26 @@ impl JobRow {
         self.started_at.map(|started| self.ended_at.unwrap_or_else(now).since(started)).unwrap_or_default()
     }
 
-    /// Returns how long the job has run, as text.
-    pub(super) fn elapsed_text(&self) -> String {
-        clock_text(self.elapsed())
+    /// Returns the end of the job, or else the time at which its limit ends it.
+    pub(super) fn expected_end(&self) -> Option<Timestamp> {
+        let limit_ms = self.time_limit.and_then(|limit| u64::try_from(limit.as_millis()).ok());
+        self.ended_at.or_else(|| self.started_at?.unix_ms().checked_add(limit_ms?).map(Timestamp))
     }
 
-    /// Returns the time limit as text.
-    pub(super) fn time_limit_text(&self) -> String {
-        self.time_limit.map_or_else(|| "UNLIMITED".to_owned(), clock_text)
+    /// Returns the reserved memory, such as `200M` or `4G`.
+    pub(super) fn memory_text(&self) -> String {
+        match self.memory.bytes >> 20 {
+            0 => "0".to_owned(),
+            mebibytes if mebibytes % 1_024 == 0 => format!("{}G", mebibytes >> 10),
+            mebibytes => format!("{mebibytes}M"),
+        }
+    }
+
+    /// Returns the reserved resources, such as `cpu=2,mem=200M,node=1`.
+    pub(super) fn resources_text(&self) -> String {
+        let memory = if self.memory.bytes > 0 { format!(",mem={}", self.memory_text()) } else { String::new() };
+        let gpus = if self.gpus > 0 { format!(",gres/gpu={}", self.gpus) } else { String::new() };
+        format!("cpu={0}{memory},node=1,billing={0}{gpus}", self.cpus)
     }
 }
 
@@ -187,21 +201,42 @@ pub(super) fn time_text(at: Option<Timestamp>, missing: &str) -> String {
     text.unwrap_or_else(|| missing.to_owned())
 }
 
-/// Which jobs a command asks for.
+/// The jobs that a command asks for. Lists are separated by commas, and an absent one accepts all jobs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Selection {
     /// Without names, all jobs.
     pub(super) jobs: Vec<JobName>,
-    /// Names of the jobs, separated by commas.
     pub(super) names: Option<String>,
     pub(super) users: Option<String>,
+    pub(super) partitions: Option<String>,
+    pub(super) nodes: Option<Vec<String>>,
     /// Only jobs that have not ended are needed.
     pub(super) only_open: bool,
+    /// Whether the rows need their [`JobDetails`].
+    pub(super) with_details: bool,
 }
 
-/// Returns the rows of the selected jobs, newest first. Unknown numbers are left out.
+impl Selection {
+    fn names_task(&self, number: JobNumber, task: Option<u32>) -> bool {
+        self.jobs.is_empty() || self.jobs.iter().any(|job| job.includes(number, task))
+    }
+
+    /// Whether a job, or an array with all its tasks, passes the filters about its spec.
+    fn accepts_spec(&self, row: &JobRow) -> bool {
+        accepts(self.names.as_deref(), &row.name)
+            // Jobs that were not submitted by `sbatch` have no user.
+            && (row.user.is_empty() || accepts(self.users.as_deref(), &row.user))
+            && row.partition.split(',').any(|partition| accepts(self.partitions.as_deref(), partition))
+    }
+
+    fn accepts_progress(&self, row: &JobRow) -> bool {
+        (!self.only_open || row.state.is_open()) && self.nodes.as_ref().is_none_or(|nodes| nodes.contains(&row.nodes))
+    }
+}
+
+/// Returns the rows of the selected jobs, oldest first. Unknown numbers are left out.
 pub(super) async fn read(client: &Client, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
-    let jobs = if selection.jobs.is_empty() {
+    let mut jobs = if selection.jobs.is_empty() {
         let names = selection.names.as_deref().map_or_else(|| vec![None], |names| names.split(',').map(Some).collect());
         let states: &[Option<&str>] = if selection.only_open { &[Some("pending"), Some("running")] } else { &[None] };
         let mut jobs = Vec::new();
@@ -210,36 +245,25 @@ pub(super) async fn read(client: &Client, selection: &Selection) -> Result<Vec<J
         }
         jobs
     } else {
-        let prefixes: BTreeSet<String> = selection.jobs.iter().map(|job| job.number.id_prefix()).collect();
-        let read = |prefix: String| async move {
-            match client.read::<Job>(&Request::get(format!("/v1/jobs/{prefix}"))).await {
-                Ok(job) => Ok(Some(job)),
-                Err(failure) if failure.kind == Kind::NotFound => Ok(None),
-                Err(failure) => Err(failure),
-            }
-        };
-        let jobs = stream::iter(prefixes).map(read).buffered(MAX_CONCURRENT).try_collect::<Vec<_>>().await?;
-        jobs.into_iter().flatten().collect()
+        let prefixes: BTreeSet<String> = selection.jobs.iter().map(JobName::id_prefix).collect();
+        let jobs = stream::iter(&prefixes).map(|prefix| find(client, prefix)).buffered(MAX_CONCURRENT);
+        jobs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect()
     };
     let mut seen = BTreeSet::new();
-    let jobs: Vec<Job> = jobs.into_iter().filter(|job| seen.insert(job.id.clone())).collect();
-    let rows = stream::iter(&jobs).map(|job| rows_of(client, job)).buffered(MAX_CONCURRENT);
+    jobs.retain(|job| seen.insert(job.id.clone()));
+    jobs.sort_by_key(|job| job.submitted_at);
+    let rows = stream::iter(&jobs).map(|job| rows_of(client, job, selection)).buffered(MAX_CONCURRENT);
     let rows = rows.try_collect::<Vec<_>>().await?.into_iter().flatten();
-    let is_wanted = |row: &JobRow| {
-        let task = row.task.as_ref().and_then(|task| task.parse().ok());
-        let has_name = |names: &String| names.split(',').any(|name| name == row.name);
-        // Jobs that were not submitted by `sbatch` have no user.
-        let has_user = |users: &String| row.user.is_empty() || users.split(',').any(|user| user == row.user);
-        selection.names.as_ref().is_none_or(has_name)
-            && selection.users.as_ref().is_none_or(has_user)
-            && (!selection.only_open || row.state.is_open())
-            && (selection.jobs.is_empty()
-                || selection.jobs.iter().any(|job| {
-                    job.number == row.number
-                        && (job.includes(task) || row.task.as_ref().is_some_and(|t| t.starts_with('[')))
-                }))
-    };
-    Ok(rows.filter(is_wanted).collect())
+    Ok(rows.filter(|row| selection.accepts_progress(row)).collect())
+}
+
+/// Returns the job whose id begins with `prefix`, if there is one.
+pub(super) async fn find(client: &Client, prefix: &str) -> Result<Option<Job>, Failure> {
+    match client.read::<Job>(&Request::get(format!("/v1/jobs/{prefix}"))).await {
+        Ok(job) => Ok(Some(job)),
+        Err(failure) if failure.kind == Kind::NotFound => Ok(None),
+        Err(failure) => Err(failure),
+    }
 }
 
 /// Returns the jobs for which the filters hold.
@@ -256,41 +280,46 @@ async fn list(client: &Client, filters: &[(&'static str, Option<&str>)]) -> Resu
     Ok(jobs)
 }
 
-/// Returns the row of a job, or those of the tasks of an array.
-async fn rows_of(client: &Client, job: &Job) -> Result<Vec<JobRow>, Failure> {
-    let whole = JobRow::new(job).into_iter();
+/// Returns the row of a job, or those of the selected tasks of an array.
+async fn rows_of(client: &Client, job: &Job, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
+    let Some(mut whole) = JobRow::new(job).filter(|row| selection.accepts_spec(row)) else { return Ok(Vec::new()) };
+    if selection.with_details {
+        whole.details = JobDetails::read(client, job).await?;
+    }
+    let number = whole.number;
     if job.tasks.is_none() || !job.next_runs.is_empty() {
-        return Ok(whole.collect());
+        return Ok(if selection.names_task(number, None) { vec![whole] } else { Vec::new() });
     }
-    let tasks = list(client, &[("array", Some(&job.id))]).await?;
-    let (mut rows, mut known) = (Vec::new(), BTreeSet::new());
-    for task in tasks.iter().filter(|task| task.state != JobState::Pending) {
-        rows.extend(JobRow::new(task));
-        known.extend(task.number);
-    }
+    let mut tasks = list(client, &[("array", Some(&job.id))]).await?;
+    tasks.retain(|task| task.state != JobState::Pending);
+    tasks.sort_by_key(|task| task.number);
+    let started: BTreeSet<u32> = tasks.iter().filter_map(|task| task.number).collect();
+    let rows = tasks.iter().filter(|task| selection.names_task(number, task.number)).filter_map(JobRow::new);
+    let mut rows: Vec<JobRow> = rows.map(|row| JobRow { details: whole.details.clone(), ..row }).collect();
     // The other tasks wait, or were cancelled before they were created.
-    for row in whole {
-        let Some(waiting) = waiting_tasks(job, &known) else { break };
+    if let Some(waiting) = tasks_where(job, |task| !started.contains(&task) && selection.names_task(number, Some(task)))
+    {
         let state = if job.state.is_terminal() { SlurmState::Cancelled } else { SlurmState::Pending };
-        // The rest of the reason counts all tasks.
-        let reason = row.reason.split_once("; ").map_or("Resources", |(_, obstacle)| obstacle).to_owned();
-        rows.push(JobRow { task: Some(waiting), state, reason, nodes: String::new(), started_at: None, ..row });
+        let running = tasks.iter().filter(|task| task.state == JobState::Running).count() as u64;
+        let is_at_limit = state.is_open() && job.spec["parallel"].as_u64().is_some_and(|limit| running >= limit);
+        let reason = if is_at_limit { "JobArrayTaskLimit" } else { state.reason(job) };
+        rows.push(JobRow { tasks: waiting, state, reason, nodes: String::new(), started_at: None, ..whole });
     }
     Ok(rows)
 }
 
-/// Returns the tasks of an array that are not in `known`: `[4-9%2]`, or `4` for a single one.
-fn waiting_tasks(array: &Job, known: &BTreeSet<u32>) -> Option<String> {
+/// Returns the tasks of an array that `keep` accepts. `None` if there are none.
+fn tasks_where(array: &Job, keep: impl Fn(u32) -> bool) -> Option<Tasks> {
     let total = array.tasks.as_ref()?.total();
     let range = array.spec["array"]["range"].as_str().map_or_else(|| format!("1-{total}"), str::to_owned);
     let tasks_per_job = array.spec["array"]["tasks_per_job"].as_u64().and_then(|tasks| tasks.try_into().ok());
-    let all = Array { tasks_per_job, ..Array::of_range(range) };
-    let waiting = all.filtered(|number| !known.contains(&number)).ok()?.range.filter(|range| !range.is_empty())?;
-    if waiting.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Some(waiting);
+    let kept = Array { tasks_per_job, ..Array::of_range(range) }.filtered(keep).ok()?;
+    let range = kept.range.as_deref().filter(|range| !range.is_empty())?;
+    if let Ok(task) = range.parse() {
+        return Some(Tasks::One(task));
     }
     let parallel = array.spec["parallel"].as_u64().map(|parallel| format!("%{parallel}")).unwrap_or_default();
-    Some(format!("[{waiting}{parallel}]"))
+    Some(Tasks::Several { numbers: kept.numbers().ok()?, text: format!("{range}{parallel}") })
 }
 
 #[cfg(test)]
@@ -306,42 +335,31 @@ mod tests {
     }
 
     #[test]
-    fn states_have_the_names_of_slurm() {
-        let lost = json!([{"number": 1, "phase": "lost"}]);
-        for (fields, long, short) in [
-            (json!({"state": "pending"}), "PENDING", "PD"),
-            (json!({"state": "running"}), "RUNNING", "R"),
-            (json!({"state": "running", "reason": "stopping (cancelled): ..."}), "COMPLETING", "CG"),
-            (json!({"state": "succeeded"}), "COMPLETED", "CD"),
-            (json!({"exit_code": 1}), "FAILED", "F"),
-            (json!({"reason": "attempt 1: ended by signal 9 on b: out of memory"}), "OUT_OF_MEMORY", "OOM"),
-            (json!({"timed_out": true}), "TIMEOUT", "TO"),
-            (json!({"attempts": lost}), "NODE_FAIL", "NF"),
-            (json!({"state": "cancelled"}), "CANCELLED", "CA"),
-        ] {
-            assert_eq!(SlurmState::of(&job(fields)).names(), (long, short));
-        }
-        assert_eq!(SlurmState::read_list("pd,Running,SUSPENDED"), [SlurmState::Pending, SlurmState::Running]);
-        assert_eq!(SlurmState::read_list("all").len(), 9);
-    }
-
-    #[test]
     fn waiting_tasks_are_one_row() {
         let array = |range: &str| {
             job(json!({"state": "running", "spec": {"array": {"range": range}, "parallel": 2}, "tasks": {
                 "pending": 4, "running": 0, "succeeded": 0, "failed": 0, "cancelled": 0}}))
         };
-        assert_eq!(waiting_tasks(&array("0-9:3"), &[0, 3].into()), Some("[6,9%2]".into()));
-        assert_eq!(waiting_tasks(&array("1-2"), &[1].into()), Some("2".into()));
-        assert_eq!(waiting_tasks(&array("1-2"), &[1, 2].into()), None);
+        let several = Tasks::Several { numbers: vec![6, 9], text: "6,9%2".into() };
+        assert_eq!(tasks_where(&array("0-9:3"), |task| task > 3), Some(several));
+        assert_eq!(tasks_where(&array("1-2"), |task| task > 1), Some(Tasks::One(2)));
+        assert_eq!(tasks_where(&array("1-2"), |_| false), None);
+    }
+
+    #[test]
+    fn stopped_job_has_a_signal_and_no_exit_code() {
+        let outcome =
+            |state| JobRow::new(&job(json!({"state": state, "exit_code": 143}))).map(|row| (row.exit_code, row.signal));
+        assert_eq!([outcome("cancelled"), outcome("failed")], [Some((0, 15)), Some((143, 0))]);
     }
 
     #[test]
     fn row_has_the_values_of_the_spec() {
         let spec = json!({"cpus": 2.0, "memory": "1GiB", "timeout": "2m", "require": {"partition": "long"},
-                          "env": {"SLURM_JOB_USER": "ana"}, "cwd": "/data"});
+                          "env": {"SLURM_JOB_USER": "ana"}, "cwd": "/data", "gpus": 1});
         let row = JobRow::new(&job(json!({"spec": spec, "name": "x", "exit_code": 3}))).unwrap();
-        assert_eq!((row.cpus, row.memory.bytes, row.time_limit_text().as_str()), (2, 1 << 30, "00:02:00"));
-        assert_eq!((row.partition.as_str(), row.user.as_str(), row.exit_code), ("long", "ana", 3));
+        assert_eq!(row.resources_text(), "cpu=2,mem=1G,node=1,billing=2,gres/gpu=1");
+        assert_eq!((row.time_limit, row.exit_code), (Some(Duration::from_secs(120)), 3));
+        assert_eq!([&row.user, &row.partition, &row.dir, row.reason], ["ana", "long", "/data", "NonZeroExitCode"]);
     }
 }

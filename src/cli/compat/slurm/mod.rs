@@ -6,6 +6,7 @@
 //!   this program then runs the script on the node of the job.
 //! - `options`, `header`, `values`, `numbers`, `file_names` and `table` only convert text. The other files act.
 
+mod accounting;
 mod allocation;
 mod batch;
 mod batch_job;
@@ -14,6 +15,8 @@ mod control;
 mod dependencies;
 mod file_names;
 mod header;
+mod host_lists;
+mod job_details;
 mod job_rows;
 mod links;
 mod listing;
@@ -22,7 +25,10 @@ mod names;
 mod numbers;
 mod options;
 mod other_options;
+mod partitions;
 mod placement;
+mod signals;
+mod states;
 mod step;
 mod step_shares;
 mod step_streams;
@@ -140,10 +146,10 @@ async fn call(
         }
         SlurmProgram::Sbatch => submit::run_sbatch(&session()?, arguments).await,
         SlurmProgram::Squeue => listing::squeue(&session()?, arguments).await,
-        SlurmProgram::Sacct => listing::sacct(&session()?, arguments).await,
+        SlurmProgram::Sacct => accounting::sacct(&session()?, arguments).await,
         SlurmProgram::Scancel => cancel::scancel(&session()?, arguments).await,
         SlurmProgram::Scontrol => control::scontrol(&session()?, arguments).await,
-        SlurmProgram::Sinfo => control::sinfo(&session()?, arguments).await,
+        SlurmProgram::Sinfo => partitions::sinfo(&session()?, arguments).await,
         // There are no accounts. Programs then skip their check of the account.
         SlurmProgram::Sacctmgr | SlurmProgram::Sshare => Ok(exit::SUCCESS),
     }
