@@ -28,7 +28,8 @@ class Resumable(submitit.helpers.Checkpointable):
 
 
 if __name__ == "__main__":
-    executor = submitit.SlurmExecutor(folder="logs")
+    # Each task has a folder of its own, which may not exist yet when the task starts.
+    executor = submitit.SlurmExecutor(folder="logs/%j")
     executor.update_parameters(time=5, cpus_per_task=1, mem="100MB", array_parallelism=6)
     # submitit asks for the state only every 10 minutes by default.
     submitit.SlurmJob.watcher.delay_s = 1
