@@ -1,4 +1,6 @@
+#!/usr/bin/env bash
 # squeue, scontrol and sinfo describe jobs that run, wait and have ended.
+# shellcheck disable=SC2016 # the jobs expand the variables
 until_listed() { until squeue -h "$@" | grep -q .; do sleep 0.2; done; }
 printf '#!/bin/sh\necho $SLURM_JOB_ID >id-$SLURM_ARRAY_TASK_ID\nexec sleep 600\n' >nap.sh
 failed=$(sbatch --parsable -W -J list-failed --wrap 'exit 3')
@@ -43,6 +45,7 @@ for option in -a -N -s; do sinfo $option | head -1 | words; done
 # A filter cancels only the tasks that it selects.
 scancel -t PENDING -n list-array
 scancel -Q "$after,$late" 999999
+while squeue -h -n $names -t PD | grep -q .; do sleep 0.2; done
 show squeue -h -n $names -o '@%i %t'
 scancel "$task"
 while squeue -h -n $names -t PD,R | grep -q .; do sleep 0.2; done

@@ -1,3 +1,4 @@
+#!/usr/bin/env bash
 # scancel sends a signal to the steps, to the script, or to both. The job goes on.
 cat >listen.sh <<'END'
 #!/bin/bash
