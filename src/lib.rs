@@ -2,7 +2,7 @@
 //!
 //! A program can contain a node, and let the cluster run its async functions as jobs:
 //!
-//! 1. Register each function under a name in `Handlers`.
+//! 1. Register each function under a name in `Handlers`, on all nodes that have any.
 //! 2. Start a `Node` with `NodeOptions`. Nodes with the same [`Invite`] form a cluster, and find each other by `seeds`.
 //! 3. Submit a [`Spec`] through the node's `Handle`. The cluster stores it as a [`Job`], and chooses a node for it.
 //! 4. Wait for the result of the job.
@@ -37,8 +37,8 @@
 //! # fn main() {}
 //! ```
 //!
-//! The default `GuardProgram` has no leases: if this program freezes, its exclusive jobs can run twice. The page
-//! "Use it from Rust" of the manual shows how to get them.
+//! The default `GuardProgram` has no leases: if this program freezes, its jobs with [`OnPartition::Pause`] can run twice.
+//! The page "Use it from Rust" of the manual shows how to get them.
 //!
 //! # Modules
 //!
@@ -71,7 +71,7 @@ pub use crate::model::{
     invite::Invite,
     job::{Job, JobState},
     request::{ErrorCode, JobDraft, RequestError},
-    spec::{Driver, Spec},
+    spec::{Driver, OnPartition, Spec},
 };
 #[cfg(feature = "node")]
 #[doc(inline)]

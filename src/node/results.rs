@@ -1,5 +1,6 @@
 //! `Handle::wait_for_result` waits for the end of a job and reads its result, for programs that embed a node.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,18 +22,30 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The reason why [`Handle::wait_for_result`] has no result.
-#[derive(Debug, Clone, thiserror::Error)]
+#[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum WaitError {
-    /// The job has failed, and no further attempt follows. The record has its attempts.
-    #[error("job {} failed{}", .0.shown_id(), reason_suffix(.0))]
-    Failed(Arc<Job>),
+    /// The job has failed, and no further attempt follows.
+    #[error("job {} failed{}{}", .job.shown_id(), reason_suffix(.job), suffix(.last_error_line.as_deref()))]
+    Failed {
+        /// The record, with its attempts.
+        job: Arc<Job>,
+        /// The last line on the attempt's standard error, if it can be read. A handler's error is written there.
+        last_error_line: Option<String>,
+    },
     /// The job was cancelled.
     #[error("job {} was cancelled{}", .0.shown_id(), reason_suffix(.0))]
     Cancelled(Arc<Job>),
     /// The job does not exist, no node with its result can be reached, or this node is shutting down.
     #[error(transparent)]
     Request(#[from] RequestError),
+}
+
+/// Prints the message. The record is long and has the job's variables, and `main` prints a returned error in this form.
+impl fmt::Debug for WaitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.to_string())
+    }
 }
 
 /// Returns `: REASON` for a job that did not succeed, or an empty text if its record has no reason.
@@ -43,7 +56,11 @@ fn reason_suffix(job: &Job) -> String {
         Some(outcome.exit.filter(|_| outcome.reason.is_empty()).map_or_else(|| outcome.reason.clone(), Exit::text))
     };
     let reason = of_stop.or_else(of_attempt).or_else(|| job.flow_text()).or_else(|| job.counts_text());
-    reason.filter(|reason| !reason.is_empty()).map(|reason| format!(": {reason}")).unwrap_or_default()
+    suffix(reason.as_deref())
+}
+
+fn suffix(text: Option<&str>) -> String {
+    text.filter(|text| !text.is_empty()).map(|text| format!(": {text}")).unwrap_or_default()
 }
 
 impl Handle {
@@ -65,7 +82,10 @@ impl Handle {
                         known = Some(answer.version);
                         continue;
                     }
-                    JobState::Failed => return Err(WaitError::Failed(answer.record)),
+                    JobState::Failed => {
+                        let last_error_line = self.last_error_line(&answer).await;
+                        return Err(WaitError::Failed { job: answer.record, last_error_line });
+                    }
                     JobState::Cancelled => return Err(WaitError::Cancelled(answer.record)),
                     JobState::Succeeded => match self.read_result(&answer).await {
                         Err(error) if error.code == ErrorCode::SlowDown => error,
@@ -79,6 +99,12 @@ impl Handle {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    async fn last_error_line(&self, answer: &JobSnapshot) -> Option<String> {
+        let tail = answer.record.representative_attempt()?.tails.stderr?;
+        let blob = self.read_blob(tail.blob, answer.holders()).await.ok()?;
+        String::from_utf8_lossy(blob.bytes()).trim_end().lines().next_back().map(str::to_owned)
     }
 
     /// A small result is a blob of the record. A large one is among the stored files of the attempt.
@@ -143,8 +169,12 @@ mod tests {
         let (_dir, node, handle) = start_node().await;
         let job = submit(&handle, shell("exit 3")).await;
         let error = wait(&handle, job).await.unwrap_err();
-        assert!(matches!(&error, WaitError::Failed(record) if record.id == job), "{error}");
+        assert!(matches!(&error, WaitError::Failed { job: record, .. } if record.id == job), "{error}");
         assert_eq!(error.to_string(), format!("job {job} failed: exit code 3"));
+
+        let job = submit(&handle, shell("echo first >&2; echo no such customer >&2; exit 1")).await;
+        let error = wait(&handle, job).await.unwrap_err();
+        assert_eq!(format!("{error:?}"), format!("\"job {job} failed: exit code 1: no such customer\""));
 
         let delayed = || Spec { delay: Some(Duration::from_secs(86_400)), ..shell("true") };
         let job = submit(&handle, delayed()).await;

@@ -319,7 +319,9 @@ impl Guard {
         });
         let list = Mutex::new(ProcessGroupList::new(table));
         let guard = Arc::new(Self { program, config, children, list, broken: Notify::new() });
-        let child = guard.spawn()?;
+        let child = guard.spawn().map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot start the guard {:?}: {error}", guard.program))
+        })?;
         Ok((guard, child))
     }
 

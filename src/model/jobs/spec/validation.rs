@@ -32,6 +32,9 @@ impl Spec {
         let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
         match self.driver {
             Driver::Process => {
+                if self.command.is_empty() && self.handler.is_some() {
+                    return wrong("command", "must name a program; to run `handler`, set `driver` to \"handler\"");
+                }
                 if self.command.first().is_none_or(String::is_empty) {
                     return wrong("command", "must name a program, for instance [\"echo\", \"hi\"]");
                 }
