@@ -10,7 +10,7 @@ job() {
     echo "== $*"
     sbatch -W -o out "$@" >/dev/null 2>&1 && cat out || echo refused
 }
-job -G 2 --cpus-per-gpu=2 --mem-per-gpu=10 --wrap 'echo $SLURM_GPUS_ON_NODE $SLURM_JOB_GPUS $SLURM_CPUS_ON_NODE $SLURM_MEM_PER_GPU'
+job -G 2 --cpus-per-gpu=2 --mem-per-gpu=200 --wrap 'echo $SLURM_GPUS_ON_NODE $SLURM_JOB_GPUS $SLURM_CPUS_ON_NODE $SLURM_MEM_PER_GPU'
 job -n 2 --gpus-per-task=1 --wrap 'srun -l printenv CUDA_VISIBLE_DEVICES | sort'
 cat >steps <<'END'
 #!/bin/bash
@@ -21,7 +21,7 @@ done
 wait
 sort step-1 step-2
 END
-job -n 2 --mem=100 --gres=gpu:2 steps
+job -n 2 --mem=1000 --gres=gpu:2 steps
 job -L solver:1 --wrap 'echo ran'
 job -L unknown --wrap 'echo ran'
 job --gres=gpu:1,unknown:2 --wrap 'echo ran'

@@ -22,5 +22,5 @@ name '#SBATCH -n 0'
 name '#SBATCH --nonsense'
 name '#SBATCH -t -1 --tmp=0 --time-min=1 --contiguous --ntasks-per-socket=1 -b now'
 printf '%s\n' '#!/bin/sh' '#SBATCH --mem=64' 'echo "$SLURM_MEM_PER_NODE" "$@"' >job
-sbatch -W --mem=32 -o out job -J 'a b' -- >/dev/null
+sbatch -W --mem=320 -o out job -J 'a b' -- >/dev/null
 cat out

@@ -25,7 +25,7 @@ cat >pairs <<'END'
 #!/bin/bash
 # Each step waits until a second one has started, so two run at once. A third one would be counted.
 for i in 1 2 3 4; do
-    srun -n1 --mem=10 --exclusive sh -c "mkdir on$i; touch began$i; ls -d on? | wc -l >>seen
+    srun -n1 --mem=10 --exclusive sh -c "mkdir on$i; ls -d on? | wc -l >>seen; touch began$i
         until [ \$(ls began? | wc -l) -ge 2 ]; do sleep 0.1; done; sleep 0.5; rmdir on$i" &
 done
 wait
@@ -35,7 +35,7 @@ until [ -e holds ]; do sleep 0.1; done
 srun -n1 --mem=10 --overlap touch free
 wait
 END
-job -n 2 --mem=100 pairs
+job -n 2 --mem=1000 pairs
 cat >signals <<'END'
 #!/bin/bash
 srun sh -c 'trap "echo got USR1; exit 7" USR1; touch ready; while :; do sleep 0.1; done' &

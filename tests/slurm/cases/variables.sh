@@ -16,7 +16,7 @@ job() {
 }
 job show
 job -N 1 show
-job -n 2 -c 3 --mem-per-cpu=10 show CPUS_PER_TASK MEM_PER_CPU MEM_PER_NODE
+job -n 2 -c 3 --mem-per-cpu=150 show CPUS_PER_TASK MEM_PER_CPU MEM_PER_NODE
 job --tasks-per-node=2 --mem=1G -p long show MEM_PER_NODE MEM_PER_CPU
 job -n 2 --ntasks-per-node=4 show
 job -c 4 show CPUS_PER_TASK

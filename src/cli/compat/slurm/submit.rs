@@ -8,7 +8,7 @@ use std::time::Duration;
 use flockwork::model::array::{Array, numbers_of, with_literal_braces};
 use flockwork::model::job::JobState;
 use flockwork::model::resources::{Cpus, Gpus, Memory};
-use flockwork::model::spec::{Driver, MAX_SPEC_BYTES, SEARCH_PATH_VARIABLES, Spec, Stdin};
+use flockwork::model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
 use jiff::ZonedDateTime;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -143,9 +143,6 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
         }
         Some(file) => Some(read_stdin(file)?),
     };
-    if input.as_ref().is_some_and(|input| input.0.len() > MAX_SPEC_BYTES) {
-        return Err(Failure::usage("outside of a job, srun takes at most 1 MiB of standard input"));
-    }
     let job = BatchJob { arguments: [step, args.command.clone()].concat(), input, ..BatchJob::default() };
     let spec = spec_of(session, "srun", &args.flags, job, name).await?;
     check(&spec)?;
