@@ -114,12 +114,13 @@ Examples:
   flockwork parallel gzip -k9 {} ::: *.csv
   ls *.wav | flockwork parallel --bar flac {} -o {.}.flac
   flockwork parallel -k --tag ./sim {1} {2} ::: a b ::: 1 2 3  # 6 tasks
+  seq 100000 | flockwork parallel --pipe --block 200k wc -l
   flockwork parallel --joblog log --retries 3 ./flaky.sh {} :::: urls.txt
   flockwork parallel --joblog log --resume-failed ./flaky.sh {} :::: urls.txt
 
 The exit code is the number of failed tasks, or 101 if more than 100 have failed.
 
-The command runs in a shell, on any node. All nodes need the same files, for example in a shared directory. If this program ends early, the tasks continue: `flockwork wait last` and `flockwork logs last` show how they end.";
+The command runs in your shell, with your exported variables and functions, on any node. All nodes need the same files, for example in a shared directory. If this program ends early, the tasks continue: `flockwork wait last` and `flockwork logs last` show how they end.";
 
 pub(crate) const PS: &str = "\
 Examples:

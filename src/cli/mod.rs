@@ -297,7 +297,13 @@ fn start() -> Outcome {
         arguments.push(text);
     }
     let arguments = slurm::with_program_name(arguments);
-    let matches = match Cli::command().try_get_matches_from(&arguments) {
+    let mut parsed = Cli::command().try_get_matches_from(&arguments);
+    if let Ok(matches) = &parsed
+        && let Some(with_defaults) = parallel::with_defaults(matches, &arguments)?
+    {
+        parsed = Cli::command().try_get_matches_from(with_defaults);
+    }
+    let matches = match parsed {
         Ok(matches) => matches,
         Err(error) => {
             let commands = Cli::command();

@@ -289,6 +289,11 @@ impl Progress {
         }
     }
 
+    /// Adds jobs that only [`count_next`](Self::count_next) will count.
+    pub(crate) fn add(&self, jobs: usize) {
+        self.bar.inc_length(jobs as u64);
+    }
+
     /// Counts a further job that has ended.
     pub(crate) fn count_next(&mut self, state: JobState) {
         if state != JobState::Succeeded {

@@ -80,6 +80,9 @@ const OPTIONS: &[(&[&str], &[&str], &str)] = &[
 
 /// Returns a hint for a command line that `clap` has rejected, if another tool has that command or option.
 pub(crate) fn hint(command: Option<&str>, refused: &clap::Error) -> Option<String> {
+    if let Some(refusal) = super::parallel::refusal(refused).filter(|_| command == Some("parallel")) {
+        return Some(refusal);
+    }
     let context = |kind| match refused.get(kind) {
         Some(ContextValue::String(text)) => Some(text.as_str()),
         Some(_) | None => None,

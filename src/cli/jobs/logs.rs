@@ -407,6 +407,8 @@ pub(crate) struct LogReader<'a> {
     broken: Option<String>,
     /// The text before each line. With a tag, also an empty one, only complete lines are printed.
     pub(crate) tag: Option<String>,
+    /// Whether an incomplete last line gets a line end, if lines have tags or times.
+    pub(crate) adds_last_line_end: bool,
     /// The incomplete last line of each stream, if lines have tags or times.
     open_lines: BTreeMap<StreamName, OpenLine>,
     /// Received items that are not printed yet.
@@ -440,6 +442,7 @@ impl<'a> LogReader<'a> {
             missing: BTreeMap::new(),
             broken: None,
             tag: None,
+            adds_last_line_end: true,
             open_lines: BTreeMap::new(),
             queued: Vec::new(),
             captured: None,
@@ -562,7 +565,9 @@ impl<'a> LogReader<'a> {
                     Some(None) => {
                         // With `tail`, the last line is open only after the queued output was printed.
                         self.print_queued().await?;
-                        if follow || !self.is_followed_later {
+                        if !self.adds_last_line_end {
+                            self.print_open_lines()?;
+                        } else if follow || !self.is_followed_later {
                             self.complete_lines();
                         }
                         self.print_queued().await?;
@@ -694,6 +699,13 @@ impl<'a> LogReader<'a> {
             }
         }
         complete
+    }
+
+    /// Prints the incomplete last lines after their tag, because the output has ended.
+    fn print_open_lines(&mut self) -> std::io::Result<()> {
+        let tag = self.tag.as_deref().unwrap_or_default().as_bytes();
+        let mut lines = std::mem::take(&mut self.open_lines).into_iter().filter(|(_, line)| !line.bytes.is_empty());
+        lines.try_for_each(|(stream, line)| write_now(stream, &[tag, &line.bytes].concat()))
     }
 
     /// Queues the incomplete last lines, because the output has ended.

@@ -44,12 +44,18 @@ impl CtrlC {
         }
     }
 
+    /// Returns as soon as Ctrl-C has been pressed.
+    pub(crate) async fn pressed(&mut self) {
+        if !self.is_pressed {
+            self.signals.recv().await;
+            self.is_pressed = true;
+        }
+    }
+
     /// Waits for Ctrl-C, and cancels the jobs. Returns if Ctrl-C is pressed again; within [`SECOND_CTRL_C_TIMEOUT`], the
     /// jobs are not cancelled.
     pub(crate) async fn cancels(mut self, client: &Client, jobs: &[String]) {
-        if !self.is_pressed {
-            self.signals.recv().await;
-        }
+        self.pressed().await;
         note("Ctrl-C: cancelling the job; press Ctrl-C again now to let it run");
         let second_ctrl_c = tokio::time::timeout(SECOND_CTRL_C_TIMEOUT, self.signals.recv()).await;
         let ids = jobs.join(", ");

@@ -1,0 +1,267 @@
+//! Submits the tasks of one command, and reports them until all have ended.
+//!
+//! Tasks are submitted in one of two ways:
+//!
+//! - **At once**, if all inputs are known and the nodes can apply all options. The tasks then survive this program.
+//! - **Paced**, otherwise: this program submits a task when its input has arrived and a slot is free. It also applies
+//!   `--delay` and `--halt`.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flockwork::model::array::MAX_TASKS;
+use flockwork::model::dependency::{Condition, Dependency};
+use flockwork::model::id::ObjectId;
+use flockwork::model::job::JobState;
+use flockwork::model::spec::Spec;
+use tokio::time::{Instant, sleep_until};
+
+use super::follower::{Follower, News};
+use super::halt::{HaltRule, Tally};
+use super::queue::InputQueue;
+use super::report::Report;
+use super::specs::Specs;
+use super::task::{Task, TaskBuilder};
+use crate::cli::client::Client;
+use crate::cli::client::waiting::Progress;
+use crate::cli::jobs::cancel_and_retry::cancel_all;
+use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::output::render::note;
+use crate::cli::session::Session;
+use crate::cli::submit::ctrl_c::CtrlC;
+use crate::cli::submit::job_options::check;
+use crate::cli::submit::send::{accepted, submit_all};
+
+/// The exit code if output is missing.
+const OTHER_ERROR: u8 = 255;
+
+/// The rules for starting tasks.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pace {
+    /// How many tasks run at once. `None`: as many as the nodes can run.
+    pub(super) limit: Option<u32>,
+    pub(super) delay: Option<Duration>,
+    pub(super) halt: Option<HaltRule>,
+    /// Whether each task needs an array of its own: for its slot, its block or its time.
+    pub(super) is_one_by_one: bool,
+    pub(super) has_bar: bool,
+}
+
+/// The parts of a command that decide what is submitted.
+pub(super) struct Plan {
+    pub(super) inputs: InputQueue,
+    pub(super) builder: Arc<TaskBuilder>,
+    pub(super) specs: Specs,
+    pub(super) pace: Pace,
+}
+
+struct Dispatcher<'a> {
+    session: &'a Session,
+    client: &'a Client,
+    plan: Plan,
+    follower: Follower<'a>,
+    report: Report,
+    tally: Tally,
+    progress: Option<Progress>,
+    /// The number of submitted tasks that have not ended.
+    running: usize,
+    /// The slots of ended tasks, in the order of their ends.
+    free_slots: VecDeque<u32>,
+    next_start: Instant,
+    /// Whether no further task is submitted.
+    is_stopped: bool,
+    /// Whether the user or another command has cancelled the tasks.
+    is_cancelled: bool,
+}
+
+/// Runs the tasks, and returns the exit code of the command.
+pub(super) async fn run(session: &Session, client: &Client, plan: Plan, report: Report) -> Outcome {
+    let mut dispatcher = Dispatcher {
+        session,
+        client,
+        follower: Follower::new(client, report.order, plan.pace.limit == Some(1)).await,
+        report,
+        tally: Tally::new(plan.pace.halt, plan.inputs.len()),
+        progress: plan.pace.has_bar.then(|| Progress::new(0)),
+        plan,
+        running: 0,
+        free_slots: VecDeque::new(),
+        next_start: Instant::now(),
+        is_stopped: false,
+        is_cancelled: false,
+    };
+    let mut ctrl_c = CtrlC::listen()?;
+    let Some(submitted) = ctrl_c.defer(dispatcher.submit_at_once()).await else { return Ok(exit::CANCELLED) };
+    submitted?;
+    loop {
+        let Some(submitted) = ctrl_c.defer(dispatcher.submit_due()).await else { return Ok(exit::CANCELLED) };
+        if let Err(failure) = submitted {
+            dispatcher.plan.inputs.fail(failure);
+        }
+        tokio::select! {
+            biased;
+            () = ctrl_c.pressed() => break,
+            is_over = dispatcher.advance() => if is_over? {
+                return dispatcher.outcome();
+            },
+        }
+    }
+    (dispatcher.is_stopped, dispatcher.is_cancelled) = (true, true);
+    let arrays = dispatcher.follower.open_arrays();
+    let ending = async {
+        while !dispatcher.advance().await? {}
+        Ok(exit::CANCELLED)
+    };
+    tokio::select! {
+        biased;
+        code = ending => code,
+        () = ctrl_c.cancels(client, &arrays) => Ok(exit::CANCELLED),
+    }
+}
+
+impl Dispatcher<'_> {
+    /// Submits all tasks if the nodes can pace them.
+    async fn submit_at_once(&mut self) -> Result<(), Failure> {
+        let Plan { inputs, builder, specs, pace } = &self.plan;
+        let halt = pace.halt.and_then(HaltRule::for_nodes);
+        if !inputs.is_complete() || pace.is_one_by_one || halt.is_some() != pace.halt.is_some() {
+            return Ok(());
+        }
+        let tasks: Vec<Rc<Task>> =
+            inputs.iter().map(|input| builder.build(input, 0).map(Rc::new)).collect::<Result<_, _>>()?;
+        let chunks = specs.chunks(&tasks)?;
+        // A node counts the tasks of one array.
+        if halt.is_some() && chunks.len() > 1 {
+            return Ok(());
+        }
+        let spec_of = |chunk: &&[Rc<Task>]| Spec { parallel: pace.limit, halt: halt.clone(), ..specs.array(chunk) };
+        let arrays: Vec<Spec> = chunks.iter().map(spec_of).collect();
+        arrays.iter().try_for_each(check)?;
+        self.plan.inputs.clear();
+        // Only one array runs at a time, so that together they keep the limit.
+        let mut before = None;
+        for (spec, chunk) in arrays.into_iter().zip(chunks) {
+            before = Some(self.submit(spec, before, chunk).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns how many further tasks may be submitted now, apart from `--delay`.
+    fn room(&self) -> usize {
+        let limit = self.plan.pace.limit.map_or(MAX_TASKS, |limit| limit as usize);
+        // With `-k`, one slow task holds back the outputs of all later ones.
+        let is_behind = self.follower.unread() >= limit.saturating_add(MAX_TASKS);
+        if self.is_stopped || is_behind { 0 } else { limit.saturating_sub(self.running) }
+    }
+
+    /// Submits the waiting tasks for which there is room.
+    async fn submit_due(&mut self) -> Result<(), Failure> {
+        let pace = self.plan.pace;
+        let room = if self.next_start > Instant::now() { 0 } else { self.room() };
+        let mut inputs = self.plan.inputs.take(if pace.is_one_by_one { room.min(1) } else { room });
+        if let ([input], true) = (&mut inputs[..], pace.is_one_by_one) {
+            let slot = self.free_slots.pop_front().unwrap_or(self.running as u32 + 1);
+            let task = [Rc::new(self.plan.builder.build(input, slot)?)];
+            let mut spec = self.plan.specs.array(&task);
+            if let Some(block) = input.block.take() {
+                self.follower.events.during(self.plan.specs.add_block(self.client, &mut spec, block)).await?;
+            }
+            self.submit(spec, None, &task).await?;
+            self.next_start = Instant::now() + pace.delay.unwrap_or_default();
+        } else if !inputs.is_empty() {
+            let tasks: Vec<Rc<Task>> =
+                inputs.iter().map(|input| self.plan.builder.build(input, 0).map(Rc::new)).collect::<Result<_, _>>()?;
+            for chunk in self.plan.specs.chunks(&tasks)? {
+                self.submit(self.plan.specs.array(chunk), None, chunk).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Submits an array, which waits for the end of the array `after`.
+    async fn submit(
+        &mut self,
+        mut spec: Spec,
+        after: Option<ObjectId>,
+        tasks: &[Rc<Task>],
+    ) -> Result<ObjectId, Failure> {
+        spec.after.extend(after.map(|job| Dependency { job, condition: Condition::Ended }));
+        check(&spec)?;
+        for dir in tasks.iter().filter_map(|task| task.dir.as_ref()) {
+            // If the directory stays missing, the task fails and says so.
+            let _ = std::fs::create_dir_all(dir);
+        }
+        let submitted = submit_all(self.session, self.client, vec![serde_json::to_value(spec)?], &|_| Ok(()));
+        let [outcome] = &self.follower.events.during(submitted).await?[..] else {
+            return Err(Failure::internal("the node did not answer with exactly one job"));
+        };
+        let id = accepted(&outcome.answer)?.parse().map_err(|error| Failure::internal(format!("{error}")))?;
+        self.follower.add(id, after, tasks);
+        self.running += tasks.len();
+        self.progress.iter().for_each(|progress| progress.add(tasks.len()));
+        Ok(id)
+    }
+
+    /// Waits until news were handled or a task may be due. Returns whether the command has ended.
+    async fn advance(&mut self) -> Result<bool, Failure> {
+        let (inputs, is_idle) = (&self.plan.inputs, self.follower.is_idle());
+        let (has_waiting, is_complete) = (inputs.len() > 0, inputs.is_complete());
+        if is_idle && (self.is_stopped || (is_complete && !has_waiting)) {
+            return Ok(true);
+        }
+        let has_room = self.room() > 0;
+        let news = tokio::select! {
+            biased;
+            news = self.follower.next(), if !is_idle => news?,
+            () = sleep_until(self.next_start), if has_room && has_waiting => return Ok(false),
+            () = self.plan.inputs.receive(), if has_room && !has_waiting && !is_complete => return Ok(false),
+        };
+        if let Some(news) = news {
+            self.handle(news).await?;
+        }
+        Ok(false)
+    }
+
+    async fn handle(&mut self, news: News) -> Result<(), Failure> {
+        match news {
+            News::Ended(task, state) => {
+                self.running -= 1;
+                self.free_slots.extend(Some(task.slot).filter(|slot| *slot > 0));
+                if state == JobState::Cancelled && self.is_stopped {
+                    return Ok(());
+                }
+                self.progress.iter_mut().for_each(|progress| progress.count_next(state));
+                if let Some(rule) = self.tally.count(task.number, state != JobState::Succeeded) {
+                    note(&format!("--halt ends the command, because task {} has ended: {}", task.number, task.command));
+                    self.is_stopped = true;
+                    if rule.stops_running {
+                        cancel_all(self.client, &self.follower.open_arrays(), "--halt").await?;
+                    }
+                }
+            }
+            News::Output(ended) => {
+                let number = ended.task.number;
+                let exit_code = self.report.take(*ended).await?;
+                self.tally.set_exit_code(number, exit_code);
+            }
+            News::Cancelled if self.tally.is_halted() || self.is_cancelled => {}
+            News::Cancelled => {
+                (self.is_stopped, self.is_cancelled) = (true, true);
+                let reason = "another part of the same command was cancelled";
+                cancel_all(self.client, &self.follower.open_arrays(), reason).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn outcome(self) -> Outcome {
+        if self.is_cancelled {
+            return Ok(exit::CANCELLED);
+        }
+        self.plan.inputs.finish()?;
+        let code = self.tally.exit_code();
+        Ok(if code == exit::SUCCESS && self.report.is_incomplete { OTHER_ERROR } else { code })
+    }
+}

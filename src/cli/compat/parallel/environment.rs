@@ -1,0 +1,211 @@
+//! Collects the variables, functions, shell and umask of the caller for the tasks.
+//!
+//! - All values travel in `env` of the spec. Nodes show that field only to those who may see the input of the job.
+//! - Variables that describe the caller's machine stay behind, because a task runs on another one.
+//! - Nodes replace `{}` and `{#}` in values, and a spec holds only UTF-8. Values with such parts are therefore escaped, and
+//!   the shell of the task restores them before the command.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
+
+use flockwork::model::array::{has_placeholder, with_literal_braces};
+use flockwork::model::spec::{MAX_SPEC_BYTES, SUBMITTER_VARIABLES};
+use rustix::fs::Mode;
+
+use super::options::ParallelArgs;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::note;
+
+/// Variables that describe a machine, its devices or a login on it. A name with `*` stands for all that begin with it.
+const OF_MACHINE: [&str; 22] = [
+    "CUDA_VISIBLE_DEVICES",
+    "DBUS_SESSION_BUS_ADDRESS",
+    "DISPLAY",
+    "FLOCKWORK_*",
+    "GPU_DEVICE_ORDINAL",
+    "HIP_VISIBLE_DEVICES",
+    "HOSTNAME",
+    "NOTIFY_SOCKET",
+    "NVIDIA_VISIBLE_DEVICES",
+    "PARALLEL_JOBSLOT",
+    "PARALLEL_PID",
+    "PARALLEL_TMP",
+    "ROCR_VISIBLE_DEVICES",
+    "SSH_AGENT_PID",
+    "SSH_AUTH_SOCK",
+    "SSH_CLIENT",
+    "SSH_CONNECTION",
+    "SSH_TTY",
+    "TMPDIR",
+    "WAYLAND_DISPLAY",
+    "XAUTHORITY",
+    "XDG_RUNTIME_DIR",
+];
+
+/// Shells with the syntax of `sh`.
+const POSIX_SHELLS: [&str; 9] = ["ash", "bash", "dash", "ksh", "ksh93", "mksh", "sh", "yash", "zsh"];
+
+const OTHER_SHELLS: [&str; 3] = ["csh", "fish", "tcsh"];
+
+/// The most bytes of all variables. The rest of a spec is for commands and their input.
+const MAX_ENVIRONMENT_BYTES: usize = MAX_SPEC_BYTES / 2;
+
+/// The beginning of the names of variables with escaped values.
+const ESCAPED: &str = "PARALLEL_ESCAPED_";
+
+/// The environment of the tasks.
+#[derive(Debug, Default)]
+pub(super) struct Environment {
+    pub(super) shell: String,
+    pub(super) variables: BTreeMap<String, String>,
+    /// Shell code that restores the escaped variables. It contains no values.
+    pub(super) prelude: String,
+}
+
+impl Environment {
+    /// Reads the environment of this process. `command` is the text of the command.
+    pub(super) fn of_caller(args: &ParallelArgs, command: &str) -> Result<Self, Failure> {
+        let (assigned, named): (Vec<_>, Vec<_>) = args.env.iter().partition(|text| text.contains('='));
+        let named: Vec<&str> = named.iter().flat_map(|names| names.split(',')).collect();
+        let mut values: BTreeMap<String, OsString> = BTreeMap::new();
+        for (name, value) in std::env::vars_os() {
+            let name = name.to_string_lossy().into_owned();
+            let is_named = named.contains(&name.as_str());
+            // These reach the task through `submitter_env`, so that the node can add its own directories.
+            if is_named || !(is_of_machine(&name) || SUBMITTER_VARIABLES.contains(&name.as_str())) {
+                values.insert(name, value);
+            } else if is_of_machine(&name) && is_surprising(&name, command) {
+                note(&format!(
+                    "warning: {name} belongs to this machine, so the tasks do not get its value; --env {name} passes it"
+                ));
+            }
+        }
+        let assigned = assigned.iter().filter_map(|text| text.split_once('='));
+        let assigned = assigned.chain(args.tmpdir.as_deref().map(|dir| ("TMPDIR", dir)));
+        values.extend(assigned.map(|(name, value)| (name.to_owned(), value.into())));
+        let mut environment = Self { shell: shell(), ..Self::default() };
+        values.into_iter().for_each(|(name, value)| environment.add(name, value.into_vec()));
+        environment.check_size()?;
+        Ok(environment)
+    }
+
+    pub(super) fn has_posix_shell(&self) -> bool {
+        POSIX_SHELLS.contains(&file_name(&self.shell))
+    }
+
+    fn add(&mut self, name: String, value: Vec<u8>) {
+        let text = str::from_utf8(&value).ok().filter(|_| !has_placeholder(&name));
+        if let Some(text) = text.filter(|text| !has_placeholder(text)) {
+            self.variables.insert(name, text.to_owned());
+            return;
+        }
+        let holder = format!("{ESCAPED}{}", self.variables.len());
+        let decoded = format!("$(printf '%b;' \"${holder}\")");
+        let function = name.strip_prefix("BASH_FUNC_").and_then(|rest| rest.strip_suffix("%%"));
+        let is_name = |name: &str, others: &str| {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
+            name.chars().all(is_allowed) && name.starts_with(|c: char| !c.is_ascii_digit())
+        };
+        // The semicolon keeps the line ends at the end of a value.
+        let restore = match function {
+            Some(function) if file_name(&self.shell) == "bash" && is_name(function, "_-.:") => {
+                format!("eval \"{function} {decoded}\"; export -f {function}")
+            }
+            None if self.has_posix_shell() && is_name(&name, "_") => {
+                format!("{holder}={decoded}; export {name}=\"${{{holder}%;}}\"")
+            }
+            Some(_) | None => {
+                match text.filter(|text| !has_placeholder(&text.replace("{}", " "))) {
+                    Some(text) => drop(self.variables.insert(name, with_literal_braces(text))),
+                    None => note(&format!("warning: the tasks do not get {name}: it has {{#}}, or is not UTF-8")),
+                }
+                return;
+            }
+        };
+        self.prelude.push_str(&format!("{restore}; unset {holder}; "));
+        self.variables.insert(holder, escaped(&value));
+    }
+
+    fn check_size(&self) -> Result<(), Failure> {
+        let bytes = serde_json::to_string(&self.variables)?.len();
+        let largest = self.variables.iter().max_by_key(|(_, value)| value.len());
+        match largest.filter(|_| bytes > MAX_ENVIRONMENT_BYTES) {
+            None => Ok(()),
+            Some((name, _)) => Err(Failure::usage(format!(
+                "the exported variables have {} KiB, and tasks can get {} KiB; the largest is {name}",
+                bytes.div_ceil(1 << 10),
+                MAX_ENVIRONMENT_BYTES >> 10
+            ))
+            .with_hint(format!("leave some out: env -u {name} flockwork parallel ..."))),
+        }
+    }
+}
+
+fn is_of_machine(name: &str) -> bool {
+    OF_MACHINE.iter().any(|known| known.strip_suffix('*').map_or(name == *known, |start| name.starts_with(start)))
+}
+
+/// Whether the command names a variable whose value it may expect. Nodes set their own variables for each task.
+fn is_surprising(name: &str, command: &str) -> bool {
+    let is_named = ["$", "${"].iter().any(|sign| command.contains(&format!("{sign}{name}")));
+    is_named && !name.starts_with("FLOCKWORK_") && !name.starts_with("PARALLEL_")
+}
+
+/// Returns a value as `printf %b` reads it, without an opening brace.
+fn escaped(value: &[u8]) -> String {
+    let is_plain = |byte: u8| byte.is_ascii() && byte != b'{' && byte != b'\\';
+    let text_of = |byte: &u8| if is_plain(*byte) { char::from(*byte).to_string() } else { format!("\\0{byte:03o}") };
+    value.iter().map(text_of).collect()
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// Returns `PARALLEL_SHELL`, else the shell that has started this process, else `SHELL`.
+fn shell() -> String {
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    variable("PARALLEL_SHELL").or_else(parent_shell).or_else(|| variable("SHELL")).unwrap_or_else(|| "/bin/sh".into())
+}
+
+/// Finds the nearest shell among the ancestors of this process, and returns the program with its name in `PATH`.
+fn parent_shell() -> Option<String> {
+    let parent = |process: &u32| {
+        let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+        status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+    };
+    let name = std::iter::successors(Some(std::os::unix::process::parent_id()), parent).find_map(|process| {
+        let words = std::fs::read(format!("/proc/{process}/cmdline")).ok()?;
+        let program = str::from_utf8(words.split(|byte| *byte == 0).next()?).ok()?;
+        // The name of a login shell begins with a dash.
+        let name = file_name(program).trim_start_matches('-');
+        POSIX_SHELLS.into_iter().chain(OTHER_SHELLS).find(|shell| *shell == name)
+    })?;
+    let path = std::env::var("PATH").ok()?;
+    path.split(':').map(|dir| format!("{dir}/{name}")).find(|file| file.starts_with('/') && Path::new(file).is_file())
+}
+
+/// Returns the umask of this process, in octal. No other thread may create a file meanwhile.
+pub(super) fn umask() -> String {
+    let mask = rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    rustix::process::umask(mask);
+    format!("{:03o}", mask.bits())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shell_restores_values_that_nodes_would_change() {
+        let value = b"{} {#} {braces} \\n \xff %s;\n\n";
+        let mut environment = Environment { shell: "/bin/sh".into(), ..Environment::default() };
+        environment.add("ODD".into(), value.to_vec());
+        assert!(!environment.variables.values().chain([&environment.prelude]).any(|text| has_placeholder(text)));
+        let mut shell = std::process::Command::new("/bin/sh");
+        shell.envs(&environment.variables).args(["-c", &format!("{}printf %s \"$ODD\"", environment.prelude)]);
+        assert_eq!(shell.output().unwrap().stdout, value);
+    }
+}

@@ -1,0 +1,348 @@
+//! Follows the tasks of several arrays: says when each has ended, and reads its output.
+//!
+//! - The event stream of the cluster says which tasks have ended. Once a second, the counts of each array show whether an
+//!   event was lost. Then the list of its tasks is read.
+//! - Only a few outputs are in memory at once.
+//! - All requests are stored futures, so the caller may stop waiting for [`Follower::next`] at any time.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use flockwork::model::id::ObjectId;
+use flockwork::model::job::JobState;
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde::Deserialize;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::task::Task;
+use crate::cli::client::answers::Job;
+use crate::cli::client::jobs::{for_each_job, wait_once};
+use crate::cli::client::waiting::{EndedJobs, EventItem};
+use crate::cli::client::{Client, Request};
+use crate::cli::jobs::logs::{LogEnd, LogReader, StreamName};
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::output::render::OutputForm;
+
+/// How many outputs are read at once.
+const MAX_READERS: usize = 8;
+
+/// How many outputs are read at once while their tasks run.
+const MAX_LIVE_READERS: usize = 256;
+
+/// How often the counts of the arrays are read.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval grows by this time for each array, which limits the requests to 50 a second.
+const CHECK_INTERVAL_PER_ARRAY: Duration = Duration::from_millis(20);
+
+/// How many arrays are checked at once.
+const MAX_CHECKS: usize = 8;
+
+/// How often the output of an ended task is requested.
+const MAX_TRIES: u32 = 8;
+
+/// The delay before the second request. It grows by the same time with each further one.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// When the output of tasks is shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    /// After the end of each task.
+    Ended,
+    /// In the order of the inputs.
+    Input,
+    /// While the tasks run.
+    Live,
+    /// While the tasks run, in complete lines.
+    LiveLines,
+}
+
+impl Order {
+    pub(super) fn is_live(self) -> bool {
+        matches!(self, Self::Live | Self::LiveLines)
+    }
+}
+
+/// A task that has ended.
+#[derive(Debug)]
+pub(super) struct EndedTask {
+    pub(super) task: Rc<Task>,
+    pub(super) job: Job,
+    /// The output, unless it was already printed.
+    pub(super) stdout: Vec<u8>,
+    pub(super) stderr: Vec<u8>,
+    /// Why some of the output is missing.
+    pub(super) missing: Option<Failure>,
+}
+
+/// A change of the followed tasks.
+#[derive(Debug)]
+pub(super) enum News {
+    /// The task runs no more. With the state `Cancelled`, no output follows.
+    Ended(Rc<Task>, JobState),
+    /// The output of a task, after its end was reported.
+    Output(Box<EndedTask>),
+    /// A whole array was cancelled.
+    Cancelled,
+}
+
+/// An array with tasks that have not ended.
+#[derive(Debug)]
+struct OpenArray {
+    id: ObjectId,
+    /// The array for which it waits.
+    after: Option<ObjectId>,
+    tasks: BTreeMap<u32, Rc<Task>>,
+    /// The number of its other tasks.
+    ended: usize,
+}
+
+/// The state of an array, and of those of its tasks that have begun.
+#[derive(Debug)]
+struct Check {
+    array: ObjectId,
+    state: JobState,
+    tasks: Vec<ListedTask>,
+}
+
+/// The used fields of a task in a list.
+#[derive(Debug, Deserialize)]
+struct ListedTask {
+    number: Option<u32>,
+    state: JobState,
+}
+
+type Requests<'a, T> = FuturesUnordered<LocalBoxFuture<'a, Result<T, Failure>>>;
+
+/// Follows the arrays of one command.
+pub(super) struct Follower<'a> {
+    client: &'a Client,
+    pub(super) events: EndedJobs<'a>,
+    order: Order,
+    /// Whether one task runs at a time. The outputs then keep the order of the inputs, also if events do not.
+    is_serial: bool,
+    /// The key is [`key_of`] the array.
+    arrays: BTreeMap<u128, OpenArray>,
+    /// The tasks whose output is not being read yet, with their arrays.
+    unread: BTreeMap<u32, (ObjectId, Rc<Task>)>,
+    /// Those of them that have an output.
+    readable: BTreeSet<u32>,
+    reading: Requests<'a, EndedTask>,
+    /// With [`Order::Input`]: the tasks that are read, with their outputs until it is their turn.
+    held: BTreeMap<u32, Option<EndedTask>>,
+    to_check: VecDeque<ObjectId>,
+    checks: Requests<'a, Check>,
+    next_check: Instant,
+    news: VecDeque<News>,
+}
+
+impl<'a> Follower<'a> {
+    pub(super) async fn new(client: &'a Client, order: Order, is_serial: bool) -> Self {
+        Self {
+            client,
+            events: EndedJobs::listen(client).await,
+            order: if is_serial && order == Order::Ended { Order::Input } else { order },
+            is_serial,
+            arrays: BTreeMap::new(),
+            unread: BTreeMap::new(),
+            readable: BTreeSet::new(),
+            reading: Requests::new(),
+            held: BTreeMap::new(),
+            to_check: VecDeque::new(),
+            checks: Requests::new(),
+            next_check: Instant::now() + CHECK_INTERVAL,
+            news: VecDeque::new(),
+        }
+    }
+
+    /// Follows a submitted array. The numbers of its tasks are higher than those of earlier arrays.
+    pub(super) fn add(&mut self, id: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>]) {
+        self.unread.extend(tasks.iter().map(|task| (task.number, (id, Rc::clone(task)))));
+        let tasks = tasks.iter().map(|task| (task.number, Rc::clone(task))).collect();
+        self.arrays.insert(key_of(id), OpenArray { id, after, tasks, ended: 0 });
+    }
+
+    /// The ids of the arrays with tasks that have not ended.
+    pub(super) fn open_arrays(&self) -> Vec<String> {
+        self.arrays.values().map(|array| array.id.to_string()).collect()
+    }
+
+    /// The number of tasks whose output is not being read yet.
+    pub(super) fn unread(&self) -> usize {
+        self.unread.len()
+    }
+
+    /// Whether all news about all tasks were returned.
+    pub(super) fn is_idle(&self) -> bool {
+        self.arrays.is_empty() && self.unread.is_empty() && self.reading.is_empty() && self.news.is_empty()
+    }
+
+    /// Returns `None` if the follower is idle.
+    pub(super) async fn next(&mut self) -> Result<Option<News>, Failure> {
+        loop {
+            if !self.news.is_empty() || self.is_idle() {
+                return Ok(self.news.pop_front());
+            }
+            self.start_requests();
+            tokio::select! {
+                Some(task) = self.reading.next() => self.handle_output(task?),
+                Some(event) = self.events.next() => self.handle_event(event),
+                Some(check) = self.checks.next() => self.handle_check(check?),
+                () = sleep_until(self.next_check), if self.checks.is_empty() => {
+                    let waits = |array: &OpenArray| array.after.is_some_and(|id| self.arrays.contains_key(&key_of(id)));
+                    self.to_check = self.arrays.values().filter(|array| !waits(array)).map(|array| array.id).collect();
+                    let pause = CHECK_INTERVAL_PER_ARRAY * self.to_check.len() as u32;
+                    self.next_check = Instant::now() + CHECK_INTERVAL + pause;
+                }
+            }
+        }
+    }
+
+    fn start_requests(&mut self) {
+        let most = match (self.order.is_live(), self.is_serial) {
+            (true, true) => 1,
+            (true, false) => MAX_LIVE_READERS,
+            (false, _) => MAX_READERS,
+        };
+        let is_in_order = self.is_serial || self.order == Order::Input;
+        while self.reading.len().max(self.held.len()) < most
+            && let Some(&number) = self.readable.first()
+            && (!is_in_order || self.unread.keys().next() == Some(&number))
+        {
+            self.readable.remove(&number);
+            let Some((array, task)) = self.unread.remove(&number) else { continue };
+            self.held.extend((self.order == Order::Input).then_some((number, None)));
+            self.reading.push(read_task(self.client, array, task, self.order).boxed_local());
+        }
+        while self.checks.len() < MAX_CHECKS
+            && let Some(id) = self.to_check.pop_front()
+        {
+            if let Some(array) = self.arrays.get(&key_of(id)) {
+                self.checks.push(check(self.client, id, array.ended, self.order.is_live()).boxed_local());
+            }
+        }
+    }
+
+    fn handle_output(&mut self, ended: EndedTask) {
+        if ended.job.state == JobState::Cancelled {
+            // Only a task that was followed while it ran can be cancelled here. The check of its array reports it.
+            self.held.remove(&ended.task.number);
+        } else if self.order == Order::Input {
+            self.held.insert(ended.task.number, Some(ended));
+        } else {
+            if let Ok(id) = ended.job.id.parse::<ObjectId>() {
+                self.end(id.without_task_number(), ended.task.number, ended.job.state);
+            }
+            self.news.push_back(News::Output(Box::new(ended)));
+        }
+        while let Some(first) = self.held.first_entry().filter(|first| first.get().is_some()) {
+            self.news.extend(first.remove().map(|ended| News::Output(Box::new(ended))));
+        }
+    }
+
+    fn handle_event(&mut self, event: EventItem) {
+        let EventItem::Ended(id, state) = event else { return };
+        let Ok(id) = id.parse::<ObjectId>() else { return };
+        if self.arrays.contains_key(&key_of(id)) {
+            self.to_check.push_front(id);
+        } else if state != JobState::Cancelled {
+            self.end(id.without_task_number(), id.task_number(), state);
+        }
+    }
+
+    fn handle_check(&mut self, check: Check) {
+        let key = key_of(check.array);
+        for (number, state) in check.tasks.iter().filter_map(|task| Some((task.number?, task.state))) {
+            match state {
+                JobState::Succeeded | JobState::Failed => self.end(key, number, state),
+                JobState::Running if self.order.is_live() => self.set_readable(number),
+                JobState::Running | JobState::Pending | JobState::Cancelled => {}
+            }
+        }
+        let Some(array) = self.arrays.get(&key).filter(|_| check.state.is_terminal()) else { return };
+        let never_ended: Vec<u32> = array.tasks.keys().copied().collect();
+        self.news.extend((check.state == JobState::Cancelled).then_some(News::Cancelled));
+        never_ended.into_iter().for_each(|number| self.end(key, number, JobState::Cancelled));
+    }
+
+    /// Reports the end of a task, unless that was done.
+    fn end(&mut self, key: u128, number: u32, state: JobState) {
+        let Some(array) = self.arrays.get_mut(&key) else { return };
+        let Some(task) = array.tasks.remove(&number) else { return };
+        array.ended += 1;
+        if array.tasks.is_empty() {
+            self.arrays.remove(&key);
+        }
+        if state == JobState::Cancelled {
+            self.unread.remove(&number);
+            self.readable.remove(&number);
+        }
+        self.set_readable(number);
+        self.news.push_back(News::Ended(task, state));
+    }
+
+    fn set_readable(&mut self, number: u32) {
+        self.readable.extend(self.unread.contains_key(&number).then_some(number));
+    }
+}
+
+/// Returns the part that the ids of all tasks of an array share.
+fn key_of(array: ObjectId) -> u128 {
+    array.of_task(0).without_task_number()
+}
+
+/// Reads an array. Lists its tasks if it has ended, if more than `known` of them have ended, or if `is_live`.
+async fn check(client: &Client, array: ObjectId, known: usize, is_live: bool) -> Result<Check, Failure> {
+    let job: Job = client.read(&Request::get(format!("/v1/jobs/{array}"))).await?;
+    let mut tasks = Vec::new();
+    if job.state.is_terminal() || is_live || job.tasks.is_some_and(|tasks| tasks.ended() as usize > known) {
+        let list = Request::get("/v1/jobs").query("array", array).query("fields", "row");
+        for_each_job(client, list, |task| tasks.push(task)).await?;
+    }
+    Ok(Check { array, state: job.state, tasks })
+}
+
+/// Reads the output of a task. With a live order, prints it until the task has ended.
+async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Order) -> Result<EndedTask, Failure> {
+    let id = array.of_task(task.number).to_string();
+    let mut reader = LogReader::new(client, id.clone(), OutputForm::Table);
+    if order.is_live() {
+        task.announce()?;
+        // An empty tag makes the reader print complete lines.
+        reader.tag = (order == Order::LiveLines).then(|| task.tag.clone());
+        reader.adds_last_line_end = false;
+        let job = reader.follow().await?;
+        let missing = reader.incomplete(job.representative_attempt().map(|attempt| attempt.number));
+        return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), missing });
+    }
+    reader.captured = Some(Vec::new());
+    // After a node died, another one may answer that does not know yet how the task has ended, or what it has written.
+    let (job, _) = wait_once(client, &id, None).await?;
+    let attempt = job.representative_attempt();
+    let bytes = attempt.map_or(0, |of| of.stdout_bytes.unwrap_or(0) + of.stderr_bytes.unwrap_or(0));
+    let mut missing = None;
+    for tries in 1.. {
+        let why = match reader.read(false).await? {
+            LogEnd::Broken(why) => why,
+            LogEnd::Complete => {
+                missing = reader.incomplete(None);
+                let read: usize = reader.captured.iter().flatten().map(|(_, piece)| piece.len()).sum();
+                if missing.is_some() || read as u64 >= bytes {
+                    break;
+                }
+                format!("no node has sent more than {read} of {bytes} bytes of task {}", task.number)
+            }
+        };
+        if tries == MAX_TRIES {
+            return Err(Failure::new(Kind::Unreachable, why));
+        }
+        sleep(RETRY_DELAY * tries).await;
+    }
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    for (stream, bytes) in reader.captured.take().unwrap_or_default() {
+        if stream == StreamName::Stdout { &mut stdout } else { &mut stderr }.extend(bytes);
+    }
+    Ok(EndedTask { task, job, stdout, stderr, missing })
+}

@@ -1,0 +1,163 @@
+//! Builds the specs of the arrays that run the tasks. The commands are the lines of an array.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use flockwork::model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
+use flockwork::model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
+
+use super::environment::{Environment, umask};
+use super::options::ParallelArgs;
+use super::task::Task;
+use super::template::quoted;
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::output::error::Failure;
+use crate::cli::submit::context::SubmitContext;
+
+/// The waiting time before a failed task is tried again for the first time, and at most.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+
+/// The number of further tries for `--retries 0`, which has no limit in GNU parallel.
+const ENDLESS_RETRIES: u32 = 1_000_000;
+
+/// Each task has a copy of the environment. All copies of one array have at most this size, a quarter of a node's limit.
+const MAX_COPIED_BYTES: usize = 256 << 20;
+
+/// A larger block of `--pipe` is stored as a file. JSON takes up to six bytes for each byte in a spec.
+const MAX_BLOCK_BYTES_IN_SPEC: usize = 48 << 10;
+
+/// The path of such a file in the directory of the attempt.
+const BLOCK_FILE: &str = "block";
+
+/// The variable with the value of `{%}`.
+pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
+
+/// The common part of all arrays of one command.
+#[derive(Debug)]
+pub(super) struct Specs {
+    template: Spec,
+    /// The shell of the tasks.
+    shell: String,
+    /// A shell that reads the syntax of `sh`. It is that of the tasks if possible, because dash drops exported functions.
+    posix_shell: String,
+    /// The name that `--process-slot-var` gives.
+    slot_variable: Option<String>,
+}
+
+impl Specs {
+    /// With `has_dirs`, `--wd` differs between tasks.
+    pub(super) fn new(args: &ParallelArgs, command: &[String], has_dirs: bool) -> Result<Self, Failure> {
+        let environment = Environment::of_caller(args, &command.join(" "))?;
+        let posix_shell = if environment.has_posix_shell() { &environment.shell } else { "/bin/sh" }.to_owned();
+        let Environment { shell, variables: mut env, prelude } = environment;
+        env.insert("PARALLEL_SEQ".to_owned(), "{#}".to_owned());
+        let dir = args.wd.as_deref().filter(|_| !has_dirs).unwrap_or(".");
+        let SubmitContext { cwd, submitter_env, .. } = SubmitContext::read(Driver::Process, Some(dir), &env)?;
+        // The directory may exist only on the nodes. If it is missing there, the tasks fail and say so.
+        let _ = std::fs::create_dir_all(dir);
+        let program = command.first().and_then(|text| text.split_whitespace().next()).unwrap_or("commands");
+        let nice = args.nice.into_iter().flat_map(|nice| ["nice".to_owned(), "-n".to_owned(), nice.to_string()]);
+        let [initial, max] = RETRY_DELAYS;
+        let template = Spec {
+            command: nice.chain([shell.clone(), "-c".to_owned(), prelude + "{}"]).collect(),
+            name: Some(format!("parallel {}", program.replace(['{', '}'], "")).chars().take(64).collect()),
+            env,
+            cwd: cwd.as_deref().map(with_literal_braces),
+            submitter_env,
+            umask: Some(umask()),
+            // GNU parallel also counts the first run of a task.
+            retries: args.retries.unwrap_or(1).checked_sub(1).unwrap_or(ENDLESS_RETRIES),
+            backoff: Backoff { initial, max, ..Backoff::default() },
+            timeout: args.timeout.filter(|timeout| !timeout.is_zero()),
+            ..Spec::default()
+        };
+        Ok(Self { template, shell, posix_shell, slot_variable: args.process_slot_var.clone() })
+    }
+
+    /// Whether an option, the command or an exported function uses a variable with the slot.
+    pub(super) fn uses_slot(&self, command: &[String]) -> bool {
+        let mut texts = command.iter().chain(self.template.env.values());
+        self.slot_variable.is_some() || texts.any(|text| text.contains(SLOT_VARIABLE))
+    }
+
+    /// Splits the tasks into arrays that fit into a spec. Almost always, there is one.
+    pub(super) fn chunks<'a>(&self, tasks: &'a [Rc<Task>]) -> Result<Vec<&'a [Rc<Task>]>, Failure> {
+        // The number of a task also takes space, and so do two commas.
+        const NUMBER_BYTES: usize = 12;
+        let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(&self.template)?.len() + 256);
+        let most = (MAX_COPIED_BYTES / self.template.memory_bytes().max(1)).clamp(1, MAX_TASKS);
+        let (mut chunks, mut begin, mut bytes) = (Vec::new(), 0, 0);
+        for (at, task) in tasks.iter().enumerate() {
+            let size = serde_json::to_string(&line_of(task))?.len() + NUMBER_BYTES;
+            if at > begin && (at - begin == most || bytes + size > space) {
+                chunks.push(&tasks[begin..at]);
+                (begin, bytes) = (at, 0);
+            }
+            bytes += size;
+        }
+        chunks.extend(Some(&tasks[begin..]).filter(|rest| !rest.is_empty()));
+        Ok(chunks)
+    }
+
+    /// Returns the spec of an array. A task with a slot must be the only one.
+    pub(super) fn array(&self, tasks: &[Rc<Task>]) -> Spec {
+        let numbers: Vec<u32> = tasks.iter().map(|task| task.number).collect();
+        let lines = tasks.iter().map(|task| line_of(task)).collect();
+        let array = Some(Box::new(Array { lines, ..Array::of_range(range_text(&numbers)) }));
+        let mut spec = Spec { array, ..self.template.clone() };
+        if let [task] = tasks
+            && task.slot > 0
+        {
+            spec.env.insert(SLOT_VARIABLE.to_owned(), task.slot.to_string());
+            spec.env.extend(self.slot_variable.clone().map(|name| (name, (task.slot - 1).to_string())));
+        }
+        spec
+    }
+
+    /// Gives the only task of an array its standard input.
+    pub(super) async fn add_block(&self, client: &Client, spec: &mut Spec, block: Vec<u8>) -> Result<(), Failure> {
+        if block.len() <= MAX_BLOCK_BYTES_IN_SPEC {
+            spec.stdin = Some(Stdin(block));
+            return Ok(());
+        }
+        let file = client.read(&Request::post("/v1/files", RetrySafety::Freely).bytes(block)).await?;
+        spec.files_in.insert(BLOCK_FILE.to_owned(), file);
+        // A job with files starts beside them. Programs such as `wc` treat a file differently, so they get a pipe.
+        let script = format!("exec <{BLOCK_FILE}; cd \"$1\" || exit 255; shift; cat | \"$@\"");
+        let start = [self.posix_shell.clone(), "-c".to_owned(), script, self.shell.clone()];
+        spec.command.splice(..0, start.into_iter().chain(spec.cwd.take()));
+        Ok(())
+    }
+}
+
+fn line_of(task: &Task) -> String {
+    match &task.dir {
+        // With `./`, no shell reads the directory as an option or searches it in `CDPATH`.
+        Some(dir) => {
+            let dir = std::path::Path::new(".").join(dir);
+            format!("cd {} || exit 255; {}", quoted(&dir.to_string_lossy()), task.command)
+        }
+        None => task.command.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of tasks in each array.
+    fn lengths(template: Spec, tasks: u32, command: &str) -> Vec<usize> {
+        let specs = Specs { template, shell: "sh".into(), posix_shell: "sh".into(), slot_variable: None };
+        let task = |number| Rc::new(Task { number, command: command.to_owned(), ..Task::default() });
+        let tasks: Vec<_> = (1..=tasks).map(task).collect();
+        specs.chunks(&tasks).unwrap().iter().map(|chunk| chunk.len()).collect()
+    }
+
+    #[test]
+    fn many_tasks_become_several_arrays() {
+        assert_eq!(lengths(Spec::default(), MAX_TASKS as u32 + 5, ":"), [MAX_TASKS, 5]);
+        assert_eq!(lengths(Spec::default(), 5, &"x".repeat(MAX_SPEC_BYTES / 3)), [2, 2, 1]);
+        let large = Spec { env: [("A".into(), "x".repeat(100 << 10))].into(), ..Spec::default() };
+        assert_eq!(lengths(large, 4_000, ":").len(), 2);
+    }
+}
