@@ -1,8 +1,8 @@
 """Runs each line of cases.txt with GNU parallel and with `flockwork parallel`, and compares the results.
 
-Usage: compare.py FLOCKWORK GNU_PARALLEL [TEXT]. With TEXT, only the lines that contain it run. `FLOCKWORK_ADDR` names the
-cluster. A result is the standard output, the standard error, the exit code, and all files with their modes.
-The lines of differences.txt run only with flockwork, and must succeed.
+Usage: compare.py FLOCKWORK GNU_PARALLEL [TEXT]. With TEXT, only the lines that contain it run.
+`FLOCKWORK_ADDR` names the cluster. A result is the standard output, the standard error, the exit code, and all
+files with their modes. The lines of differences.txt run only with flockwork, and must succeed.
 """
 
 import os
