@@ -23,7 +23,7 @@ pub(crate) struct ParallelArgs {
     pub(super) delay: Option<Duration>,
     /// End early: `now` (stop running tasks) or `soon` (let them end), a comma, and fail=N, success=N or done=N. N may be
     /// a part such as 20%
-    #[arg(long, value_name = "RULE", alias = "halt-on-error", allow_hyphen_values = true)]
+    #[arg(long, value_name = "RULE", visible_alias = "halt-on-error", allow_hyphen_values = true)]
     halt: Option<String>,
     /// How often a task is tried in all; 0 is until it succeeds
     #[arg(long, value_name = "N")]
@@ -32,7 +32,7 @@ pub(crate) struct ParallelArgs {
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     pub(super) timeout: Option<Duration>,
     /// Write a line for each ended task into this file. +FILE appends
-    #[arg(long, value_name = "FILE", alias = "jl")]
+    #[arg(long, value_name = "FILE", visible_alias = "jl")]
     pub(super) joblog: Option<String>,
     /// Leave out the tasks that --joblog or --results contains
     #[arg(long)]
@@ -41,13 +41,13 @@ pub(crate) struct ParallelArgs {
     #[arg(long)]
     pub(super) resume_failed: bool,
     /// Directory in which the tasks start. It is created [default: the current one]
-    #[arg(long, value_name = "DIR", visible_alias = "workdir", alias = "work-dir")]
+    #[arg(long, value_name = "DIR", visible_alias = "workdir", visible_alias = "work-dir")]
     pub(super) wd: Option<String>,
     /// Pass a variable that belongs to this machine, such as TMPDIR, or set NAME=VALUE. May be repeated
     #[arg(long, value_name = "NAME")]
     pub(super) env: Vec<String>,
     /// Set TMPDIR for the tasks
-    #[arg(long, value_name = "DIR", alias = "tempdir")]
+    #[arg(long, value_name = "DIR", visible_alias = "tempdir")]
     pub(super) tmpdir: Option<String>,
     /// Run the tasks with this niceness
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
@@ -81,7 +81,7 @@ pub(crate) struct ParallelArgs {
 #[command(next_help_heading = "Input")]
 pub(super) struct InputArgs {
     /// Read inputs from this file, one a line. May be repeated
-    #[arg(short, long, value_name = "FILE", alias = "argfile")]
+    #[arg(short, long, value_name = "FILE", visible_alias = "argfile")]
     pub(super) arg_file: Vec<String>,
     /// Inputs end with a NUL character, as `find -print0` writes them
     #[arg(short = '0', long)]
@@ -90,7 +90,7 @@ pub(super) struct InputArgs {
     #[arg(short, long, value_name = "TEXT", allow_hyphen_values = true, value_parser = unescaped)]
     pub(super) delimiter: Option<String>,
     /// Split each input at this regular expression. {1} and {2} are its columns
-    #[arg(short = 'C', long, value_name = "REGEX", alias = "col-sep", allow_hyphen_values = true)]
+    #[arg(short = 'C', long, value_name = "REGEX", visible_alias = "col-sep", allow_hyphen_values = true)]
     pub(super) colsep: Option<String>,
     /// Split each input as a row of CSV, at commas or at the character of --colsep
     #[arg(long)]
@@ -111,7 +111,7 @@ pub(super) struct InputArgs {
     #[arg(short = 'E', value_name = "TEXT", allow_hyphen_values = true)]
     pub(super) end_marker: Option<String>,
     /// Take one input from each source, instead of all combinations. A shorter source begins again
-    #[arg(long, alias = "xapply")]
+    #[arg(long, visible_alias = "xapply")]
     pub(super) link: bool,
     /// Run the tasks in random order
     #[arg(long)]
@@ -125,7 +125,7 @@ pub(super) struct InputArgs {
     /// Split standard input into blocks, and give each task one as its standard input
     #[arg(
         long,
-        alias = "spreadstdin",
+        visible_alias = "spreadstdin",
         conflicts_with_all = [
             "arg_file", "null", "delimiter", "colsep", "csv", "trim", "no_run_if_empty", "end_marker", "link", "shuf",
             "fills_with_context", "fills", "xargs",
@@ -133,7 +133,7 @@ pub(super) struct InputArgs {
     )]
     pub(super) pipe: bool,
     /// The size of a block of --pipe, such as 500k or 10M [default: 1M]
-    #[arg(long, value_name = "SIZE", aliases = ["block-size", "blocksize"], value_parser = count)]
+    #[arg(long, value_name = "SIZE", visible_aliases = ["block-size", "blocksize"], value_parser = count)]
     pub(super) block: Option<usize>,
     /// Records of --pipe begin with this text
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = unescaped)]
@@ -171,16 +171,16 @@ pub(super) struct CommandArgs {
     #[arg(short = 'I', value_name = "TEXT", allow_hyphen_values = true)]
     pub(super) replace: Option<String>,
     /// Use this text instead of {.}
-    #[arg(long, value_name = "TEXT", alias = "er")]
+    #[arg(long, value_name = "TEXT", visible_alias = "er")]
     pub(super) extensionreplace: Option<String>,
     /// Use this text instead of {/}
-    #[arg(long, value_name = "TEXT", alias = "bnr")]
+    #[arg(long, value_name = "TEXT", visible_alias = "bnr")]
     pub(super) basenamereplace: Option<String>,
     /// Use this text instead of {//}
-    #[arg(long, value_name = "TEXT", alias = "dnr")]
+    #[arg(long, value_name = "TEXT", visible_alias = "dnr")]
     pub(super) dirnamereplace: Option<String>,
     /// Use this text instead of {/.}
-    #[arg(long = "bner", value_name = "TEXT", alias = "basenameextensionreplace")]
+    #[arg(long = "bner", value_name = "TEXT", visible_alias = "basenameextensionreplace")]
     pub(super) basenameextensionreplace: Option<String>,
     /// Use this text instead of {#}
     #[arg(long, value_name = "TEXT")]
@@ -194,9 +194,9 @@ pub(super) struct CommandArgs {
 #[command(next_help_heading = "Output")]
 pub(super) struct OutputArgs {
     /// Print the outputs in the order of the inputs
-    #[arg(short, long, alias = "keeporder")]
+    #[arg(short, long, visible_alias = "keeporder")]
     keep_order: bool,
-    #[arg(long, hide = true, aliases = ["no-k", "nok"])]
+    #[arg(long, hide = true, visible_aliases = ["no-k", "nok"])]
     no_keep_order: bool,
     /// Begin each line of output with the input of its task
     #[arg(long)]
@@ -211,13 +211,13 @@ pub(super) struct OutputArgs {
     #[arg(short, long)]
     pub(super) ungroup: bool,
     /// Print each line of output as soon as it is complete
-    #[arg(long, visible_alias = "lb", aliases = ["linebuffer", "line-buffered", "linebuffered"])]
+    #[arg(long, visible_alias = "lb", visible_aliases = ["linebuffer", "line-buffered", "linebuffered"])]
     pub(super) line_buffer: bool,
     /// Write the output of each task into files below this directory, or into a .csv or .tsv file, and do not print it
-    #[arg(long, value_name = "DIR", aliases = ["result", "res"], allow_hyphen_values = true)]
+    #[arg(long, value_name = "DIR", visible_aliases = ["result", "res"], allow_hyphen_values = true)]
     pub(super) results: Option<String>,
     /// Print the commands and run nothing
-    #[arg(long, visible_alias = "dryrun", alias = "dr")]
+    #[arg(long, visible_alias = "dryrun", visible_alias = "dr")]
     pub(super) dry_run: bool,
     /// Print each command before its output
     #[arg(short = 'v', action = ArgAction::Count)]
@@ -235,9 +235,9 @@ pub(super) struct OutputArgs {
 /// Options that change neither output nor files.
 #[derive(Debug, Clone, Args)]
 struct ArgsWithoutEffect {
-    #[arg(long, hide = true, alias = "willcite")]
+    #[arg(long, hide = true, visible_alias = "willcite")]
     will_cite: bool,
-    #[arg(long, hide = true, aliases = ["nn", "nonotice"])]
+    #[arg(long, hide = true, visible_aliases = ["nn", "nonotice"])]
     no_notice: bool,
     #[arg(long, hide = true)]
     gnu: bool,
