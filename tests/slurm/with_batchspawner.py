@@ -1,8 +1,8 @@
 """The Slurm spawner of JupyterHub starts a server as a job, watches it, and stops it. The server is a `sleep`."""
 
 import asyncio
-import getpass
 import os
+import pwd
 import shlex
 import socket
 import types
@@ -17,7 +17,7 @@ async def main() -> None:
     prefix = shlex.join(["env", f"HOME={os.environ['HOME']}", f"PATH={os.environ['PATH']}"])
     spawner = SlurmSpawner(
         db=types.SimpleNamespace(commit=lambda: None),
-        user=types.SimpleNamespace(name=getpass.getuser(), url="/user/ana/"),
+        user=types.SimpleNamespace(name=pwd.getpwuid(os.getuid()).pw_name, url="/user/ana/"),
         hub=Hub(ip="127.0.0.1"),
         exec_prefix=prefix,
         req_homedir=os.getcwd(),

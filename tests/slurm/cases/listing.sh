@@ -47,5 +47,7 @@ scancel -t PENDING -n list-array
 scancel -Q "$after,$late" 999999
 while squeue -h -n $names -t PD | grep -q .; do sleep 0.2; done
 show squeue -h -n $names -o '@%i %t'
-scancel "$task"
+scancel "$task" && echo "the plain number of a task is accepted"
+# Slurm 22.05 may let the task go on.
+scancel "$array"
 while squeue -h -n $names -t PD,R | grep -q .; do sleep 0.2; done
