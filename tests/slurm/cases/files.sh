@@ -13,3 +13,5 @@ cat sub/o-* sub/e log
 echo "different numbers: $(cat task-* | grep -x '[0-9]*' | sort -u | wc -l)"
 rm id-*
 find . -type f | sed -E "s/-$n-$n/-N-N/; s/task-$a/task-A/" | sort
+sbatch -W --no-requeue -o requeue --wrap "scontrol requeue \$SLURM_JOB_ID" >/dev/null
+grep -o 'Requested operation is presently disabled' requeue

@@ -16,26 +16,27 @@ use flockwork::model::dependency::{Condition, Dependency};
 use flockwork::model::id::ObjectId;
 use flockwork::model::job::JobState;
 use flockwork::model::spec::Spec;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::follower::{Follower, News};
 use super::halt::{HaltRule, Tally};
 use super::queue::InputQueue;
-use super::report::Report;
+use super::report::{OTHER_ERROR, Report};
 use super::specs::Specs;
 use super::task::{Task, TaskBuilder};
+use super::termination::Termination;
 use crate::cli::client::Client;
 use crate::cli::client::waiting::Progress;
 use crate::cli::jobs::cancel_and_retry::cancel_all;
-use crate::cli::output::error::{Failure, Outcome, exit};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::note;
 use crate::cli::session::Session;
 use crate::cli::submit::ctrl_c::CtrlC;
 use crate::cli::submit::job_options::check;
 use crate::cli::submit::send::{accepted, submit_all};
 
-/// The exit code if output is missing.
-const OTHER_ERROR: u8 = 255;
+/// How long the command may take to cancel its tasks after a signal of [`Termination`].
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The rules for starting tasks.
 #[derive(Debug, Clone, Copy)]
@@ -78,6 +79,24 @@ struct Dispatcher<'a> {
 
 /// Runs the tasks, and returns the exit code of the command.
 pub(super) async fn run(session: &Session, client: &Client, plan: Plan, report: Report) -> Outcome {
+    let mut termination = Termination::listen(report.has_joblog())?;
+    let overdue = async {
+        let code = termination.next().await;
+        sleep(TERMINATION_TIMEOUT).await;
+        code
+    };
+    tokio::select! {
+        biased;
+        outcome = dispatch(session, client, plan, report) => outcome,
+        code = overdue => {
+            note("stopped waiting; tasks may still run: see `flockwork ps`");
+            Ok(code)
+        }
+    }
+}
+
+async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report) -> Outcome {
+    let mut termination = Termination::listen(report.has_joblog())?;
     let mut dispatcher = Dispatcher {
         session,
         client,
@@ -103,8 +122,21 @@ pub(super) async fn run(session: &Session, client: &Client, plan: Plan, report: 
         tokio::select! {
             biased;
             () = ctrl_c.pressed() => break,
-            is_over = dispatcher.advance() => if is_over? {
-                return dispatcher.outcome();
+            code = termination.next() => {
+                dispatcher.cancel("the command was ended by a signal").await?;
+                // Tasks that have ended meanwhile belong into the joblog.
+                while !dispatcher.advance().await? {}
+                return Ok(code);
+            }
+            is_over = dispatcher.advance() => match is_over {
+                Ok(false) => {}
+                Ok(true) => return dispatcher.outcome(),
+                Err(failure) => {
+                    if failure.kind == Kind::OutputClosed {
+                        dispatcher.cancel("the output of the command was closed").await?;
+                    }
+                    return Err(failure);
+                }
             },
         }
     }
@@ -247,12 +279,15 @@ impl Dispatcher<'_> {
                 self.tally.set_exit_code(number, exit_code);
             }
             News::Cancelled if self.tally.is_halted() || self.is_cancelled => {}
-            News::Cancelled => {
-                (self.is_stopped, self.is_cancelled) = (true, true);
-                let reason = "another part of the same command was cancelled";
-                cancel_all(self.client, &self.follower.open_arrays(), reason).await?;
-            }
+            News::Cancelled => self.cancel("another part of the same command was cancelled").await?,
         }
+        Ok(())
+    }
+
+    /// Cancels the submitted tasks, and submits no further one.
+    async fn cancel(&mut self, reason: &str) -> Result<(), Failure> {
+        (self.is_stopped, self.is_cancelled) = (true, true);
+        cancel_all(self.client, &self.follower.open_arrays(), reason).await?;
         Ok(())
     }
 

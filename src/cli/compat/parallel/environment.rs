@@ -143,6 +143,11 @@ impl Environment {
     }
 }
 
+/// Whether the variable of a task with this name can be an exported function.
+pub(super) fn may_hold_function(name: &str) -> bool {
+    name.starts_with("BASH_FUNC_") || name.starts_with(ESCAPED)
+}
+
 fn is_of_machine(name: &str) -> bool {
     OF_MACHINE.iter().any(|known| known.strip_suffix('*').map_or(name == *known, |start| name.starts_with(start)))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
+use std::os::unix::fs::FileTypeExt;
 
 use rand::seq::SliceRandom;
 use regex::Regex;
@@ -84,6 +85,11 @@ pub(super) struct Records {
 pub(super) fn records(words: &Words, args: &ParallelArgs) -> Result<Records, Failure> {
     let (input, separator) = (&args.input, Separator::new(&args.input)?);
     let standard_input = [NamedSource { words: vec!["-".to_owned()], has_files: true, is_linked: false }];
+    let values = words.sources.iter().filter(|named| !named.has_files).flat_map(|named| &named.words);
+    if let Some(path) = values.chain(&words.command).find(|word| is_own_pipe(word)) {
+        return Err(Failure::usage(format!("{path} is a pipe of this command, which tasks cannot open"))
+            .with_hint("write the data to a file, or put <(...) within the quotes of the command"));
+    }
     let (mut sources, mut is_stream) = (Vec::new(), false);
     for named in if words.has_sources() { &words.sources[..] } else { &standard_input } {
         if !named.has_files {
@@ -117,6 +123,12 @@ pub(super) fn records(words: &Words, args: &ParallelArgs) -> Result<Records, Fai
         Box::new(rows.into_iter().map(Ok))
     };
     Ok(Records { items: Box::new(rows.map(move |row| separator.record(&row?))), names, is_stream })
+}
+
+/// Whether a shell has put this word in the place of `<(...)` or `>(...)`. Shells use descriptors from 10 on for that.
+fn is_own_pipe(word: &str) -> bool {
+    let number = ["/dev/fd/", "/proc/self/fd/"].iter().find_map(|dir| word.strip_prefix(dir)?.parse::<u32>().ok());
+    number.is_some_and(|number| number >= 10) && std::fs::metadata(word).is_ok_and(|file| file.file_type().is_fifo())
 }
 
 /// Combines the values of all sources. The last source changes fastest. An empty source among others has one empty value.

@@ -5,7 +5,7 @@
 //! | read the command line | `options`, `defaults`, `refusals` |
 //! | read the input of each task | `sources`, `input`, `blocks`, `queue` |
 //! | build its shell command | `template`, `task` |
-//! | submit the commands as lines of arrays | `environment`, `specs`, `dispatcher` |
+//! | submit the commands as lines of arrays | `environment`, `specs`, `dispatcher`, `termination` |
 //! | report the ended tasks | `follower`, `report`, `joblog`, `results`, `halt` |
 //!
 //! An option works as in GNU parallel, or is refused. `tests/parallel` compares both programs.
@@ -27,6 +27,7 @@ mod sources;
 mod specs;
 mod task;
 mod template;
+mod termination;
 
 use std::io::BufReader;
 use std::sync::Arc;

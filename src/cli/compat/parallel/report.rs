@@ -12,6 +12,9 @@ use crate::cli::jobs::logs::{StreamName, write_now};
 use crate::cli::output::error::{Failure, print_failure};
 use crate::cli::output::render::{beside_bars, note, now};
 
+/// The exit code if output is missing.
+pub(super) const OTHER_ERROR: u8 = 255;
+
 /// The places to which ended tasks are reported.
 pub(super) struct Report {
     pub(super) order: Order,
@@ -49,10 +52,18 @@ impl Report {
         })
     }
 
+    pub(super) fn has_joblog(&self) -> bool {
+        self.log.is_some()
+    }
+
     /// Returns the exit code of the task, as `--halt` uses it.
     pub(super) async fn take(&mut self, ended: EndedTask) -> Result<u8, Failure> {
         let EndedTask { task, job, stdout, stderr, missing } = ended;
-        let entry = entry_of(&task, &job);
+        let mut entry = entry_of(&task, &job);
+        if missing.is_some() && (entry.exit_code, entry.signal) == (0, 0) {
+            // `--resume-failed` must run the task again.
+            entry.exit_code = OTHER_ERROR.into();
+        }
         if !self.order.is_live() {
             self.write_output(&task, &entry, [task.echo(), stdout].concat(), stderr).await?;
         }

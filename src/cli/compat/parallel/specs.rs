@@ -6,7 +6,7 @@ use std::time::Duration;
 use flockwork::model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork::model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
 
-use super::environment::{Environment, umask};
+use super::environment::{Environment, may_hold_function, umask};
 use super::options::ParallelArgs;
 use super::task::Task;
 use super::template::quoted;
@@ -28,6 +28,12 @@ const MAX_BLOCK_BYTES_IN_SPEC: usize = 48 << 10;
 
 /// The path of such a file in the directory of the attempt.
 const BLOCK_FILE: &str = "block";
+
+/// Runs its arguments, and ends when all processes that have inherited descriptor 7 from them have ended.
+///
+/// No shell waits for `>(...)`, and a node kills what a task leaves behind. Only tasks with that syntax get this script,
+/// because it turns the signal that has ended a task into an exit code.
+const AWAIT_PROCESSES: &str = r#"trap : TERM; exec 8>&1; exit "$(trap : TERM; "$@" 7>&1 >&8 8>&-; echo $?)""#;
 
 /// The variable with the value of `{%}`.
 pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
@@ -84,7 +90,7 @@ impl Specs {
     pub(super) fn chunks<'a>(&self, tasks: &'a [Rc<Task>]) -> Result<Vec<&'a [Rc<Task>]>, Failure> {
         // The number of a task also takes space, and so do two commas.
         const NUMBER_BYTES: usize = 12;
-        let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(&self.template)?.len() + 256);
+        let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(&self.template)?.len() + 512);
         let most = (MAX_COPIED_BYTES / self.template.memory_bytes().max(1)).clamp(1, MAX_TASKS);
         let (mut chunks, mut begin, mut bytes) = (Vec::new(), 0, 0);
         for (at, task) in tasks.iter().enumerate() {
@@ -105,6 +111,11 @@ impl Specs {
         let lines = tasks.iter().map(|task| line_of(task)).collect();
         let array = Some(Box::new(Array { lines, ..Array::of_range(range_text(&numbers)) }));
         let mut spec = Spec { array, ..self.template.clone() };
+        let functions = spec.env.iter().filter(|(name, _)| may_hold_function(name)).map(|(_, text)| text);
+        if tasks.iter().map(|task| &task.command).chain(functions).any(|text| text.contains(">(")) {
+            let start = [&self.posix_shell, "-c", AWAIT_PROCESSES, &self.shell];
+            spec.command.splice(..0, start.map(str::to_owned));
+        }
         if let [task] = tasks
             && task.slot > 0
         {

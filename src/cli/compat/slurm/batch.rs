@@ -31,6 +31,12 @@ const HANDLED_SIGNALS: [Signal; 5] = [Signal::HUP, Signal::INT, Signal::TERM, Si
 /// How long `srun` gives this program to record a signal that both have got.
 const SIGNAL_RECORD_DELAY: Duration = Duration::from_millis(500);
 
+/// How long the processes of `>(...)` may work after the end of the script.
+const PIPE_READERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often this program looks whether they have ended.
+const PIPE_READERS_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Catches signals, so that they do not end this process. Child processes do not inherit this.
 pub(super) struct CaughtSignals(Vec<(Signal, unix::Signal)>);
 
@@ -220,6 +226,7 @@ pub(super) async fn run() -> Outcome {
         command.stderr(open_output(&files.fill(error), &identity.node, job.appends)?);
     }
     let signals = CaughtSignals::new()?;
+    let earlier = pipe_readers();
     // `Command` searches a program without a slash in the `PATH` of its child.
     let mut child = command.spawn().map_err(|error| Failure::internal(format!("cannot start {program}: {error}")))?;
     let script = child.id();
@@ -229,9 +236,32 @@ pub(super) async fn run() -> Outcome {
         never = relay(|signal, receivers| deliver(signal, receivers, script)) => match never {},
         never = record_signals(signals, &own_dir) => match never {},
     };
+    await_pipe_readers(&earlier).await;
     // The directory is emptied after the attempt in any case. What the job itself left there is reported.
     let _ = std::fs::remove_dir_all(&own_dir);
     Ok(exit_code(status))
+}
+
+/// Returns the processes of this job whose standard input is a pipe.
+fn pipe_readers() -> Vec<u32> {
+    let reads_pipe = |id: &u32| {
+        std::fs::read_link(format!("/proc/{id}/fd/0")).is_ok_and(|input| input.to_string_lossy().starts_with("pipe:"))
+    };
+    running_processes().iter().map(|process| process.id).filter(reads_pipe).collect()
+}
+
+/// Lets processes such as the `tee` of `exec > >(tee log)` write the rest of their input, before the node kills them.
+/// `earlier` are processes that the script has not started.
+async fn await_pipe_readers(earlier: &[u32]) {
+    let ended = async {
+        while pipe_readers().iter().any(|id| !earlier.contains(id)) {
+            tokio::time::sleep(PIPE_READERS_POLL_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(PIPE_READERS_TIMEOUT, ended).await.is_err() {
+        let seconds = PIPE_READERS_TIMEOUT.as_secs();
+        eprintln!("processes that read a pipe still run {seconds} s after the end of the script, and are killed");
+    }
 }
 
 /// Returns the path of this program, as the node knew it at its start. A later upgrade may have replaced the file.

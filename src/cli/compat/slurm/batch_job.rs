@@ -13,6 +13,9 @@ use super::values::EarlySignal;
 /// The command of a job that `sbatch` or `srun` has submitted. Every node tells its jobs where its own program is.
 pub(super) const COMMAND: [&str; 3] = ["sh", "-c", "exec \"${FLOCKWORK_PROGRAM:-flockwork}\" slurm batch"];
 
+/// The variable that marks a job with `--no-requeue`.
+pub(super) const NO_REQUEUE_VARIABLE: &str = "FLOCKWORK_SLURM_NO_REQUEUE";
+
 /// A batch job.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

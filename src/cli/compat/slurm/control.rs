@@ -4,6 +4,7 @@ use clap::{CommandFactory, Parser};
 use flockwork::model::array::MAX_TASKS;
 
 use super::batch::{CaughtSignals, JobIdentity};
+use super::batch_job::NO_REQUEUE_VARIABLE;
 use super::host_lists::{host_list, host_names};
 use super::job_details::{stderr_path, stdout_path};
 use super::job_rows::{JobRow, Selection, read, time_text};
@@ -105,6 +106,9 @@ async fn requeue(jobs: &[&str]) -> Outcome {
             return Err(Failure::usage(format!("a job can only requeue itself, and this is not job {job}"))
                 .with_hint("`flockwork retry ID` runs an ended job again"));
         }
+    }
+    if std::env::var_os(NO_REQUEUE_VARIABLE).is_some() {
+        return Err(Failure::usage("Requested operation is presently disabled: the job has --no-requeue"));
     }
     // The node's SIGTERM for the job can arrive before its answer, and callers check the exit code.
     let _caught = CaughtSignals::new()?;

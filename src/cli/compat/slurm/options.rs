@@ -250,6 +250,12 @@ fn parse_job<T: FromArgMatches + CommandFactory>(
     });
     let matches: ArgMatches = other_options::added_to(command, &groups).try_get_matches_from(arguments)?;
     let with_value = |name| (name, matches.try_get_one::<String>(name).ok().flatten().cloned());
+    if let (name, Some(value)) = with_value("kill-on-invalid-dep")
+        && !value.eq_ignore_ascii_case("yes")
+    {
+        let reason = "a job whose dependency can never be met is always cancelled";
+        return Err(Failure::usage(format!("--{name}={value} is not possible: {reason}")).into());
+    }
     let mut args = T::from_arg_matches(&matches)?;
     flags_of(&mut args).ignored = other_options::given(&matches, &groups)?.into_iter().map(with_value).collect();
     Ok(args)

@@ -13,7 +13,7 @@ use jiff::ZonedDateTime;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::allocation::Allocation;
-use super::batch_job::{BatchJob, COMMAND, Export, exported, first_secret};
+use super::batch_job::{BatchJob, COMMAND, Export, NO_REQUEUE_VARIABLE, exported, first_secret};
 use super::dependencies::dependencies;
 use super::listing::user;
 use super::names::CLUSTER_NAME;
@@ -233,6 +233,7 @@ async fn spec_of(
     }
     environment.append(&mut job.environment);
     environment.extend(need.variables(flags));
+    environment.extend(flags.no_requeue.then(|| (NO_REQUEUE_VARIABLE.to_owned(), "1".to_owned())));
     environment.extend(submit_variables(flags, &name, &placement.partition));
     (job.environment, job.appends) = (environment, flags.appends());
     (job.signal, job.time_limit_seconds) = (flags.signal, timeout.map(|limit| limit.as_secs()));

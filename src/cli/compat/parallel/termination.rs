@@ -1,0 +1,36 @@
+//! Catches the signals, besides Ctrl-C, after which the command cancels its tasks.
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::cli::output::error::Failure;
+
+/// The caught signals, with their numbers.
+pub(super) struct Termination(Vec<(i32, Signal)>);
+
+impl Termination {
+    /// Catches SIGTERM. With `has_joblog`, also catches SIGHUP: `--resume` would repeat tasks that end without the command.
+    /// An ignored signal stays ignored, as `nohup` needs it.
+    pub(super) fn listen(has_joblog: bool) -> Result<Self, Failure> {
+        let ignored = ignored_signals().unwrap_or_default();
+        let kinds = [SignalKind::terminate()].into_iter().chain(has_joblog.then(SignalKind::hangup));
+        let kinds = kinds.filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
+        let caught: std::io::Result<_> = kinds.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect();
+        caught.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
+    }
+
+    /// Waits for a signal, and returns the exit code that a shell shows for it.
+    pub(super) async fn next(&mut self) -> u8 {
+        std::future::poll_fn(|context| {
+            let arrived =
+                self.0.iter_mut().find_map(|(number, stream)| stream.poll_recv(context).is_ready().then_some(*number));
+            arrived.map_or(std::task::Poll::Pending, |number| std::task::Poll::Ready(128 + number as u8))
+        })
+        .await
+    }
+}
+
+/// Returns a bit for each signal that this process ignores. The lowest one is for signal 1.
+fn ignored_signals() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
+}
