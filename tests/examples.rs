@@ -151,7 +151,7 @@ impl Cluster {
 fn hook_calls(script: &str, arguments: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let calls = dir.path().join("calls");
-    for (name, output) in [("aws", "4\\n"), ("sbatch", ""), ("squeue", "1\\n2\\n3\\n")] {
+    for (name, output) in [("aws", "4\\n"), ("flockwork", "invite\\n"), ("sbatch", ""), ("squeue", "1\\n2\\n3\\n")] {
         let path = dir.path().join(name);
         let text = format!("#!/bin/sh\nprintf '{output}'\necho {name} \"$@\" >> {}\n", calls.display());
         std::fs::write(&path, text).unwrap();
@@ -159,7 +159,8 @@ fn hook_calls(script: &str, arguments: &[&str]) -> String {
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/autoscale").join(script);
     let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").unwrap());
-    let variables = [("PATH", path.as_str()), ("GROUP", "workers"), ("PERMANENT", "3")];
+    let state = dir.path().to_str().unwrap();
+    let variables = [("PATH", path.as_str()), ("XDG_STATE_HOME", state), ("GROUP", "workers"), ("PERMANENT", "3")];
     success(&Command::new(script).args(arguments).envs(variables).output().unwrap());
     std::fs::read_to_string(calls).unwrap_or_default()
 }
