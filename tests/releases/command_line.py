@@ -77,7 +77,8 @@ def options(cluster: LocalCluster, path: tuple[str, ...], completion: str, alias
 def option_form(cluster: LocalCluster, path: tuple[str, ...], option: str) -> str | None:
     """Returns the option if a command accepts it, with `VALUE` if it needs one. `--help` keeps the command idle."""
     ended = cluster.run(*path, option, "--help")
-    if "a value is required for" in ended.stderr:
+    # An option that takes negative numbers reads `--help` as its value.
+    if "a value is required for" in ended.stderr or "invalid value '--help' for" in ended.stderr:
         return f"{option} VALUE"
     return option if ended.returncode == 0 and "Usage:" in ended.stdout else None
 
