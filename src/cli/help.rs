@@ -120,7 +120,7 @@ Examples:
 
 The exit code is the number of failed tasks, or 101 if more than 100 have failed.
 
-The command runs in your shell, with your exported variables and functions, on any node. All nodes need the same files, for example in a shared directory. If this program ends early, the tasks continue: `flockwork wait last` and `flockwork logs last` show how they end.";
+The command runs in your shell, with your exported variables and functions, on any node. All nodes need the same files, for example in a shared directory. Ctrl-C and SIGTERM cancel the tasks. After SIGKILL they continue: `flockwork wait last` and `flockwork logs last` show how they end.";
 
 pub(crate) const PS: &str = "\
 Examples:
