@@ -7,13 +7,13 @@ use clap::{CommandFactory, Parser};
 use flockwork::model::job::JobState;
 use futures_util::{StreamExt, stream};
 
-use super::host_lists::host_names;
-use super::job_rows::{JobRow, Selection, find, read};
-use super::listing::user;
 use super::numbers::{JobName, job_names, split_list, with_numbers};
 use super::options::{ParseError, parse};
+use super::queries::host_lists::host_names;
+use super::queries::job_rows::{JobRow, Selection, find, read};
+use super::queries::listing::user;
+use super::queries::states::SlurmState;
 use super::signals::{self, Receivers};
-use super::states::SlurmState;
 use super::values::signal;
 use crate::cli::client::Client;
 use crate::cli::jobs::cancel_and_retry::cancel_all;

@@ -3,8 +3,8 @@
 use flockwork::model::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
 use flockwork::model::queue::Queue;
 
-use super::listing::user;
 use super::numbers::{JobName, with_numbers};
+use super::queries::listing::user;
 use crate::cli::client::answers::Job;
 use crate::cli::client::jobs::{for_each_job, note_missing_jobs};
 use crate::cli::client::{Client, Request};

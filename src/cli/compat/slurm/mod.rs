@@ -6,34 +6,26 @@
 //!   this program then runs the script on the node of the job.
 //! - `options`, `header`, `values`, `numbers`, `file_names` and `table` only convert text. The other files act.
 
-mod accounting;
 mod allocation;
 mod batch;
 mod batch_job;
 mod cancel;
-mod control;
 mod dependencies;
 mod file_names;
 mod header;
-mod host_lists;
-mod job_details;
-mod job_rows;
 mod links;
-mod listing;
 mod multi_prog;
 mod names;
 mod numbers;
 mod options;
 mod other_options;
-mod partitions;
 mod placement;
+mod queries;
 mod signals;
-mod states;
 mod step;
 mod step_shares;
 mod step_streams;
 mod submit;
-mod table;
 mod values;
 
 use std::io::IsTerminal;
@@ -42,6 +34,10 @@ use std::path::{Path, PathBuf};
 use clap::{Subcommand, ValueEnum};
 
 use self::links::{SlurmProgram, install_links};
+use self::queries::accounting;
+use self::queries::control;
+use self::queries::listing;
+use self::queries::partitions;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{printable, write_stderr};
 use crate::cli::session::Session;

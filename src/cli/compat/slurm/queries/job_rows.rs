@@ -13,13 +13,13 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
 use super::job_details::JobDetails;
-use super::names::DEFAULT_PARTITION;
-use super::numbers::{JobName, JobNumber};
 use super::states::SlurmState;
 use super::table::accepts;
 use crate::cli::client::answers::Job;
 use crate::cli::client::jobs::{for_each_job, note_missing_jobs};
 use crate::cli::client::{Client, Request};
+use crate::cli::compat::slurm::names::DEFAULT_PARTITION;
+use crate::cli::compat::slurm::numbers::{JobName, JobNumber};
 use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::now;
 
@@ -28,7 +28,7 @@ pub(super) const MAX_CONCURRENT: usize = 16;
 
 /// The tasks of an array that a row stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Tasks {
+pub(crate) enum Tasks {
     /// The job is no array.
     None,
     One(u32),
@@ -41,34 +41,34 @@ pub(super) enum Tasks {
 
 /// A job, or all waiting tasks of an array.
 #[derive(Debug, Clone)]
-pub(super) struct JobRow {
+pub(crate) struct JobRow {
     /// The id in flockwork. Waiting tasks have that of their array.
-    pub(super) job_id: String,
-    pub(super) number: JobNumber,
-    pub(super) tasks: Tasks,
-    pub(super) state: SlurmState,
-    pub(super) name: String,
+    pub(crate) job_id: String,
+    pub(crate) number: JobNumber,
+    pub(crate) tasks: Tasks,
+    pub(crate) state: SlurmState,
+    pub(crate) name: String,
     /// Empty if no command of Slurm has submitted the job.
-    pub(super) user: String,
-    pub(super) is_schedule: bool,
-    pub(super) partition: String,
-    pub(super) nodes: String,
+    pub(crate) user: String,
+    pub(crate) is_schedule: bool,
+    pub(crate) partition: String,
+    pub(crate) nodes: String,
     /// One word of Slurm, because programs split lines at spaces.
-    pub(super) reason: &'static str,
+    pub(crate) reason: &'static str,
     /// The reason as a sentence of flockwork.
     pub(super) explanation: String,
-    pub(super) dir: String,
-    pub(super) cpus: u64,
-    pub(super) gpus: u64,
-    pub(super) memory: Memory,
-    pub(super) time_limit: Option<Duration>,
-    pub(super) priority: i64,
+    pub(crate) dir: String,
+    pub(crate) cpus: u64,
+    pub(crate) gpus: u64,
+    pub(crate) memory: Memory,
+    pub(crate) time_limit: Option<Duration>,
+    pub(crate) priority: i64,
     pub(super) may_requeue: bool,
-    pub(super) submitted_at: Option<Timestamp>,
+    pub(crate) submitted_at: Option<Timestamp>,
     pub(super) started_at: Option<Timestamp>,
     pub(super) ended_at: Option<Timestamp>,
-    pub(super) exit_code: i32,
-    pub(super) signal: i32,
+    pub(crate) exit_code: i32,
+    pub(crate) signal: i32,
     pub(super) restarts: usize,
     pub(super) peak_memory: Option<Memory>,
     pub(super) cpu_time: Option<Duration>,
@@ -77,7 +77,7 @@ pub(super) struct JobRow {
 }
 
 impl JobRow {
-    pub(super) fn new(job: &Job) -> Option<Self> {
+    pub(crate) fn new(job: &Job) -> Option<Self> {
         let spec = &job.spec;
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let number = JobNumber::of_id(job.array.as_ref().unwrap_or(&job.id))?;
@@ -125,7 +125,7 @@ impl JobRow {
     }
 
     /// Returns `N`, `N_3` or `N_[4-9%2]`.
-    pub(super) fn id(&self) -> String {
+    pub(crate) fn id(&self) -> String {
         match &self.tasks {
             Tasks::None => self.number.to_string(),
             Tasks::One(task) => format!("{}_{task}", self.number),
@@ -139,7 +139,7 @@ impl JobRow {
     }
 
     /// Returns the number of the task, if the row is a single one.
-    pub(super) fn task(&self) -> Option<u32> {
+    pub(crate) fn task(&self) -> Option<u32> {
         match self.tasks {
             Tasks::One(task) => Some(task),
             Tasks::None | Tasks::Several { .. } => None,
@@ -156,7 +156,7 @@ impl JobRow {
     }
 
     /// Returns one row for each task.
-    pub(super) fn split(mut self) -> Vec<Self> {
+    pub(crate) fn split(mut self) -> Vec<Self> {
         match std::mem::replace(&mut self.tasks, Tasks::None) {
             Tasks::Several { numbers, .. } => {
                 numbers.into_iter().map(|task| Self { tasks: Tasks::One(task), ..self.clone() }).collect()
@@ -203,17 +203,17 @@ pub(super) fn time_text(at: Option<Timestamp>, missing: &str) -> String {
 
 /// The jobs that a command asks for. Lists are separated by commas, and an absent one accepts all jobs.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     /// Without names, all jobs.
-    pub(super) jobs: Vec<JobName>,
-    pub(super) names: Option<String>,
-    pub(super) users: Option<String>,
-    pub(super) partitions: Option<String>,
-    pub(super) nodes: Option<Vec<String>>,
+    pub(crate) jobs: Vec<JobName>,
+    pub(crate) names: Option<String>,
+    pub(crate) users: Option<String>,
+    pub(crate) partitions: Option<String>,
+    pub(crate) nodes: Option<Vec<String>>,
     /// Only jobs that have not ended are needed.
-    pub(super) only_open: bool,
+    pub(crate) only_open: bool,
     /// Whether the rows need their [`JobDetails`].
-    pub(super) with_details: bool,
+    pub(crate) with_details: bool,
 }
 
 impl Selection {
@@ -235,7 +235,7 @@ impl Selection {
 }
 
 /// Returns the rows of the selected jobs, oldest first. Unknown numbers are left out.
-pub(super) async fn read(client: &Client, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
+pub(crate) async fn read(client: &Client, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
     let mut jobs = if selection.jobs.is_empty() {
         let names = selection.names.as_deref().map_or_else(|| vec![None], |names| names.split(',').map(Some).collect());
         let states: &[Option<&str>] = if selection.only_open { &[Some("pending"), Some("running")] } else { &[None] };
@@ -258,7 +258,7 @@ pub(super) async fn read(client: &Client, selection: &Selection) -> Result<Vec<J
 }
 
 /// Returns the job whose id begins with `prefix`, if there is one.
-pub(super) async fn find(client: &Client, prefix: &str) -> Result<Option<Job>, Failure> {
+pub(crate) async fn find(client: &Client, prefix: &str) -> Result<Option<Job>, Failure> {
     match client.read::<Job>(&Request::get(format!("/v1/jobs/{prefix}"))).await {
         Ok(job) => Ok(Some(job)),
         Err(failure) if failure.kind == Kind::NotFound => Ok(None),

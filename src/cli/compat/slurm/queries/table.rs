@@ -16,7 +16,7 @@ const NAMED_FIELD_WIDTH: usize = 20;
 
 /// The options that `squeue` and `sinfo` share.
 #[derive(Debug, Clone, Args)]
-pub(super) struct TableFlags {
+pub(crate) struct TableFlags {
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
@@ -31,13 +31,13 @@ pub(super) struct TableFlags {
     named_format: Option<String>,
     /// Print more columns
     #[arg(short, long)]
-    pub(super) long: bool,
+    pub(crate) long: bool,
     /// Letters of the fields to sort by, such as P,-V
     #[arg(short = 'S', long, value_name = "FIELDS", allow_hyphen_values = true)]
     sort: Option<String>,
     /// Only these partitions
     #[arg(short, long)]
-    pub(super) partition: Option<String>,
+    pub(crate) partition: Option<String>,
     // There is one cluster, no partition is hidden, and sizes are always in MiB.
     #[arg(short = 'M', long, alias = "cluster", hide = true)]
     clusters: Option<String>,
@@ -49,7 +49,7 @@ pub(super) struct TableFlags {
 
 impl TableFlags {
     /// Reads the format and the order. `variable` is the environment variable that replaces `default_format`.
-    pub(super) fn table<Row>(
+    pub(crate) fn table<Row>(
         &self,
         fields: &'static [Field<Row>],
         variable: &str,
@@ -68,7 +68,7 @@ impl TableFlags {
 
 /// How a table treats the values of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FieldKind {
+pub(crate) enum FieldKind {
     Text,
     /// The value is never cut.
     JobNumber,
@@ -79,7 +79,7 @@ pub(super) enum FieldKind {
 }
 
 /// A value that a table can show for each of its rows.
-pub(super) struct Field<Row: 'static> {
+pub(crate) struct Field<Row: 'static> {
     /// The letter for `--format`, or a space if there is none.
     letter: char,
     /// The name for `--Format`.
@@ -90,11 +90,11 @@ pub(super) struct Field<Row: 'static> {
 }
 
 impl<Row> Field<Row> {
-    pub(super) const fn new(letter: char, name: &'static str, title: &'static str, value: fn(&Row) -> String) -> Self {
+    pub(crate) const fn new(letter: char, name: &'static str, title: &'static str, value: fn(&Row) -> String) -> Self {
         Self { letter, name, title, kind: FieldKind::Text, value }
     }
 
-    pub(super) const fn with(self, kind: FieldKind) -> Self {
+    pub(crate) const fn with(self, kind: FieldKind) -> Self {
         Self { kind, ..self }
     }
 }
@@ -112,7 +112,7 @@ struct Column<Row: 'static> {
 }
 
 /// A format and an order for rows.
-pub(super) struct Table<Row: 'static> {
+pub(crate) struct Table<Row: 'static> {
     prefix: String,
     columns: Vec<Column<Row>>,
     order: Vec<SortKey<Row>>,
@@ -138,7 +138,7 @@ impl<Row> Table<Row> {
     }
 
     /// Returns the lines of the table. Rows that `--sort` does not tell apart keep their order.
-    pub(super) fn lines(&self, mut rows: Vec<Row>) -> Vec<String> {
+    pub(crate) fn lines(&self, mut rows: Vec<Row>) -> Vec<String> {
         for SortKey { field, is_descending } in self.order.iter().rev() {
             rows.sort_by(|one, other| {
                 let order = compare(&(field.value)(one), &(field.value)(other));
@@ -276,7 +276,7 @@ pub(super) fn fitted(value: &str, width: usize, is_right: bool) -> String {
 }
 
 /// Whether an option with a list such as `a,b` accepts `value`. An absent option accepts every value.
-pub(super) fn accepts(list: Option<&str>, value: &str) -> bool {
+pub(crate) fn accepts(list: Option<&str>, value: &str) -> bool {
     list.is_none_or(|list| list.split(',').any(|entry| entry == value))
 }
 
@@ -286,7 +286,7 @@ pub(super) fn or_null(value: &str) -> String {
 }
 
 /// Prints lines. An empty list prints nothing.
-pub(super) fn print(session: &Session, lines: &[String]) -> Outcome {
+pub(crate) fn print(session: &Session, lines: &[String]) -> Outcome {
     if !lines.is_empty() {
         session.printer.line(&lines.join("\n"))?;
     }

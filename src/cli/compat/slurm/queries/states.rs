@@ -12,7 +12,7 @@ const UNUSED_STATES: &str = "BOOT_FAIL BF CONFIGURING CF DEADLINE DL PREEMPTED P
 
 /// A state of Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SlurmState {
+pub(crate) enum SlurmState {
     Pending,
     Running,
     Completing,
@@ -38,7 +38,7 @@ impl SlurmState {
     ];
 
     /// Returns the long name and the short one.
-    pub(super) fn names(self) -> (&'static str, &'static str) {
+    pub(crate) fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Pending => ("PENDING", "PD"),
             Self::Running => ("RUNNING", "R"),
@@ -52,7 +52,7 @@ impl SlurmState {
         }
     }
 
-    pub(super) fn is_open(self) -> bool {
+    pub(crate) fn is_open(self) -> bool {
         matches!(self, Self::Pending | Self::Running | Self::Completing)
     }
 
@@ -60,7 +60,7 @@ impl SlurmState {
     ///
     /// # Errors
     /// A name is no state of Slurm.
-    pub(super) fn read_list(text: &str) -> Result<Vec<Self>, Failure> {
+    pub(crate) fn read_list(text: &str) -> Result<Vec<Self>, Failure> {
         let mut states = Vec::new();
         for name in text.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             let is_name = |known: &str| known.eq_ignore_ascii_case(name);
@@ -78,7 +78,7 @@ impl SlurmState {
     }
 
     /// Returns Slurm's word for the reason why a job is in this state.
-    pub(super) fn reason(self, job: &Job) -> &'static str {
+    pub(crate) fn reason(self, job: &Job) -> &'static str {
         match self {
             Self::Pending => match job.waiting_for.as_deref() {
                 Some("jobs" | "queue") => "Dependency",
@@ -94,7 +94,7 @@ impl SlurmState {
         }
     }
 
-    pub(super) fn of(job: &Job) -> Self {
+    pub(crate) fn of(job: &Job) -> Self {
         let reason = job.reason.as_deref().unwrap_or_default();
         match job.state {
             JobState::Pending => Self::Pending,

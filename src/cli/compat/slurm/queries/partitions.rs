@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use clap::{CommandFactory, Parser};
 
 use super::host_lists::{host_list, host_names};
-use super::names::DEFAULT_PARTITION;
-use super::options::{ParseError, parse};
 use super::table::FieldKind::Total;
 use super::table::{Field, TableFlags, accepts, compare, or_null, print};
 use crate::cli::client::Client;
 use crate::cli::cluster::nodes::{Node, members};
+use crate::cli::compat::slurm::names::DEFAULT_PARTITION;
+use crate::cli::compat::slurm::options::{ParseError, parse};
 use crate::cli::output::error::Failure;
 use crate::cli::session::Session;
 
@@ -72,7 +72,7 @@ struct NodeGroup {
     nodes: Vec<Node>,
 }
 
-pub(super) async fn sinfo(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
+pub(crate) async fn sinfo(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
     let args: SinfoArgs = parse(SinfoArgs::command(), arguments)?;
     let format = match (args.by_node, args.table.long) {
         _ if args.list_reasons => "%20E %9u %19H %N",
@@ -132,7 +132,7 @@ pub(super) async fn present_nodes(client: &Client) -> Result<Vec<Node>, Failure>
 }
 
 /// Returns the nodes of each partition in the list `wanted`, or else of all.
-pub(super) fn partitions(nodes: &[Node], wanted: Option<&str>) -> BTreeMap<String, Vec<Node>> {
+pub(crate) fn partitions(nodes: &[Node], wanted: Option<&str>) -> BTreeMap<String, Vec<Node>> {
     let mut partitions: BTreeMap<String, Vec<Node>> = BTreeMap::new();
     for node in nodes {
         let names = match wanted {

@@ -7,13 +7,13 @@ use clap::{CommandFactory, Parser};
 use super::host_lists::host_names;
 use super::job_details::{stderr_path, stdout_path};
 use super::job_rows::{JobRow, Selection, find, read, time_text};
-use super::names::CLUSTER_NAME;
-use super::numbers::job_names;
-use super::options::{ParseError, parse};
 use super::states::SlurmState;
 use super::table::FieldKind::{Detail, JobNumber};
 use super::table::{Field, TableFlags, or_null, print};
-use super::values::clock_text;
+use crate::cli::compat::slurm::names::CLUSTER_NAME;
+use crate::cli::compat::slurm::numbers::job_names;
+use crate::cli::compat::slurm::options::{ParseError, parse};
+use crate::cli::compat::slurm::values::clock_text;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::render::{now, printable, write_stderr};
 use crate::cli::session::Session;
@@ -70,7 +70,7 @@ struct SqueueArgs {
     qos: Option<String>,
 }
 
-pub(super) async fn squeue(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
+pub(crate) async fn squeue(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
     Ok(with_load_errors(list(session, parse(SqueueArgs::command(), arguments)?).await)?)
 }
 
@@ -197,7 +197,7 @@ const FIELDS: &[Field<JobRow>] = &[
 ];
 
 /// Returns the name of the user who runs this command, or else the number.
-pub(super) fn user() -> String {
+pub(crate) fn user() -> String {
     let id = rustix::process::getuid().as_raw().to_string();
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     // Programs that ask for the jobs of a user take the name from here. Services and containers often lack `USER`.

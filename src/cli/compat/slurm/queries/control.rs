@@ -3,18 +3,18 @@
 use clap::{CommandFactory, Parser};
 use flockwork::model::array::MAX_TASKS;
 
-use super::batch::{CaughtSignals, JobIdentity};
-use super::batch_job::NO_REQUEUE_VARIABLE;
 use super::host_lists::{host_list, host_names};
 use super::job_details::{stderr_path, stdout_path};
 use super::job_rows::{JobRow, Selection, read, time_text};
 use super::listing::{MIN_JOB_AGE, unknown_job, with_load_errors, with_user_id};
-use super::names::CLUSTER_NAME;
-use super::numbers::job_names;
-use super::options::{ParseError, parse};
 use super::partitions::{node_lines, partition_lines, partitions, present_nodes};
 use super::table::{or_null, print};
-use super::values::clock_text;
+use crate::cli::compat::slurm::batch::{CaughtSignals, JobIdentity};
+use crate::cli::compat::slurm::batch_job::NO_REQUEUE_VARIABLE;
+use crate::cli::compat::slurm::names::CLUSTER_NAME;
+use crate::cli::compat::slurm::numbers::job_names;
+use crate::cli::compat::slurm::options::{ParseError, parse};
+use crate::cli::compat::slurm::values::clock_text;
 use crate::cli::output::error::{Failure, Outcome};
 use crate::cli::output::render::printable;
 use crate::cli::session::Session;
@@ -47,7 +47,7 @@ struct ScontrolArgs {
     words: Vec<String>,
 }
 
-pub(super) async fn scontrol(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
+pub(crate) async fn scontrol(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
     let args: ScontrolArgs = parse(ScontrolArgs::command(), arguments)?;
     // `show job=17` is `show job 17`. The two first words may have capitals.
     let mut words: Vec<String> = args.words.iter().flat_map(|word| word.splitn(2, '=')).map(str::to_owned).collect();

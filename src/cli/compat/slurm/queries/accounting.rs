@@ -7,12 +7,12 @@ use jiff::civil::{Date, Time};
 
 use super::host_lists::host_names;
 use super::job_rows::{JobRow, Selection, read, time_text};
-use super::names::CLUSTER_NAME;
-use super::numbers::job_names;
-use super::options::{ParseError, parse};
 use super::states::SlurmState;
 use super::table::{fitted, print};
-use super::values::{clock_text, moment};
+use crate::cli::compat::slurm::names::CLUSTER_NAME;
+use crate::cli::compat::slurm::numbers::job_names;
+use crate::cli::compat::slurm::options::{ParseError, parse};
+use crate::cli::compat::slurm::values::{clock_text, moment};
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::printable;
 use crate::cli::session::Session;
@@ -112,7 +112,7 @@ struct Column {
     is_right: bool,
 }
 
-pub(super) async fn sacct(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
+pub(crate) async fn sacct(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
     let args: SacctArgs = parse(SacctArgs::command(), arguments)?;
     if args.helpformat {
         return Ok(print(session, &FIELDS.iter().map(|(name, ..)| (*name).to_owned()).collect::<Vec<_>>())?);

@@ -7,30 +7,30 @@ use flockwork::model::spec::Stdin;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 
-use super::batch_job::BatchJob;
-use super::file_names::FileNameValues;
 use super::job_rows::{JobRow, MAX_CONCURRENT, find};
 use super::table::or_null;
 use crate::cli::client::Client;
 use crate::cli::client::answers::Job;
+use crate::cli::compat::slurm::batch_job::BatchJob;
+use crate::cli::compat::slurm::file_names::FileNameValues;
 use crate::cli::output::error::Failure;
 
 /// Values of a job that need further requests. A text is empty if the job has no such value, or if the node hides it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct JobDetails {
+pub(crate) struct JobDetails {
     /// The path of the script, and its arguments.
-    pub(super) command: String,
+    pub(crate) command: String,
     /// The names of the output files, with placeholders.
     output: String,
     error: String,
     /// How many processes `srun` starts, if the submitter gave a number.
     processes: Option<u32>,
     /// The jobs for which this job still waits, such as `afterok:17(unfulfilled)`.
-    pub(super) dependency: String,
+    pub(crate) dependency: String,
 }
 
 impl JobDetails {
-    pub(super) async fn read(client: &Client, job: &Job) -> Result<Self, Failure> {
+    pub(crate) async fn read(client: &Client, job: &Job) -> Result<Self, Failure> {
         let is_shortened = job.spec["stdin"].is_null() && job.spec["env"]["SLURM_JOB_USER"].is_string();
         let whole = if is_shortened { find(client, &job.id).await? } else { None };
         let stdin = Stdin::deserialize(&whole.as_ref().unwrap_or(job).spec["stdin"]).ok();
@@ -46,7 +46,7 @@ impl JobDetails {
         })
     }
 
-    pub(super) fn processes(&self) -> u32 {
+    pub(crate) fn processes(&self) -> u32 {
         self.processes.unwrap_or(1)
     }
 }

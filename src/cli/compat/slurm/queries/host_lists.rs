@@ -2,11 +2,11 @@
 
 use flockwork::model::array::numbers_of;
 
-use super::numbers::split_list;
+use crate::cli::compat::slurm::numbers::split_list;
 use crate::cli::output::error::Failure;
 
 /// Returns the names in a list.
-pub(super) fn host_names(list: &str) -> Result<Vec<String>, Failure> {
+pub(crate) fn host_names(list: &str) -> Result<Vec<String>, Failure> {
     let mut names = Vec::new();
     for entry in split_list(list) {
         let Some((prefix, rest)) = entry.split_once('[') else {
