@@ -82,6 +82,9 @@ pub(crate) struct JobOptions {
     /// Keep the files that match this pattern, such as 'plots/*.png'; `flockwork fetch` copies them. May be repeated
     #[arg(long = "out", value_name = "PATTERN")]
     files_out: Vec<String>,
+    /// Do not run a job or task if an equal one has succeeded and is still kept, and take its output, files and result
+    #[arg(long)]
+    pub(crate) cache: bool,
     /// How much of each output outlives the node that ran the job: a size such as 10MiB, or all [default: 1MiB]
     #[arg(long, value_name = "SIZE")]
     keep_output: Option<String>,
@@ -325,6 +328,7 @@ impl JobOptions {
             files_from: self.files_from.iter().map(source).collect::<Result<_, _>>()?,
             files_in: self.stored.files_in.clone(),
             files_out: self.files_out.iter().map(|pattern| plain_pattern(pattern)).collect(),
+            cache: self.cache,
             keep_output: self.keep_output.clone(),
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
             ..Spec::default()

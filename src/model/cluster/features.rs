@@ -40,6 +40,8 @@ const FEATURES: &[Feature] = &[
     Feature { level: 1, name: "after", is_used: |spec| !spec.after.is_empty(), leave_out: None },
     Feature { level: 1, name: "api", is_used: |spec| spec.api.is_some(), leave_out: None },
     Feature { level: 1, name: "array", is_used: |spec| spec.array.is_some(), leave_out: None },
+    Feature { level: 2, name: "cache", is_used: |spec| spec.cache, leave_out: None },
+    Feature { level: 2, name: "data", is_used: |spec| !spec.data.is_empty(), leave_out: None },
     Feature { level: 1, name: "files_from", is_used: |spec| !spec.files_from.is_empty(), leave_out: None },
     Feature { level: 1, name: "files_in", is_used: |spec| !spec.files_in.is_empty(), leave_out: None },
     Feature { level: 1, name: "files_out", is_used: |spec| !spec.files_out.is_empty(), leave_out: None },

@@ -259,10 +259,18 @@ pub struct Spec {
     /// The tasks of an array. The job then runs its command once for each task, as a job of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub array: Option<Box<Array>>,
+    /// `true`: the job does not run if an equal job of the same person has succeeded and is still kept. The output, files
+    /// and result of that job then count as its own.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cache: bool,
     /// The behaviour on a node that has no directory `cwd`. `true`: the job starts in a directory of its own, as
     /// without `cwd`. `false`: the attempt fails. The command line sends its own directory with `true`.
     #[serde(skip_serializing_if = "is_default")]
     pub cwd_optional: bool,
+    /// The paths in `files_in` that the job only reads. One copy on each node serves all jobs.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    #[schema(example = json!(["corpus.bin"]))]
+    pub data: BTreeSet<String>,
     /// Directories with the files that other jobs left, by their relative paths in the working directory: the ID of each
     /// job, which must also be in `after`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -385,7 +393,9 @@ impl Default for Spec {
             after: Vec::new(),
             api: None,
             array: None,
+            cache: false,
             cwd_optional: false,
+            data: BTreeSet::new(),
             files_from: BTreeMap::new(),
             files_in: BTreeMap::new(),
             files_out: Vec::new(),
