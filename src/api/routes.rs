@@ -13,7 +13,7 @@ use super::console;
 use super::diagnostics::{debug, faults, health};
 use super::http::errors::ApiError;
 use super::http::{input, openapi};
-use super::jobs::{backup, bulk, events, files, logs, queues, read, schedules, services, submit};
+use super::jobs::{backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit};
 use super::status::{merges, summary, timeline};
 
 /// Returns the OpenAPI document that `/openapi.json` serves.
@@ -54,6 +54,8 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(read::list))
         .routes(routes!(timeline::list))
         .routes(routes!(files::store_directory))
+        .routes(routes!(pieces::missing))
+        .routes(routes!(pieces::join))
         .routes(routes!(files::list))
         .routes(routes!(summary::summary))
         .routes(routes!(submit::submit))

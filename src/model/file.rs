@@ -14,7 +14,7 @@
 
 mod tree;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +31,9 @@ pub const PIECE_BYTES: usize = 4 << 20;
 
 /// The maximum number of pieces of a file. So a file has at most 64 GiB.
 pub const MAX_PIECES: usize = 16_384;
+
+/// The maximum number of pieces about which a client asks in one request.
+pub const MAX_ASKED_PIECES: usize = 10_000;
 
 /// The maximum size of a file, in bytes.
 pub const MAX_FILE_BYTES: u64 = MAX_PIECES as u64 * PIECE_BYTES as u64;
@@ -186,6 +189,11 @@ pub fn plain_path(path: &str) -> String {
         false if names.is_empty() && !path.is_empty() => TOP.to_owned(),
         false => names,
     }
+}
+
+/// Whether `path` is one of `paths`, or lies in one of them. [`TOP`] is no directory in this sense.
+pub fn is_within(path: &str, paths: &BTreeSet<String>) -> bool {
+    paths.contains(path) || path.match_indices('/').any(|(at, _)| paths.contains(&path[..at]))
 }
 
 /// Returns the spelling of a pattern that `files_out` takes.

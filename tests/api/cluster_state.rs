@@ -255,6 +255,8 @@ async fn openapi_document_has_every_route() {
         "post /v1/jobs/{id}/retry",
         "post /v1/jobs/{id}/trigger",
         "post /v1/nodes/{id}/drain",
+        "post /v1/pieces/join",
+        "post /v1/pieces/missing",
         "post /v1/secrets",
         "post /v1/tokens",
     ];

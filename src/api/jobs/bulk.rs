@@ -15,6 +15,7 @@ use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 
 use super::flows::widen_later_arrays;
+use super::new_inputs::NewInputs;
 use super::read::{DEFAULT_REASON, check_reason};
 use super::submit::{
     BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow,
@@ -27,6 +28,7 @@ use crate::api::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
 use crate::api::http::json::Json;
 use crate::api::limits::spec_limits::SpecBudget;
 use crate::api::limits::turns::Work;
+use crate::model::file::FileRef;
 use crate::model::flow::fits_one_flow;
 use crate::model::id::{JobIdPrefix, ObjectId};
 use crate::model::job::{Job, JobState};
@@ -61,6 +63,13 @@ pub(crate) struct RetryBody {
     /// are submitted without one. An array that waits for another of the jobs runs all its tasks again.
     #[serde(default)]
     flow: bool,
+    /// A stored directory that replaces the entry `./` of `files_in` in each new job. These jobs have no `submitter_env`.
+    #[serde(default)]
+    project: Option<FileRef>,
+    /// Stored files that each new job gets, as in the field `files_in` of a spec. They replace what the old job had at
+    /// these paths.
+    #[serde(default)]
+    files_in: BTreeMap<String, FileRef>,
 }
 
 /// The answer to a request that cancels many jobs.
@@ -181,7 +190,7 @@ pub(crate) async fn retry(
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
     let _turn = app.turn(Work::BulkRequest).await;
-    let RetryBody { jobs, flow } = read_json(&body, JOBS_EXAMPLE)?;
+    let RetryBody { jobs, flow, project, files_in } = read_json(&body, JOBS_EXAMPLE)?;
     let mut seen = BTreeSet::new();
     if let Some(at) = jobs.iter().position(|job| !seen.insert(job)) {
         return Err(ApiError::invalid(format!("jobs[{at}]"), "is listed twice"));
@@ -197,6 +206,7 @@ pub(crate) async fn retry(
     if flow {
         widen_later_arrays(&app, &mut drafts).await?;
     }
+    NewInputs::new(project, files_in).give_to(&app, &mut drafts).await;
     if flow && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec)) && !drafts.is_empty() {
         let drafts = drafts.into_iter().collect::<Result<_, _>>()?;
         return Ok(bulk_response(submit_as_flow(&app, drafts, key).await?));

@@ -8,6 +8,8 @@ pub(super) mod files;
 pub(super) mod flows;
 pub(super) mod logs;
 mod named_inputs;
+mod new_inputs;
+pub(super) mod pieces;
 pub(super) mod queues;
 pub(super) mod read;
 pub(super) mod reason;

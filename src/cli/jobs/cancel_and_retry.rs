@@ -5,6 +5,8 @@
 //! - The command first reads the ids of all jobs that match a filter. So users see how many jobs match before any is
 //!   cancelled, and jobs that are submitted meanwhile are not changed.
 
+mod retry_inputs;
+
 use std::collections::HashSet;
 use std::io::BufRead;
 use std::io::{IsTerminal, Write};
@@ -19,6 +21,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::retry_inputs::RetryInputs;
 use super::flow_steps;
 use crate::cli::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
 use crate::cli::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
@@ -89,6 +92,8 @@ pub(crate) struct RetryArgs {
     #[arg(long, conflicts_with_all = ["state", "name"])]
     flow: bool,
     #[command(flatten)]
+    inputs: RetryInputs,
+    #[command(flatten)]
     json_array: JsonArrayOption,
 }
 
@@ -138,7 +143,7 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
             Some(OpenState::Running) => &[JobState::Running],
             None => &[JobState::Pending, JobState::Running],
         };
-        ids = matching(&client, states, args.name.as_deref(), args.exact, args.state.is_none()).await?;
+        ids = matching(&client, states, args.name.as_deref(), args.exact, args.state.is_none(), &mut drop).await?;
         if ids.is_empty() {
             note("no job matches: nothing was cancelled");
             return Ok(exit::SUCCESS);
@@ -245,7 +250,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let mut ids = named(session, &args.jobs)?;
     let is_selection = ids.is_empty();
     let is_flow = args.flow || matches!(ids.as_slice(), [id] if flow_steps::is_flow(&client, id).await);
-    let mut body = json!({});
+    let (mut body, mut samples) = (json!({}), Vec::new());
     if is_flow {
         if flow_steps::knows_flows(&client).await? {
             body["flow"] = true.into();
@@ -262,16 +267,21 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             Some(EndedState::Cancelled) => JobState::Cancelled,
             Some(EndedState::Failed) | None => JobState::Failed,
         };
-        ids = matching(&client, &[state], args.name.as_deref(), args.exact, false).await?;
+        let mut sample = |job| retry_inputs::add_sample(&mut samples, job);
+        ids = matching(&client, &[state], args.name.as_deref(), args.exact, false, &mut sample).await?;
         ids.sort();
         if ids.is_empty() {
             note("no job matches: nothing was submitted");
             return Ok(exit::SUCCESS);
         }
     }
+    if !is_selection {
+        samples = retry_inputs::read_samples(&client, &ids).await;
+    }
+    let remarks = args.inputs.store(&client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;
     let (mut newest, mut retried_before) = (None, 0);
-    if let ([id], false, false) = (ids.as_slice(), is_selection, is_flow) {
+    if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, args.inputs.has_any()) {
         let request = Request::post(format!("/v1/jobs/{id}/retry"), RetrySafety::OnlyIfUnsent).with_random_key();
         let answer = client.ask(&request).await?;
         newest = print_retried(session, &answer.read()?, &answer.body)?;
@@ -282,16 +292,19 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             body["jobs"] = ids.into();
             let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body);
             let request = if is_selection { request.with_key(SELECTION_KEY) } else { request.with_random_key() };
-            for raw in ask_for_many(&client, request).await? {
+            for raw in ask_for_many(&client, request).await.map_err(retry_inputs::explain_old_node)? {
                 let submitted = Submitted::deserialize(&raw)?;
-                match submitted.error {
-                    Some(error) => code = report_refusal(error.into_failure()),
+                match submitted.error.clone().map(RefusedJob::into_failure) {
+                    // The earlier retry had other files.
+                    Some(error) if is_selection && error.field.as_deref() == Some("key") => retried_before += 1,
+                    Some(error) => code = report_refusal(error),
                     None if is_selection && submitted.existed => retried_before += 1,
                     None => newest = print_retried(session, &submitted, &raw)?.or(newest),
                 }
             }
         }
     }
+    remarks.iter().filter(|_| newest.is_some()).for_each(|remark| note(remark));
     if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
         && let Ok(flow) = flow_steps::flow_of(session, &client, step).await
     {
@@ -368,13 +381,14 @@ async fn ask_for_many(client: &Client, request: Request) -> Result<Vec<Value>, F
 }
 
 /// Returns the ids of all jobs that are in one of the states and whose name matches, the newest first for each
-/// state. A schedule is in a state also between its runs, so it counts only `with_schedules`.
+/// state. A schedule is in a state also between its runs, so it counts only `with_schedules`. `seen` gets each job.
 async fn matching(
     client: &Client,
     states: &[JobState],
     name: Option<&str>,
     is_exact: bool,
     with_schedules: bool,
+    seen: &mut dyn FnMut(Job),
 ) -> Result<Vec<String>, Failure> {
     let (mut ids, mut schedules) = (Vec::new(), 0);
     for state in states {
@@ -389,7 +403,10 @@ async fn matching(
             // Nodes of version 0.2.0 list the settings of queues.
             spec if spec["queue"]["for_all"] == true => {}
             spec if spec["schedule"].is_object() && !with_schedules => schedules += 1,
-            _ => ids.push(job.id),
+            _ => {
+                ids.push(job.id.clone());
+                seen(job);
+            }
         };
         note_missing_jobs(&for_each_job(client, list, take).await?);
     }
@@ -400,8 +417,8 @@ async fn matching(
         ));
     }
     // A job that starts between the two requests is in both lists.
-    let mut seen = HashSet::new();
-    ids.retain(|id| seen.insert(id.clone()));
+    let mut known = HashSet::new();
+    ids.retain(|id| known.insert(id.clone()));
     Ok(ids)
 }
 

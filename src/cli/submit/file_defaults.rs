@@ -3,6 +3,7 @@
 use flockwork::model::spec::Spec;
 use serde_json::{Map, Value};
 
+use super::input_files::PROJECT;
 use crate::cli::output::error::Failure;
 
 /// The values of the options, for the fields that a spec does not set.
@@ -35,10 +36,29 @@ impl FileDefaults {
             fields.extend(self.of_arrays.clone());
         }
         fields.extend(own);
+        self.add_project_and_data(&mut fields);
         if let (Some(Value::Object(array)), Some(tasks)) = (fields.get_mut("array"), self.tasks_per_job) {
             array.entry("tasks_per_job").or_insert(tasks.into());
         }
         Value::Object(fields)
+    }
+
+    /// `--project` and `--data` also apply to a spec that has stored files of its own. Its own entries stay.
+    fn add_project_and_data(&self, fields: &mut Map<String, Value>) {
+        let Some(stored) = self.fields.get("files_in").and_then(Value::as_object) else { return };
+        let data = self.fields.get("data").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+        for (name, file) in stored {
+            let is_data = data.iter().any(|data| data == name);
+            if let Some(Value::Object(own)) = fields.get_mut("files_in").filter(|_| is_data || name == PROJECT) {
+                own.entry(name).or_insert_with(|| file.clone());
+            }
+            if let Some(Value::Array(own)) = fields.get_mut("data")
+                && is_data
+                && !own.iter().any(|own| own == name)
+            {
+                own.push(name.as_str().into());
+            }
+        }
     }
 
     /// Refuses an option for arrays if none of the specs is an array.

@@ -30,13 +30,18 @@ use crate::cli::settings::text;
 const MAX_SUBMITS: usize = 4;
 
 /// Reads a flow, and stores its local files. Without a client, only computes their ids.
-async fn read(client: Option<&Client>, file: &str, text: &str, defaults: &FileDefaults) -> Result<Flow, Failure> {
+async fn read(
+    client: Option<&Client>,
+    args: &SubmitArgs,
+    (file, text): (&str, &str),
+    defaults: &FileDefaults,
+) -> Result<Flow, Failure> {
     let name = text::name_of(file);
     let mut flow = Flow::read(name, text, defaults)?;
     defaults.check_effect(name, &flow.specs())?;
     // A pipe, such as that of `<(...)`, has no directory of its own.
     let directory = Path::new(file).parent().filter(|_| Path::new(file).is_file()).unwrap_or(Path::new(""));
-    flow.store_inputs(client, directory).await?;
+    flow.store_inputs(client, directory, &args.options).await?;
     Ok(flow)
 }
 
@@ -65,7 +70,7 @@ pub(super) async fn schedule_of(
     }
     let (key, after) = (options.key.take(), std::mem::take(&mut options.after));
     let client = (!args.dry_run).then(|| session.client()).transpose()?;
-    let flow = read(client.as_ref(), file, text, &FileDefaults::new(&options, args.tasks_per_job)?).await?;
+    let flow = read(client.as_ref(), args, (file, text), &FileDefaults::new(&options, args.tasks_per_job)?).await?;
     let mut spec = Spec { key, after, schedule: schedule(args).map(Box::new), ..whole(&flow, &options)? };
     if spec.steps.is_empty() || !fits(&spec) {
         let message = format!("{}: a scheduled flow has 1 to 2,000 steps, and at most 1 MiB", text::name_of(file));
@@ -85,10 +90,10 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     }
     let defaults = file_defaults(args)?;
     if args.dry_run {
-        return dry_run(session, &read(None, file, text, &defaults).await?.specs());
+        return dry_run(session, &read(None, args, (file, text), &defaults).await?.specs());
     }
     let client = session.client()?.persistent();
-    let mut flow = read(Some(&client), file, text, &defaults).await?;
+    let mut flow = read(Some(&client), args, (file, text), &defaults).await?;
     flow.restore_earlier_specs(&client, &args.options).await?;
     flow.check_secrets(&client).await?;
     // `--key` applies to each step. So a repeated submit is a new flow, which finds the steps of the first one.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -23,7 +24,7 @@ use serde_json::Value;
 
 use super::context::SubmitContext;
 use super::earlier_specs::EarlierField;
-use super::input_files::{self, InputFile, Task};
+use super::input_files::{self, InputFile, LocalInputs, Project, TakenOut, Task};
 use crate::cli::client::Client;
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::shortened;
@@ -69,10 +70,19 @@ pub(crate) struct JobOptions {
     /// Pass this command's standard input to the job, at most 1 MiB; the same as --stdin -
     #[arg(short = 'i', conflicts_with = "stdin")]
     pass_input: bool,
+    /// Send the current directory, and start the job in a copy of it. Leaves out what .gitignore and .flockworkignore
+    /// name, and .git, .env, virtual environments and caches. The job gets the PATH of its node
+    #[arg(long, conflicts_with = "cwd")]
+    pub(crate) project: bool,
+    #[arg(skip)]
+    taken_out: TakenOut,
     /// Send a file or directory to the job, which then starts in a directory of its own. NAME is its path there. With
     /// --arg-file or --array, {} stands for the file or directory of each task. May be repeated
     #[arg(long = "in", value_name = "[NAME=]PATH")]
     inputs: Vec<InputFile>,
+    /// Like --in, for large inputs that the job only reads: one copy on each node serves all jobs. May be repeated
+    #[arg(long, value_name = "[NAME=]PATH", conflicts_with = "cwd")]
+    data: Vec<InputFile>,
     #[arg(skip)]
     stored: input_files::Stored,
     /// Send the files that another job left (--out) to this job, in the directory NAME. The job starts after the other one
@@ -213,12 +223,28 @@ impl JobOptions {
         Ok(())
     }
 
-    /// Whether a value of `--in` has `{}` or `{#}`.
+    /// Whether a value of `--in` or `--data` has `{}` or `{#}`.
     pub(crate) fn has_inputs_for_tasks(&self) -> bool {
-        self.inputs.iter().any(InputFile::is_for_each_task)
+        self.inputs.iter().chain(&self.data).any(InputFile::is_for_each_task)
     }
 
-    /// Stores the files of `--in`, or only computes their ids for a dry run. `tasks` are those of an array.
+    /// The values of `--in` and `--data`, as they were typed.
+    pub(crate) fn input_texts_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        self.inputs.iter_mut().chain(&mut self.data).map(InputFile::text_mut)
+    }
+
+    /// Names a file that describes the jobs, such as a table. A change of it must not change the project.
+    pub(crate) fn leave_out_of_project(&mut self, path: &str) {
+        self.taken_out.local.push(path.into());
+    }
+
+    /// The paths that the options take out of the project. Call this after the inputs were stored.
+    pub(crate) fn taken_out(&self) -> &TakenOut {
+        &self.taken_out
+    }
+
+    /// Stores the files of `--in`, `--data` and `--project`, or only computes their ids for a dry run. `tasks` are those of
+    /// an array.
     pub(crate) async fn store_inputs(
         &mut self,
         session: &Session,
@@ -226,12 +252,37 @@ impl JobOptions {
         command: &[String],
         tasks: &[Task],
     ) -> Result<(), Failure> {
-        if !self.inputs.is_empty() {
-            let client = if is_dry_run { None } else { Some(session.client()?) };
-            let program = command.first().map(String::as_str);
-            self.stored =
-                input_files::store(client.as_ref(), std::path::Path::new(""), &self.inputs, program, tasks).await?;
+        self.store(session, is_dry_run, command.first().map(String::as_str), tasks, self.project).await
+    }
+
+    /// Stores the files of `--in` and `--data` for a flow. Its project depends on the steps, and is stored with their files.
+    pub(crate) async fn store_inputs_of_flow(&mut self, session: &Session, is_dry_run: bool) -> Result<(), Failure> {
+        self.store(session, is_dry_run, None, &[], false).await
+    }
+
+    async fn store(
+        &mut self,
+        session: &Session,
+        is_dry_run: bool,
+        program: Option<&str>,
+        tasks: &[Task],
+        with_project: bool,
+    ) -> Result<(), Failure> {
+        if self.inputs.is_empty() && self.data.is_empty() && !with_project {
+            return Ok(());
         }
+        let here = Path::new("");
+        let mut inputs = LocalInputs::scan(here, &self.inputs, &self.data, tasks)?;
+        self.taken_out.add(inputs.taken_out());
+        let project = with_project.then(|| Project::scan(&self.taken_out)).transpose()?;
+        if let Some(program) = program {
+            inputs.add_program(here, program, project.as_ref())?;
+        }
+        if let Some(project) = &project {
+            project.warn_of_outputs(self.files_out.iter().map(String::as_str));
+        }
+        let client = if is_dry_run { None } else { Some(session.client()?) };
+        self.stored = inputs.store_with(client.as_ref(), project.as_ref()).await?;
         Ok(())
     }
 
@@ -278,6 +329,9 @@ impl JobOptions {
         let mut context = SubmitContext::read(driver, self.cwd.as_deref(), &env)?;
         if self.own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
             (context.cwd, context.cwd_optional) = (None, false);
+        }
+        if self.project {
+            context = SubmitContext::default();
         }
         let SubmitContext { cwd, cwd_optional, submitter_env } = context;
         Ok(Spec {
@@ -329,6 +383,7 @@ impl JobOptions {
             files_in: self.stored.files_in.clone(),
             files_out: self.files_out.iter().map(|pattern| plain_pattern(pattern)).collect(),
             cache: self.cache,
+            data: self.stored.data.clone(),
             keep_output: self.keep_output.clone(),
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
             ..Spec::default()

@@ -70,15 +70,26 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         return Ok(exit::SUCCESS);
     }
     let tasks = if args.options.has_inputs_for_tasks() { tasks_of(&args, &lines)? } else { Vec::new() };
-    args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await?;
+    for list in args.file.iter().chain(args.arg_file.iter().filter(|_| args.options.cache)).cloned().collect::<Vec<_>>()
+    {
+        args.options.leave_out_of_project(&list);
+    }
+    let spec_file =
+        args.file.as_deref().map(|file| spec_file::read(file).map(|read| (file.to_owned(), read))).transpose()?;
+    match spec_file {
+        Some((_, SpecFile::Flow(_))) => args.options.store_inputs_of_flow(session, args.dry_run).await?,
+        Some((_, SpecFile::Json(_))) | None => {
+            args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await?
+        }
+    }
     let args = &args;
-    let ListSpecs { mut specs, condition } = match (&args.file, &args.arg_file, &args.array) {
-        (Some(file), ..) => match spec_file::read(file)? {
-            SpecFile::Flow(flow) if schedule(args).is_none() => return flows::submit(session, args, file, &flow).await,
+    let ListSpecs { mut specs, condition } = match (&spec_file, &args.arg_file, &args.array) {
+        (Some((file, read)), ..) => match read {
+            SpecFile::Flow(flow) if schedule(args).is_none() => return flows::submit(session, args, file, flow).await,
             SpecFile::Flow(flow) => {
-                vec![flows::schedule_of(session, args, (file, &flow), replaced.as_mut()).await?].into()
+                vec![flows::schedule_of(session, args, (file, flow), replaced.as_mut()).await?].into()
             }
-            SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), &specs, replaced.as_mut())?.into(),
+            SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), specs, replaced.as_mut())?.into(),
         },
         (None, Some(_), _) => specs_of_lines(session, args, lines).await?,
         (None, None, Some(range)) => {

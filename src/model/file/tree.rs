@@ -9,7 +9,9 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ATTRIBUTES_FILE, FileContent, FileRef, MAX_INPUT_FILES, MAX_PATH_BYTES, PIECE_BYTES, TOP, check_path};
+use super::{
+    ATTRIBUTES_FILE, FileContent, FileRef, MAX_INPUT_FILES, MAX_PATH_BYTES, PIECE_BYTES, TOP, check_path, is_within,
+};
 use crate::model::blob::Blob;
 use crate::model::invalid_field::InvalidField;
 
@@ -136,6 +138,14 @@ impl Tree {
         let attributes =
             Attributes { directories: part(directories, path), links: part(links, path), modes: part(modes, path) };
         Some(Self { files: part(&self.files, path), attributes }).filter(|part| *part != Self::default())
+    }
+
+    /// Removes the files, links and directories at these paths, with all that they contain.
+    pub fn remove_all(&mut self, paths: &BTreeSet<String>) {
+        self.files.retain(|path, _| !is_within(path, paths));
+        self.attributes.links.retain(|path, _| !is_within(path, paths));
+        self.attributes.modes.retain(|path, _| !is_within(path, paths));
+        self.attributes.directories.retain(|path, _| !is_within(path, paths));
     }
 
     /// Adds the entries of another directory, without result and outputs. Of two modes, only the common bits count.

@@ -44,6 +44,10 @@ const OF_MACHINE: [&str; 22] = [
     "XDG_RUNTIME_DIR",
 ];
 
+/// Variables that name the caller's directories and account. With `--project`, the nodes need not have them.
+const OF_ACCOUNT: [&str; 9] =
+    ["CONDA_*", "HOME", "LD_LIBRARY_PATH", "LOGNAME", "OLDPWD", "PWD", "PYTHONHOME", "USER", "XDG_*"];
+
 /// Shells with the syntax of `sh`.
 const POSIX_SHELLS: [&str; 9] = ["ash", "bash", "dash", "ksh", "ksh93", "mksh", "sh", "yash", "zsh"];
 
@@ -70,6 +74,7 @@ impl Environment {
         let (assigned, named): (Vec<_>, Vec<_>) = args.env.iter().partition(|text| text.contains('='));
         let named: Vec<&str> = named.iter().flat_map(|names| names.split(',')).collect();
         let mut values: BTreeMap<String, OsString> = BTreeMap::new();
+        let is_of_machine = |name: &str| is_of_machine(name) || args.project && is_among(&OF_ACCOUNT, name);
         for (name, value) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
             let is_named = named.contains(&name.as_str());
@@ -149,7 +154,11 @@ pub(super) fn may_hold_function(name: &str) -> bool {
 }
 
 fn is_of_machine(name: &str) -> bool {
-    OF_MACHINE.iter().any(|known| known.strip_suffix('*').map_or(name == *known, |start| name.starts_with(start)))
+    is_among(&OF_MACHINE, name)
+}
+
+fn is_among(names: &[&str], name: &str) -> bool {
+    names.iter().any(|known| known.strip_suffix('*').map_or(name == *known, |start| name.starts_with(start)))
 }
 
 /// Whether the command names a variable whose value it may expect. Nodes set their own variables for each task.

@@ -60,7 +60,8 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     if args.output.ungroup && (args.output.tag || args.output.tagstring.is_some()) {
         note("warning: tags have no effect with --ungroup, as in GNU parallel; use --line-buffer");
     }
-    let specs = Specs::new(args, &words.command, builder.has_dirs())?;
+    let mut specs = Specs::new(args, &words.command, builder.has_dirs())?;
+    specs.store_inputs(session, args, &words.command).await?;
     let mut inputs = InputQueue::new(items, args.input.pipe);
     if halt.is_some_and(|halt| halt.is_percent) {
         inputs.collect(false).await?;

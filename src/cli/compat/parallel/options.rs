@@ -10,6 +10,7 @@ use flockwork::model::time::duration;
 use super::halt::HaltRule;
 use super::results::separator_of;
 use crate::cli::output::error::Failure;
+use crate::cli::submit::input_files::InputFile;
 
 /// `flockwork parallel`.
 #[derive(Debug, Clone, Args)]
@@ -43,6 +44,12 @@ pub(crate) struct ParallelArgs {
     /// Directory in which the tasks start. It is created [default: the current one]
     #[arg(long, value_name = "DIR", visible_alias = "workdir", visible_alias = "work-dir")]
     pub(super) wd: Option<String>,
+    /// Send the current directory, and start each task in a copy of it, as `flockwork submit --project` does
+    #[arg(long, conflicts_with = "wd")]
+    pub(super) project: bool,
+    /// Send a file or directory that the tasks only read. They start in directories of their own. May be repeated
+    #[arg(long, value_name = "[NAME=]PATH", conflicts_with = "wd")]
+    pub(super) data: Vec<InputFile>,
     /// Pass a variable that belongs to this machine, such as TMPDIR, or set NAME=VALUE. May be repeated
     #[arg(long, value_name = "NAME")]
     pub(super) env: Vec<String>,
@@ -257,6 +264,10 @@ impl ParallelArgs {
             ),
             (self.output.echoes > 1, "-vv shows the wrappers of GNU parallel, which do not exist here: use -v"),
             (self.wd.as_deref() == Some("..."), "--wd ... is not supported: each task has its own directory, $TMPDIR"),
+            (
+                self.data.iter().any(InputFile::is_for_each_task),
+                "--data is the same for all tasks; `flockwork submit -a FILE --data {}` gives each its own",
+            ),
             (input.delimiter.as_deref() == Some(""), "--delimiter must not be empty"),
             (input.block == Some(0), "--block must be 1 or more"),
             (self.command.lines == Some(0), "-L must be 1 or more"),

@@ -1,5 +1,6 @@
 //! Builds the specs of the arrays that run the tasks. The commands are the lines of an array.
 
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,7 +13,9 @@ use super::task::Task;
 use super::template::quoted;
 use crate::cli::client::{Client, Request, RetrySafety};
 use crate::cli::output::error::Failure;
+use crate::cli::session::Session;
 use crate::cli::submit::context::SubmitContext;
+use crate::cli::submit::input_files::{LocalInputs, Project, Stored};
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
@@ -27,7 +30,7 @@ const MAX_COPIED_BYTES: usize = 256 << 20;
 const MAX_BLOCK_BYTES_IN_SPEC: usize = 48 << 10;
 
 /// The path of such a file in the directory of the attempt.
-const BLOCK_FILE: &str = "block";
+const BLOCK_FILE: &str = ".flockwork-block";
 
 /// Runs its arguments, and ends when all processes that have inherited descriptor 7 from them have ended.
 ///
@@ -78,6 +81,32 @@ impl Specs {
             ..Spec::default()
         };
         Ok(Self { template, shell, posix_shell, slot_variable: args.process_slot_var.clone() })
+    }
+
+    /// Stores the files of `--project` and `--data`. The tasks then start in directories of their own.
+    pub(super) async fn store_inputs(
+        &mut self,
+        session: &Session,
+        args: &ParallelArgs,
+        command: &[String],
+    ) -> Result<(), Failure> {
+        if !args.project && args.data.is_empty() {
+            return Ok(());
+        }
+        let here = Path::new("");
+        let mut inputs = LocalInputs::scan(here, &[], &args.data, &[])?;
+        let mut taken_out = inputs.taken_out().clone();
+        taken_out.local.extend(args.joblog.iter().map(|file| file.trim_start_matches('+').into()));
+        let project = args.project.then(|| Project::scan(&taken_out)).transpose()?;
+        if let Some(program) = command.first().and_then(|text| text.split_whitespace().next()) {
+            inputs.add_program(here, program, project.as_ref())?;
+        }
+        let Stored { files_in, data, .. } = inputs.store_with(Some(&session.client()?), project.as_ref()).await?;
+        (self.template.files_in, self.template.data, self.template.cwd) = (files_in, data, None);
+        if args.project {
+            self.template.submitter_env.clear();
+        }
+        Ok(())
     }
 
     /// Whether an option, the command or an exported function uses a variable with the slot.
@@ -136,7 +165,7 @@ impl Specs {
         // A job with files starts beside them. Programs such as `wc` treat a file differently, so they get a pipe.
         let script = format!("exec <{BLOCK_FILE}; cd \"$1\" || exit 255; shift; cat | \"$@\"");
         let start = [self.posix_shell.clone(), "-c".to_owned(), script, self.shell.clone()];
-        spec.command.splice(..0, start.into_iter().chain(spec.cwd.take()));
+        spec.command.splice(..0, start.into_iter().chain([spec.cwd.take().unwrap_or_else(|| ".".to_owned())]));
         Ok(())
     }
 }
@@ -145,7 +174,7 @@ fn line_of(task: &Task) -> String {
     match &task.dir {
         // With `./`, no shell reads the directory as an option or searches it in `CDPATH`.
         Some(dir) => {
-            let dir = std::path::Path::new(".").join(dir);
+            let dir = Path::new(".").join(dir);
             format!("cd {} || exit 255; {}", quoted(&dir.to_string_lossy()), task.command)
         }
         None => task.command.clone(),

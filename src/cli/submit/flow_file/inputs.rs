@@ -1,32 +1,57 @@
 //! Stores the local files that the steps of a flow name. Their paths are relative to the file of the flow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use flockwork::model::array::Array;
-use flockwork::model::file::{FileRef, plain_path};
+use flockwork::model::file::{TOP, plain_path};
 use serde_json::{Map, Value};
 
 use crate::cli::client::Client;
 use crate::cli::output::error::Failure;
-use crate::cli::submit::input_files::{self, InputFile, Task};
+use crate::cli::submit::input_files::{
+    InputFile, LocalInputs, PROJECT, Project, Stored, StoredProject, TakenOut, Task, tasks_in,
+};
 
 /// The local files of a step.
 #[derive(Debug, Default, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Inputs {
     paths: Vec<InputFile>,
+    /// The paths that the step only reads.
+    data: Vec<InputFile>,
+    /// The files that describe the step, such as its table.
+    lists: Vec<String>,
     /// The program of the step, if it may be a local file.
     program: Option<String>,
 }
 
 impl Inputs {
-    /// Takes `files_in` from the fields of a step if it is a list of paths. As a table, it names stored files.
+    /// Takes `files_in` and `data` from the fields of a step. If `files_in` is a table, both name stored files, and stay.
     pub(super) fn take_from(fields: &mut Map<String, Value>) -> Result<Self, String> {
-        let Some(list) = fields.get("files_in").filter(|value| !value.is_object()) else { return Ok(Self::default()) };
-        let paths: Vec<String> =
-            serde_json::from_value(list.clone()).map_err(|_| "must be a list of paths, such as [\"params.csv\"]")?;
-        fields.remove("files_in");
-        Ok(Self { paths: paths.iter().map(|path| path.parse()).collect::<Result<_, _>>()?, program: None })
+        if fields.get("files_in").is_some_and(Value::is_object) {
+            return Ok(Self::default());
+        }
+        let mut take = |field: &str| {
+            let paths = fields.remove(field).map_or(Ok(Vec::new()), serde_json::from_value::<Vec<String>>);
+            let paths = paths.map_err(|_| format!("{field}: must be a list of paths, such as [\"params.csv\"]"))?;
+            paths.iter().map(|path| path.parse().map_err(|why| format!("{field}: {why}"))).collect::<Result<_, _>>()
+        };
+        Ok(Self { paths: take("files_in")?, data: take("data")?, ..Self::default() })
+    }
+
+    /// The values of `files_in` and `data`, as the file has them.
+    pub(super) fn texts_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        self.paths.iter_mut().chain(&mut self.data).map(InputFile::text_mut)
+    }
+
+    /// Names a file that describes the step, such as its table. A change of it must not change the project.
+    pub(super) fn leave_out_of_project(&mut self, path: &str) {
+        self.lists.push(path.to_owned());
+    }
+
+    /// The tasks of the step, if its paths depend on them.
+    fn tasks(&self, spec: &Value) -> Result<Vec<Task>, Failure> {
+        let is_for_each_task = self.paths.iter().chain(&self.data).any(InputFile::is_for_each_task);
+        if is_for_each_task { tasks_in(&spec["array"]) } else { Ok(Vec::new()) }
     }
 
     /// Adds a program such as `./train`, unless the step can find it in another way.
@@ -46,32 +71,64 @@ pub(super) struct Store<'a> {
     /// `None` for a dry run.
     client: Option<&'a Client>,
     directory: &'a Path,
-    stored: BTreeMap<(Inputs, Vec<Task>), BTreeMap<String, FileRef>>,
+    /// The stored files, with the paths at which the step gets them.
+    stored: BTreeMap<(Inputs, Vec<Task>), (Stored, BTreeSet<String>)>,
+    project: Option<(Project, StoredProject)>,
 }
 
 impl<'a> Store<'a> {
     pub(super) fn new(client: Option<&'a Client>, directory: &'a Path) -> Self {
-        Self { client, directory, stored: BTreeMap::new() }
+        Self { client, directory, stored: BTreeMap::new(), project: None }
     }
 
-    /// Stores the inputs, and adds them to `files_in` of the spec.
-    pub(super) async fn add_to(&mut self, spec: &mut Value, inputs: &Inputs) -> Result<(), Failure> {
-        let has_tasks = spec["array"].is_object() && inputs.paths.iter().any(InputFile::is_for_each_task);
-        let key = (inputs.clone(), if has_tasks { tasks_of(&spec["array"])? } else { Vec::new() });
-        if !self.stored.contains_key(&key) {
-            let program = inputs.program.as_deref();
-            let files = input_files::store(self.client, self.directory, &inputs.paths, program, &key.1).await?;
-            self.stored.insert(key.clone(), files.files_in);
+    /// Stores the project for all steps. It lacks what the options take out, and the data and the lists of all steps.
+    pub(super) async fn add_project<'s>(
+        &mut self,
+        of_options: &TakenOut,
+        steps: impl Iterator<Item = (&'s Value, &'s Inputs)>,
+    ) -> Result<(), Failure> {
+        let (mut taken_out, mut outputs) = (of_options.clone(), BTreeSet::new());
+        for (spec, inputs) in steps {
+            taken_out.add(LocalInputs::scan(self.directory, &[], &inputs.data, &inputs.tasks(spec)?)?.taken_out());
+            taken_out.local.extend(inputs.lists.iter().map(|list| self.directory.join(list)));
+            outputs.extend(spec["files_out"].as_array().into_iter().flatten().filter_map(Value::as_str));
         }
-        for (name, file) in &self.stored[&key] {
+        let project = Project::scan(&taken_out)?;
+        project.warn_of_outputs(outputs);
+        let stored = project.store(self.client).await?;
+        self.project = Some((project, stored));
+        Ok(())
+    }
+
+    /// Stores the inputs, and adds them and the project to the spec.
+    pub(super) async fn add_to(&mut self, spec: &mut Value, inputs: &Inputs) -> Result<(), Failure> {
+        let key = (inputs.clone(), inputs.tasks(spec)?);
+        if !self.stored.contains_key(&key) {
+            let mut local = LocalInputs::scan(self.directory, &inputs.paths, &inputs.data, &key.1)?;
+            if let Some(program) = &inputs.program {
+                local.add_program(self.directory, program, self.project.as_ref().map(|(project, _)| project))?;
+            }
+            let paths = local.taken_out().inputs.clone();
+            self.stored.insert(key.clone(), (local.store(self.client).await?, paths));
+        }
+        let (stored, paths) = &self.stored[&key];
+        for (name, file) in &stored.files_in {
             spec["files_in"][name] = serde_json::to_value(file)?;
+        }
+        if !stored.data.is_empty() {
+            let of_options = spec["data"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let all: BTreeSet<&str> = of_options.chain(stored.data.iter().map(String::as_str)).collect();
+            spec["data"] = serde_json::to_value(all)?;
+        }
+        if let Some((_, project)) = &mut self.project {
+            if paths.contains(TOP) || !spec["files_in"][PROJECT].is_null() {
+                return Err(Failure::usage("--project and files_in would both fill the working directory"));
+            }
+            let mut without = paths.clone();
+            let own = spec["files_in"].as_object().into_iter().flat_map(Map::keys);
+            without.extend(own.map(|name| plain_path(name)));
+            spec["files_in"][PROJECT] = serde_json::to_value(project.directory(self.client, &without).await?)?;
         }
         Ok(())
     }
-}
-
-fn tasks_of(array: &Value) -> Result<Vec<Task>, Failure> {
-    let array: Array = serde_json::from_value(array.clone())?;
-    let tasks = array.tasks().map_err(|invalid| Failure::usage(invalid.to_string()))?;
-    Ok(tasks.into_iter().map(|(number, input)| (number, input.into_owned())).collect())
 }

@@ -107,7 +107,7 @@ impl Flow {
                     after.push(reference(step)?);
                 }
             }
-            let mut inputs = Inputs::take_from(&mut fields).map_err(|why| wrong(format!("files_in: {why}")))?;
+            let mut inputs = Inputs::take_from(&mut fields).map_err(wrong)?;
             let title = flow.name.as_ref().map_or_else(|| name.clone(), |flow| format!("{flow}/{name}"));
             fields.entry("name").or_insert(Value::String(title));
             let spec = defaults.spec(&name, fields);
@@ -121,12 +121,22 @@ impl Flow {
     }
 
     /// Stores the local files of all steps, whose paths begin at `directory`. Without a client, only computes their ids.
-    pub(super) async fn store_inputs(&mut self, client: Option<&Client>, directory: &Path) -> Result<(), Failure> {
+    pub(super) async fn store_inputs(
+        &mut self,
+        client: Option<&Client>,
+        directory: &Path,
+        options: &JobOptions,
+    ) -> Result<(), Failure> {
         let mut store = Store::new(client, directory);
-        for Step { name, spec, inputs, .. } in self.steps.iter_mut().filter(|step| step.inputs != Inputs::default()) {
+        if options.project {
+            store.add_project(options.taken_out(), self.steps.iter().map(|step| (&step.spec, &step.inputs))).await?;
+        }
+        let has_files = |step: &&mut Step| options.project || step.inputs != Inputs::default();
+        for Step { name, spec, inputs, .. } in self.steps.iter_mut().filter(has_files) {
             let stored = store.add_to(spec, inputs).await;
             stored.and_then(|()| read_spec(spec).map(drop).map_err(Failure::usage)).map_err(|failure| {
-                let message = format!("step {name}: {}", failure.message.replace("--in", "files_in"));
+                let message =
+                    format!("step {name}: {}", failure.message.replace("--in", "files_in").replace("--data", "data"));
                 Failure { message, ..failure }
             })?;
         }

@@ -1,40 +1,50 @@
-//! Stores the files of `--in` in the cluster, so that the job finds them in its working directory on any node.
+//! Stores the files of `--in`, `--data` and `--project` in the cluster, so that the job finds them on any node.
+//!
+//! Each path of the job has one source. `--data` takes its paths out of the directories of `--in`, and both take theirs
+//! out of the project.
 
+mod ignore_rules;
 mod places;
+mod project;
 mod scan;
+mod upload;
+mod written;
 
-use std::collections::BTreeMap;
-use std::io::Read;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use flockwork::model::blob::Blob;
+use flockwork::model::array::Array;
 use flockwork::model::file::{
-    DIRECTORY_MODE, FileContent, FileRef, MAX_INPUT_FILES, PIECE_BYTES, TOP, Tree, check_path, listed, plain_path,
+    DIRECTORY_MODE, FileContent, FileRef, MAX_INPUT_FILES, TOP, Tree, check_path, is_within, listed, plain_path,
 };
 use flockwork::model::spec::Spec;
-use futures_util::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::job_options::check;
 use crate::cli::client::{Client, Request, RetrySafety};
 use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::{add_bar, note};
+use crate::cli::output::render::note;
 pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
-use scan::{Listing, too_large, unreadable};
+pub(crate) use project::{PROJECT, Project, StoredProject, TakenOut};
+use scan::{Listing, too_large};
+use upload::upload;
+pub(crate) use upload::{progress_bar, reference_of};
+pub(crate) use written::Written;
 
-/// The number of files that are sent at the same time.
-const MAX_PARALLEL_FILES: usize = 8;
-
-/// A value of `--in`: `PATH`, or `NAME=PATH`.
+/// A value of `--in` or `--data`: `PATH`, or `NAME=PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InputFile(String);
 
 impl InputFile {
     pub(crate) fn is_for_each_task(&self) -> bool {
         has_placeholder(&self.0)
+    }
+
+    /// The value as it was typed.
+    pub(crate) fn text_mut(&mut self) -> &mut String {
+        &mut self.0
     }
 }
 
@@ -62,74 +72,145 @@ pub(crate) struct Stored {
     pub(crate) files_in: BTreeMap<String, FileRef>,
     /// That field as version 0.2.0 wrote it. Its directories are not stored.
     pub(crate) without_attributes: BTreeMap<String, FileRef>,
+    /// The field `data` of the spec.
+    pub(crate) data: BTreeSet<String>,
 }
 
-/// Stores the files. A path with `{}` stands for one file or directory for
-/// each of `tasks`. Nothing is sent unless all inputs can be read and are within the limits.
-///
-/// A `program` with a relative path is sent too, because the job starts in an empty directory. Without a client, nothing
-/// is stored, and the result is the same. Relative paths begin at `base`, which is empty for the current directory.
-pub(crate) async fn store(
-    client: Option<&Client>,
-    base: &Path,
-    inputs: &[InputFile],
-    program: Option<&str>,
-    tasks: &[Task],
-) -> Result<Stored, Failure> {
-    let values: Vec<&str> = inputs.iter().map(|input| input.0.as_str()).collect();
-    let mut places = places_of(base, &values, tasks)?;
-    if let Some(program) = program.map(plain_path)
-        && check_path("in", &program).is_ok()
-        && base.join(&program).is_file()
-        && !places.iter().any(|place| has_program(place, &program))
-    {
-        places.push(Place::Shared { path: base.join(&program), name: program });
-    }
-    let listings = places.into_iter().map(list).collect::<Result<Vec<_>, _>>()?;
-    check_limits(&listings)?;
-    for (_, _, listing) in &listings {
-        warn_of("leaves out pipes, sockets and devices", &listing.left_out);
-        warn_of("leaves out links to nothing, or to a directory above them", &listing.unfollowed);
-        warn_of("sends the targets of links that leave their directory", &listing.followed);
-    }
-    let bar =
-        progress_bar(listings.iter().flat_map(|(.., listing)| listing.files.values()).map(|file| file.size).sum());
-    let mut trees: Vec<Tree> = listings.iter().map(|(.., listing)| listing.outline()).collect();
-    let mut sending = Vec::new();
-    for (tree, (.., listing)) in trees.iter_mut().zip(&listings) {
-        for (file, upload) in tree.files.values_mut().zip(listing.files.values()) {
-            let bar = &bar;
-            sending.push(async move {
-                *file = FileRef { executable: file.executable, ..send_file(client, &upload.path, bar).await? };
-                Ok::<_, Failure>(())
-            });
+/// The local files of `--in` and `--data`. All of them can be read and are within the limits.
+#[derive(Debug)]
+pub(crate) struct LocalInputs {
+    /// Each with its key in `files_in`.
+    listings: Vec<(String, Form, Listing)>,
+    /// The keys that belong to `--data`.
+    data: BTreeSet<String>,
+    places: Vec<Place>,
+    taken_out: TakenOut,
+}
+
+impl LocalInputs {
+    /// Lists the files. A path with `{}` stands for one file or directory for each of `tasks`. Relative paths begin at
+    /// `base`, which is empty for the current directory.
+    pub(crate) fn scan(base: &Path, inputs: &[InputFile], data: &[InputFile], tasks: &[Task]) -> Result<Self, Failure> {
+        let places_of = |values: &[InputFile]| {
+            places_of(base, &values.iter().map(|value| value.0.as_str()).collect::<Vec<_>>(), tasks)
+        };
+        let of_data = |failure| of_option("--data", failure);
+        let (inputs, data) = (places_of(inputs)?, places_of(data).map_err(of_data)?);
+        let names_of = |places: &[Place]| -> BTreeSet<String> {
+            places.iter().flat_map(Place::entries).map(|(name, _)| name.clone()).collect()
+        };
+        let (input_names, data_names) = (names_of(&inputs), names_of(&data));
+        if data_names.contains(TOP) {
+            return Err(Failure::usage("--data: the working directory of a job cannot be read-only")
+                .with_hint("give the directory a name: --data NAME=PATH"));
         }
+        if let Some(name) = input_names.iter().find(|name| is_within(name, &data_names)) {
+            return Err(Failure::usage(format!("--in: `{name}` is a path of --data, which is read-only"))
+                .with_hint("give one of them another name: --in NAME=PATH"));
+        }
+        let mut listings =
+            data.iter().map(|place| list(place, &BTreeSet::new()).map_err(of_data)).collect::<Result<Vec<_>, _>>()?;
+        let keys = listings.iter().map(|(key, ..)| key.clone()).collect();
+        for place in &inputs {
+            listings.push(list(place, &data_names)?);
+        }
+        check_limits(&listings)?;
+        // The source of `--data NAME=PATH` is large, and the job knows it by the other name.
+        let renamed = data.iter().flat_map(Place::entries).filter(|(name, path)| !path.ends_with(name));
+        let local = renamed.map(|(_, path)| path.clone()).collect();
+        let taken_out = TakenOut { inputs: &input_names | &data_names, local, as_before: false };
+        Ok(Self { listings, data: keys, places: inputs.into_iter().chain(data).collect(), taken_out })
     }
-    stream::iter(sending).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>().await?;
-    let mut stored = Stored::default();
-    for (tree, (name, form, listing)) in trees.into_iter().zip(listings) {
-        let own_files = tree.files.iter().filter(|(path, _)| !listing.files[*path].is_behind_link);
-        let own_files: BTreeMap<String, FileRef> = own_files.map(|(path, file)| (path.clone(), *file)).collect();
-        let plain = match own_files.values().next() {
-            Some(file) if form == Form::File => *file,
-            _ => FileContent::Directory(own_files).reference(),
-        };
-        stored.without_attributes.insert(name.clone(), plain);
-        // Only a directory has modes, so a private file is stored in one. The job finds it there by its fixed name.
-        let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(&name);
-        let file = match tree.files.values().next() {
-            Some(file) if form == Form::File && !is_private() => *file,
-            _ => send_tree(client, tree, form == Form::PerTask && !listing.directories.is_empty()).await?,
-        };
-        stored.files_in.insert(name, file);
+
+    /// The paths that a project leaves to these inputs.
+    pub(crate) fn taken_out(&self) -> &TakenOut {
+        &self.taken_out
     }
-    bar.finish_and_clear();
-    Ok(stored)
+
+    /// Adds a program with a relative path, because the job starts in a directory of its own. Does nothing if there is no
+    /// such file, or the job gets it anyway.
+    pub(crate) fn add_program(&mut self, base: &Path, program: &str, project: Option<&Project>) -> Result<(), Failure> {
+        let name = plain_path(program);
+        if check_path("in", &name).is_ok()
+            && base.join(&name).is_file()
+            && !self.places.iter().any(|place| has_program(place, &name))
+            && !project.is_some_and(|project| project.has(&name))
+        {
+            self.listings.push(list(&Place::Shared { path: base.join(&name), name }, &BTreeSet::new())?);
+        }
+        check_limits(&self.listings)
+    }
+
+    /// Stores the files. Without a client, nothing is stored, and the result is the same.
+    pub(crate) async fn store(self, client: Option<&Client>) -> Result<Stored, Failure> {
+        for (key, _, listing) in &self.listings {
+            warn_of_entries(if self.data.contains(key) { "--data" } else { "--in" }, listing);
+        }
+        let files = self.listings.iter().flat_map(|(.., listing)| listing.files.values());
+        let files: Vec<(&Path, u64)> = files.map(|file| (&*file.path, file.size)).collect();
+        let mut uploaded = upload(client, &files).await?.into_iter();
+        let mut stored = Stored { data: self.data, ..Stored::default() };
+        for (name, form, listing) in self.listings {
+            let mut tree = listing.outline();
+            for (file, uploaded) in tree.files.values_mut().zip(&mut uploaded) {
+                *file = FileRef { executable: file.executable, ..uploaded.file };
+            }
+            let own_files = tree.files.iter().filter(|(path, _)| !listing.files[*path].is_behind_link);
+            let own_files: BTreeMap<String, FileRef> = own_files.map(|(path, file)| (path.clone(), *file)).collect();
+            let plain = match own_files.values().next() {
+                Some(file) if form == Form::File => *file,
+                _ => FileContent::Directory(own_files).reference(),
+            };
+            stored.without_attributes.insert(name.clone(), plain);
+            // Only a directory has modes, so a private file is stored in one. The job finds it there by its fixed name.
+            let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(&name);
+            let file = match tree.files.values().next() {
+                Some(file) if form == Form::File && !is_private() => *file,
+                _ => send_tree(client, tree, form == Form::PerTask && !listing.directories.is_empty()).await?,
+            };
+            stored.files_in.insert(name, file);
+        }
+        Ok(stored)
+    }
+
+    /// Stores the files, and the project beside them.
+    pub(crate) async fn store_with(
+        self,
+        client: Option<&Client>,
+        project: Option<&Project>,
+    ) -> Result<Stored, Failure> {
+        let mut stored = self.store(client).await?;
+        if let Some(project) = project {
+            let directory = project.store(client).await?.directory(client, &BTreeSet::new()).await?;
+            stored.files_in.insert(PROJECT.to_owned(), directory);
+        }
+        Ok(stored)
+    }
 }
 
-fn warn_of(what: &str, paths: &[PathBuf]) {
-    if let Some(paths) = listed(paths.iter().map(|path| path.display().to_string()), paths.len()) {
-        note(&format!("warning: --in {what}: {paths}"));
+/// The numbers and inputs of the tasks in the field `array` of a spec. There are none if the field is absent.
+pub(crate) fn tasks_in(array: &Value) -> Result<Vec<Task>, Failure> {
+    let Some(array) = serde_json::from_value::<Option<Array>>(array.clone())? else { return Ok(Vec::new()) };
+    let tasks = array.tasks().map_err(|invalid| Failure::usage(invalid.to_string()))?;
+    Ok(tasks.into_iter().map(|(number, input)| (number, input.into_owned())).collect())
+}
+
+/// Makes an error about `--in` one about another option.
+fn of_option(option: &str, failure: Failure) -> Failure {
+    let renamed = |text: String| text.replace("--in ", &format!("{option} ")).replace("--in:", &format!("{option}:"));
+    Failure { message: renamed(failure.message), hint: failure.hint.map(renamed), ..failure }
+}
+
+/// Warns of the entries that the job does not get as they are.
+fn warn_of_entries(option: &str, listing: &Listing) {
+    for (what, paths) in [
+        ("leaves out pipes, sockets and devices", &listing.left_out),
+        ("leaves out links to nothing, or to a directory above them", &listing.unfollowed),
+        ("sends the targets of links that leave their directory", &listing.followed),
+    ] {
+        if let Some(paths) = listed(paths.iter().map(|path: &PathBuf| path.display().to_string()), paths.len()) {
+            note(&format!("warning: {option} {what}: {paths}"));
+        }
     }
 }
 
@@ -143,21 +224,24 @@ fn has_program(place: &Place, program: &str) -> bool {
     }
 }
 
-/// Returns the key of a place in `files_in`, and its local files.
-fn list(place: Place) -> Result<(String, Form, Listing), Failure> {
+/// Returns the key of a place in `files_in`, and its local files. `skipped` are paths of the job that it leaves out.
+fn list(place: &Place, skipped: &BTreeSet<String>) -> Result<(String, Form, Listing), Failure> {
     let mut listing = Listing::default();
     let (key, form) = match place {
         Place::Shared { name, path } if path.is_dir() => {
-            listing.add(TOP, &path)?;
+            let below = skipped.iter().filter_map(|skipped| path_below(skipped, name)?.to_str());
+            listing.skipped = below.map(str::to_owned).collect();
+            listing.add(TOP, path)?;
             (format!("{name}/"), Form::Directory)
         }
         Place::Shared { name, path } => {
-            listing.add(&name, &path)?;
-            (name, Form::File)
+            listing.add(name, path)?;
+            (name.clone(), Form::File)
         }
         Place::PerTask { name, each } => {
+            listing.skipped.clone_from(skipped);
             each.iter().try_for_each(|(name, path)| listing.add(name, path))?;
-            (name, Form::PerTask)
+            (name.clone(), Form::PerTask)
         }
     };
     listing.check_size()?;
@@ -176,13 +260,6 @@ fn check_limits(listings: &[(String, Form, Listing)]) -> Result<(), Failure> {
     let no_content = FileContent::Pieces(Vec::new()).reference();
     let files_in = listings.iter().map(|(name, ..)| (name.clone(), no_content)).collect();
     check(&Spec { command: vec!["true".to_owned()], files_in, ..Spec::default() })
-}
-
-async fn send_file(client: Option<&Client>, path: &Path, bar: &ProgressBar) -> Result<FileRef, Failure> {
-    match client {
-        Some(client) => client.read(&Request::post("/v1/files", RetrySafety::Freely).file(path, bar.clone())).await,
-        None => reference_of(path).map_err(|error| unreadable(path, &error)),
-    }
 }
 
 /// Stores a directory. While the cluster has nodes of version 0.2.0, it stores only the files, with a warning. These nodes
@@ -216,28 +293,6 @@ async fn send_tree(client: Option<&Client>, mut tree: Tree, has_task_directories
         }
         stored => stored,
     }
-}
-
-/// The reference that the file will have when it is stored.
-pub(crate) fn reference_of(path: &Path) -> std::io::Result<FileRef> {
-    let mut file = std::fs::File::open(path)?;
-    let mut pieces = Vec::new();
-    loop {
-        let mut bytes = Vec::new();
-        (&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes)?;
-        if bytes.is_empty() && !pieces.is_empty() {
-            break;
-        }
-        pieces.push(FileContent::Piece(Blob::new(bytes).reference()).reference());
-    }
-    Ok(if pieces.len() == 1 { pieces[0] } else { FileContent::Pieces(pieces).reference() })
-}
-
-/// Shows how much of `bytes` was sent or received.
-pub(crate) fn progress_bar(bytes: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}")
-        .expect("the template is a valid constant");
-    add_bar(ProgressBar::new(bytes).with_style(style))
 }
 
 #[cfg(test)]

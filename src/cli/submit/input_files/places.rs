@@ -25,6 +25,16 @@ pub(super) enum Place {
     PerTask { name: String, each: BTreeMap<String, PathBuf> },
 }
 
+impl Place {
+    /// The paths in the jobs, each with its local path.
+    pub(super) fn entries(&self) -> Vec<(&String, &PathBuf)> {
+        match self {
+            Self::Shared { name, path } => vec![(name, path)],
+            Self::PerTask { each, .. } => each.iter().collect(),
+        }
+    }
+}
+
 /// Returns the places of all values of `--in`. Relative paths begin at `base`. `tasks` is empty unless the job is an
 /// array.
 pub(super) fn places_of(base: &Path, values: &[&str], tasks: &[Task]) -> Result<Vec<Place>, Failure> {

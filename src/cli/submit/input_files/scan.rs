@@ -4,17 +4,21 @@
 //!   or to a directory above it.
 //! - All limits are checked here, before the first byte is sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use flockwork::model::file::{
     FileContent, MAX_DIRECTORY_FILES, MAX_DIRECTORY_PATH_BYTES, MAX_FILE_BYTES, MAX_INPUT_FILES, TOP, Tree, check_path,
-    count_with_directories, link_destination,
+    count_with_directories, is_within, link_destination,
 };
 
+use super::ignore_rules::IgnoreRules;
 use crate::cli::output::error::Failure;
+
+/// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
+pub(super) const MAX_COUNTED_FILES: usize = 200_000;
 
 /// A local file that will be sent.
 #[derive(Debug)]
@@ -40,9 +44,19 @@ pub(super) struct Listing {
     pub(super) unfollowed: Vec<PathBuf>,
     /// The number of followed links on the way to the entry that is being read.
     links_above: usize,
+    /// The paths at which the job gets other inputs. They are not listed.
+    pub(super) skipped: BTreeSet<String>,
+    /// Present for a project.
+    rules: Option<IgnoreRules>,
+    /// The paths that a project leaves out. Those of directories end with `/`.
+    pub(super) ignored: Vec<String>,
 }
 
 impl Listing {
+    pub(super) fn of_project(rules: IgnoreRules) -> Self {
+        Self { rules: Some(rules), ..Self::default() }
+    }
+
     /// Adds the file or directory `path` under `name`. If `path` is a link, it is followed.
     pub(super) fn add(&mut self, name: &str, path: &Path) -> Result<(), Failure> {
         let found = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
@@ -90,14 +104,58 @@ impl Listing {
         // The directory is closed before the next one is opened.
         let entries = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
         let entries: Vec<_> = entries.map_err(|error| unreadable(path, &error))?;
+        self.rules.as_mut().map(|rules| rules.enter(name)).transpose()?;
         for entry in entries {
             let path = path.join(&entry);
+            if self.leaves_out(&joined(name, &entry.to_string_lossy()), &path) {
+                continue;
+            }
             let entry =
                 entry.to_str().ok_or_else(|| Failure::usage(format!("--in: the name of {path:?} is not UTF-8")))?;
             self.add_entry(&joined(name, entry), &path, &joined(within, entry), above)?;
         }
+        self.rules.iter_mut().for_each(IgnoreRules::leave);
         above.pop();
         self.check_count(path)
+    }
+
+    /// Whether an entry of a directory is not listed.
+    fn leaves_out(&mut self, name: &str, path: &Path) -> bool {
+        if self.skipped.contains(name) || self.file_count() >= MAX_COUNTED_FILES {
+            return true;
+        }
+        let Some(rules) = &self.rules else { return false };
+        let is_dir = path.is_dir();
+        let is_ignored = rules.excludes(name, is_dir);
+        self.ignored.extend(is_ignored.then(|| format!("{name}{}", if is_dir { "/" } else { "" })));
+        is_ignored
+    }
+
+    /// Leaves out the directories without a file or link. Each then stands for all that was left out of it.
+    pub(super) fn drop_empty_directories(&mut self) {
+        fn parents(path: &str) -> impl Iterator<Item = &str> {
+            path.match_indices('/').map(|(at, _)| &path[..at])
+        }
+        let used: BTreeSet<&str> = self.files.keys().chain(self.links.keys()).flat_map(|path| parents(path)).collect();
+        let empty = self.directories.extract_if(.., |name, _| !used.contains(name.as_str()));
+        // The job's directory has a mode of its own, so the top one is left out too.
+        let mut empty: BTreeSet<String> = empty.map(|(name, _)| name).filter(|name| name != TOP).collect();
+        for dir in self.skipped.iter().flat_map(|path| parents(path)) {
+            empty.remove(dir);
+        }
+        self.ignored.extend(empty.iter().map(|name| format!("{name}/")));
+        self.ignored
+            .retain(|name| !name.trim_end_matches('/').rsplit_once('/').is_some_and(|(dir, _)| is_within(dir, &empty)));
+    }
+
+    /// Whether the job finds something at this path, perhaps through a link.
+    pub(super) fn has(&self, path: &str) -> bool {
+        self.files.contains_key(path) || self.links.keys().any(|link| Path::new(path).starts_with(link))
+    }
+
+    /// The number of files and links.
+    pub(super) fn file_count(&self) -> usize {
+        self.files.len() + self.links.len()
     }
 
     fn add_entry(&mut self, name: &str, path: &Path, within: &str, above: &mut Vec<(u64, u64)>) -> Result<(), Failure> {
@@ -136,8 +194,8 @@ impl Listing {
     }
 
     fn check_count(&self, at: &Path) -> Result<(), Failure> {
-        let too_many = match (self.files.len() + self.links.len(), self.directories.len()) {
-            (files, _) if files > MAX_DIRECTORY_FILES => format!("{MAX_DIRECTORY_FILES} files"),
+        let too_many = match (self.file_count(), self.directories.len()) {
+            (files, _) if files > MAX_DIRECTORY_FILES && self.rules.is_none() => format!("{MAX_DIRECTORY_FILES} files"),
             (_, directories) if directories > MAX_INPUT_FILES => format!("{MAX_INPUT_FILES} directories"),
             _ => return Ok(()),
         };

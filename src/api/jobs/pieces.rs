@@ -1,0 +1,140 @@
+//! Lets a client upload only those pieces of its files that the cluster lacks.
+//!
+//! A piece counts as stored only if a node has just read its bytes, and it is kept for long enough. In all other cases the
+//! client sends it again. So an upload still repairs a piece that was lost, and renews one that would soon expire.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+
+use crate::api::app::App;
+use crate::api::http::errors::{ApiError, ErrorBody};
+use crate::api::http::input::{NoQuery, read_json};
+use crate::api::http::json::Json;
+use crate::api::limits::turns::Work;
+use crate::model::blob::BlobRef;
+use crate::model::file::{FileContent, FileRef, MAX_ASKED_PIECES, MAX_PIECES, PIECE_BYTES};
+use crate::model::id::ObjectId;
+use crate::model::request::JobSnapshot;
+
+/// A piece that expires earlier counts as missing. This time must suffice for the rest of the upload, and the submit.
+const MIN_TIME_LEFT: Duration = Duration::from_secs(12 * 3_600);
+
+/// How long the node searches. A piece about which it has no answer by then counts as missing.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The number of pieces that one request looks up at the same time.
+const MAX_LOOKUPS: usize = 32;
+
+/// The bytes that one request reads at the same time.
+const MAX_READ_BYTES: usize = 4 * PIECE_BYTES;
+
+/// A valid body, which errors show.
+const EXAMPLE: &str = "{\"pieces\": [\"ID\", \"ID\"]}";
+
+/// Pieces of files. A piece is a stored file of at most 4 MiB.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PiecesBody {
+    /// IDs of the pieces. An id is the first 32 hexadecimal digits of the BLAKE3 hash of the content.
+    #[schema(value_type = Vec<String>)]
+    pieces: Vec<ObjectId>,
+}
+
+/// The pieces that a client must upload.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct MissingView {
+    /// IDs of the pieces, in the order of the request.
+    #[schema(value_type = Vec<String>)]
+    missing: Vec<ObjectId>,
+}
+
+/// Find the pieces that are not stored
+///
+/// Upload each missing piece with `POST /v1/files`. The others are kept for at least 12 more hours, and longer while a job
+/// needs them.
+#[utoipa::path(post, path = "/v1/pieces/missing", tag = "files", operation_id = "find_missing_pieces", security(("token" = ["submit"])),
+    request_body(content = PiecesBody, description = "At most 10,000 pieces"),
+    responses(
+        (status = 200, description = "The missing pieces", body = MissingView),
+        (status = 413, description = "More than 10,000 pieces", body = ErrorBody),
+    ))]
+pub(crate) async fn missing(State(app): State<App>, _: NoQuery, body: Bytes) -> Result<Json<MissingView>, ApiError> {
+    let mut pieces = read_ids(&body, MAX_ASKED_PIECES)?;
+    let _turn = app.turn(Work::BulkRequest).await;
+    let (app, free_bytes) = (&app, &Semaphore::new(MAX_READ_BYTES));
+    let checks =
+        stream::iter(pieces.clone()).map(|id| async move { is_stored(app, id, free_bytes).await.then_some(id) });
+    let answers = checks.buffer_unordered(MAX_LOOKUPS).take_until(tokio::time::sleep(SEARCH_TIMEOUT));
+    let stored: BTreeSet<ObjectId> = answers.filter_map(std::future::ready).collect().await;
+    pieces.retain(|id| !stored.contains(id));
+    Ok(Json(MissingView { missing: pieces }))
+}
+
+async fn is_stored(app: &App, id: ObjectId, free_bytes: &Semaphore) -> bool {
+    let Ok((blob, found)) = look_up(app, id).await else { return false };
+    if found.record.kept_until < Some(found.as_of + MIN_TIME_LEFT) {
+        return false;
+    }
+    let _counted = free_bytes.acquire_many(blob.size.min(PIECE_BYTES as u64) as u32).await;
+    app.answer(app.handle().read_blob(blob, found.holders())).await.is_ok()
+}
+
+/// Join pieces to a file
+///
+/// Each piece except for the last one has exactly 4 MiB. The answer is that of `POST /v1/files` for the whole content.
+#[utoipa::path(post, path = "/v1/pieces/join", tag = "files", operation_id = "join_pieces", security(("token" = ["submit"])),
+    request_body(content = PiecesBody, description = "2 to 16,384 stored pieces, in their order"),
+    responses(
+        (status = 201, description = "The stored file", body = FileRef),
+        (status = 404, description = "A piece is not stored", body = ErrorBody),
+        (status = 422, description = "A piece has the wrong size", body = ErrorBody),
+    ))]
+pub(crate) async fn join(State(app): State<App>, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
+    let ids = read_ids(&body, MAX_PIECES)?;
+    if ids.len() < 2 {
+        return Err(ApiError::invalid("pieces", "must have at least 2 entries: a single piece is a file already"));
+    }
+    let _turn = app.turn(Work::BulkRequest).await;
+    let app = &app;
+    let found = stream::iter(ids)
+        .map(|id| async move { Ok::<_, ApiError>(FileContent::Piece(look_up(app, id).await?.0).reference()) });
+    let pieces: Vec<FileRef> = found.buffered(MAX_LOOKUPS).try_collect().await?;
+    let is_wrong =
+        |(at, piece): (usize, &FileRef)| piece.size == 0 || at + 1 < pieces.len() && piece.size != PIECE_BYTES as u64;
+    if let Some(at) = pieces.iter().enumerate().position(is_wrong) {
+        let message = format!(
+            "has {} bytes: the last piece has 1 to {PIECE_BYTES}, and all others {PIECE_BYTES}",
+            pieces[at].size
+        );
+        return Err(ApiError::invalid(format!("pieces[{at}]"), message));
+    }
+    let stored = app.in_time(app.files().store_part(FileContent::Pieces(pieces), None)).await?;
+    Ok((StatusCode::CREATED, Json(stored)).into_response())
+}
+
+fn read_ids(body: &[u8], most: usize) -> Result<Vec<ObjectId>, ApiError> {
+    let PiecesBody { pieces } = read_json(body, EXAMPLE)?;
+    if pieces.len() > most {
+        return Err(ApiError::too_large(format!("the request has more than {most} pieces")).with_field("pieces"));
+    }
+    Ok(pieces)
+}
+
+/// Reads the record of a piece.
+async fn look_up(app: &App, id: ObjectId) -> Result<(BlobRef, JobSnapshot), ApiError> {
+    let no_piece = || ApiError::not_found(format!("there is no stored piece {id}")).with_field("pieces");
+    let found = app.answer(app.handle().job(id.into())).await;
+    let found = found.map_err(|error| if error.status == StatusCode::NOT_FOUND { no_piece() } else { error })?;
+    match found.record.submission.file.as_deref() {
+        Some(FileContent::Piece(blob)) => Ok((*blob, found)),
+        Some(FileContent::Pieces(_) | FileContent::Directory(_)) | None => Err(no_piece()),
+    }
+}

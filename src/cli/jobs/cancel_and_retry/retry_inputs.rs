@@ -1,0 +1,132 @@
+//! Gives the jobs of `flockwork retry` today's files, and says what they keep and lose of the old jobs.
+//!
+//! The node replaces the files in each job. The command reads only a few of the old jobs, for its messages.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use clap::Args;
+use flockwork::model::array::{fill_text, has_placeholder};
+use flockwork::model::file::{listed, plain_path};
+use futures_util::future::join_all;
+use serde_json::{Map, Value};
+
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Client, Request};
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, TakenOut, tasks_in};
+
+/// The number of old jobs, and of the tasks of an array, that the command looks at.
+const MAX_SAMPLES: usize = 32;
+
+/// The options of `retry` for new files.
+#[derive(Debug, Clone, Args)]
+pub(super) struct RetryInputs {
+    /// Send the current directory as it is today, instead of the project of the old job
+    #[arg(long)]
+    project: bool,
+    /// Send this file or directory as it is today, instead of the one that the old job got with --in, --data or
+    /// --project. May be repeated
+    #[arg(long = "in", value_name = "[NAME=]PATH")]
+    inputs: Vec<InputFile>,
+}
+
+impl RetryInputs {
+    pub(super) fn has_any(&self) -> bool {
+        self.project || !self.inputs.is_empty()
+    }
+
+    /// Stores the new files, and names them in the body of the request. Returns the messages for a successful retry.
+    pub(super) async fn store(&self, client: &Client, old: &[Job], body: &mut Value) -> Result<Vec<String>, Failure> {
+        let mut replaced = BTreeSet::new();
+        if self.has_any() {
+            let tasks = match old {
+                [only] if self.inputs.iter().any(InputFile::is_for_each_task) => tasks_in(&only.spec["array"])?,
+                _ => Vec::new(),
+            };
+            let inputs = LocalInputs::scan(Path::new(""), &self.inputs, &[], &tasks)?;
+            let project = self.project.then(|| scan_project(old, &inputs)).transpose()?;
+            let mut files_in = inputs.store_with(Some(client), project.as_ref()).await?.files_in;
+            replaced = files_in.keys().map(|name| plain_path(name)).collect();
+            if self.project {
+                body["project"] = serde_json::to_value(files_in.remove(PROJECT))?;
+            }
+            body["files_in"] = serde_json::to_value(files_in)?;
+        }
+        let kept = old.iter().flat_map(input_names).filter(|name| !replaced.contains(&plain_path(name)));
+        let mut remarks: Vec<String> = remark_of_old_files(&kept.collect()).into_iter().collect();
+        if has_checkpoint(client, old).await {
+            remarks
+                .push("the retry starts from the beginning: it does not get the checkpoint of the old job".to_owned());
+        }
+        Ok(remarks)
+    }
+}
+
+fn input_names(job: &Job) -> impl Iterator<Item = &str> {
+    job.spec["files_in"].as_object().into_iter().flat_map(Map::keys).map(String::as_str)
+}
+
+/// Lists the project without the paths at which the jobs have other inputs. These may be too large for a project.
+fn scan_project(old: &[Job], new: &LocalInputs) -> Result<Project, Failure> {
+    let mut taken_out = TakenOut { as_before: true, ..new.taken_out().clone() };
+    for job in old {
+        // One step of a flow may have an input that the other steps need from the project.
+        let is_of_all = |name: &&str| old.iter().all(|other| input_names(other).any(|own| own == *name));
+        let is_data = |name: &&str| job.spec["data"].as_array().is_some_and(|data| data.iter().any(|it| it == name));
+        for name in input_names(job).filter(|name| *name != PROJECT && (is_data(name) || is_of_all(name))) {
+            let tasks = if has_placeholder(name) { tasks_in(&job.spec["array"])? } else { Vec::new() };
+            let of_tasks = tasks.iter().map(|(number, input)| fill_text(name, input, &number.to_string()));
+            taken_out.inputs.extend(of_tasks.chain([name.to_owned()]).map(|name| plain_path(&name)));
+        }
+    }
+    let project = Project::scan(&taken_out)?;
+    let patterns = old.iter().flat_map(|job| job.spec["files_out"].as_array().into_iter().flatten());
+    project.warn_of_outputs(patterns.filter_map(Value::as_str).collect::<BTreeSet<_>>());
+    Ok(project)
+}
+
+fn remark_of_old_files(kept: &BTreeSet<&str>) -> Option<String> {
+    let shown = |name: &&str| if *name == PROJECT { "the project" } else { name }.to_owned();
+    let names = listed(kept.iter().map(shown), kept.len())?;
+    let option = if kept.contains(PROJECT) { "--project" } else { "--in PATH" };
+    Some(format!("the retry uses the old copy of {names}; `retry {option}` sends today's"))
+}
+
+/// Whether one of the jobs, or of the first failed or cancelled tasks of the first array, has saved a checkpoint.
+async fn has_checkpoint(client: &Client, old: &[Job]) -> bool {
+    if old.iter().any(|job| job.checkpoint.is_some()) {
+        return true;
+    }
+    let Some(array) = old.iter().find(|job| job.spec["array"].is_object()) else { return false };
+    let has_one = async |state: &str| {
+        let list = Request::get("/v1/jobs").query("array", &array.id).query("state", state).query("limit", MAX_SAMPLES);
+        let page: Value = client.read(&list).await.unwrap_or_default();
+        page["jobs"].as_array().is_some_and(|tasks| tasks.iter().any(|task| task["checkpoint"].is_object()))
+    };
+    has_one("failed").await || has_one("cancelled").await
+}
+
+/// Keeps a job if it has something to say, and there is room for it.
+pub(super) fn add_sample(samples: &mut Vec<Job>, job: Job) {
+    let is_plain = input_names(&job).next().is_none() && job.checkpoint.is_none() && job.spec["array"].is_null();
+    if samples.len() < MAX_SAMPLES && !is_plain {
+        samples.push(job);
+    }
+}
+
+/// Reads the first of the jobs. The retry itself reports a job that cannot be read.
+pub(super) async fn read_samples(client: &Client, ids: &[String]) -> Vec<Job> {
+    let reading =
+        ids.iter().take(MAX_SAMPLES).map(async |id| client.read(&Request::get(format!("/v1/jobs/{id}"))).await);
+    join_all(reading).await.into_iter().flatten().collect()
+}
+
+/// Nodes of version 0.2.0 refuse the fields for new files as unknown.
+pub(super) fn explain_old_node(failure: Failure) -> Failure {
+    if !["`project`", "`files_in`"].iter().any(|field| failure.message.contains(&format!("unknown field {field}"))) {
+        return failure;
+    }
+    Failure::new(Kind::Refused, "the node is too old for `retry --project` and `retry --in`")
+        .with_hint("upgrade it first")
+}

@@ -1,0 +1,118 @@
+//! Decides which files and directories of a project stay on the user's machine.
+//!
+//! - `.gitignore` counts as in Git, and also outside of a repository. In a repository, those of the directories above
+//!   count too, and so does `.git/info/exclude`.
+//! - `.flockworkignore` has the same syntax. It overrides `.gitignore` and [`USUALLY_LOCAL`].
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use ignore::Match;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+
+use super::scan::unreadable;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::note;
+
+/// Version control, credentials, installed packages, caches, and the lock files of editors.
+const USUALLY_LOCAL: &str = "\
+    .git .hg .jj .svn \
+    .env .env.* .aws/ .gnupg/ .netrc .ssh/ \
+    node_modules/ .nox/ .pixi/ .tox/ .venv/ \
+    .cache/ __pycache__/ .ipynb_checkpoints/ .mypy_cache/ .pytest_cache/ .ruff_cache/ \
+    .DS_Store .*.swp .~lock.*# ~$*";
+
+/// A directory with one of these entries is a virtual environment or a cache, whatever its name is.
+const MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
+
+/// The rules of the directories from the top one to the one that is being read.
+#[derive(Debug)]
+pub(super) struct IgnoreRules {
+    /// The absolute path of the project.
+    root: PathBuf,
+    usually_local: Gitignore,
+    of_git: Vec<Gitignore>,
+    of_flockwork: Vec<Gitignore>,
+    /// Paths in the project that are left out whatever the rules say.
+    always: BTreeSet<String>,
+}
+
+impl IgnoreRules {
+    pub(super) fn new(root: &Path, always: BTreeSet<String>) -> Result<Self, Failure> {
+        let usually_local = rules_of(root, root, USUALLY_LOCAL.split(' '))?;
+        let mut of_git = Vec::new();
+        if let Some(depth) = root.ancestors().position(|dir| dir.join(".git").exists()) {
+            let dirs: Vec<&Path> = root.ancestors().take(depth + 1).collect();
+            of_git.push(read(dirs[depth], ".git/info/exclude")?);
+            for dir in dirs[1..].iter().rev() {
+                of_git.push(read(dir, ".gitignore")?);
+            }
+            // A repository that ignores the whole project, such as one of a home directory, says nothing about it.
+            if dirs[..depth].iter().any(|dir| verdict(&of_git, dir, true) == Some(true)) {
+                of_git.clear();
+            }
+        }
+        Ok(Self { root: root.to_owned(), usually_local, of_git, of_flockwork: Vec::new(), always })
+    }
+
+    /// Adds the rules of the directory `name`, until [`leave`](Self::leave).
+    pub(super) fn enter(&mut self, name: &str) -> Result<(), Failure> {
+        let dir: PathBuf = self.root.join(name).components().collect();
+        self.of_git.push(read(&dir, ".gitignore")?);
+        self.of_flockwork.push(read(&dir, ".flockworkignore")?);
+        Ok(())
+    }
+
+    pub(super) fn leave(&mut self) {
+        self.of_git.pop();
+        self.of_flockwork.pop();
+    }
+
+    pub(super) fn excludes(&self, name: &str, is_dir: bool) -> bool {
+        let path = self.root.join(name);
+        let is_local = || {
+            self.usually_local.matched(&path, is_dir).is_ignore()
+                || is_dir && MARKERS.iter().any(|marker| path.join(marker).exists())
+        };
+        self.always.contains(name)
+            || verdict(&self.of_flockwork, &path, is_dir)
+                .unwrap_or_else(|| verdict(&self.of_git, &path, is_dir) == Some(true) || is_local())
+    }
+}
+
+/// Whether the innermost file with a matching rule ignores the path. `None` if no rule matches.
+fn verdict(files: &[Gitignore], path: &Path, is_dir: bool) -> Option<bool> {
+    let above = files.iter().rev().filter(|rules| !rules.is_empty() && rules.path() != path);
+    above.filter(|rules| path.starts_with(rules.path())).find_map(|rules| match rules.matched(path, is_dir) {
+        Match::None => None,
+        Match::Ignore(_) => Some(true),
+        Match::Whitelist(_) => Some(false),
+    })
+}
+
+/// Reads a file of rules for `dir`. A file that cannot be read is an error, because it may protect secrets.
+fn read(dir: &Path, name: &str) -> Result<Gitignore, Failure> {
+    let file = dir.join(name);
+    let bytes = match fs::read(&file) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(Gitignore::empty());
+        }
+        read => read.map_err(|error| unreadable(&file, &error))?,
+    };
+    if bytes.contains(&0) {
+        return Err(Failure::usage(format!("--project: {} is not UTF-8", file.display())).with_hint("save it as UTF-8"));
+    }
+    rules_of(dir, &file, String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines())
+}
+
+fn rules_of<'a>(dir: &Path, file: &Path, lines: impl Iterator<Item = &'a str>) -> Result<Gitignore, Failure> {
+    let mut builder = GitignoreBuilder::new(dir);
+    for (line, number) in lines.zip(1..) {
+        if let Err(error) = builder.add_line(None, line) {
+            note(&format!("warning: {}, line {number} has no effect: {error}", file.display()));
+        }
+    }
+    builder.build().map_err(|error| Failure::usage(format!("--project: {}: {error}", file.display())))
+}

@@ -1,0 +1,145 @@
+//! Remembers for each project which of its files flockwork has written, so that `--project` leaves them out.
+//!
+//! Results that arrive in the project's directory would otherwise change the project, and `--cache` would run all tasks
+//! again. A file counts only if:
+//!
+//! - its directory was sent as a project before,
+//! - flockwork has created the file, and not replaced one of the user, and
+//! - nobody has changed it since.
+//!
+//! The notes are in `projects` of the state directory. Without them, a project only has more files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use flockwork::io::private::{self, Access};
+
+use crate::cli::settings::state::user_folder;
+
+/// The size of a file, and the time of its last change in seconds and nanoseconds.
+type Stamp = (u64, i64, i64);
+
+/// The state directory of the user.
+pub(super) fn state_dir() -> Option<PathBuf> {
+    user_folder("XDG_STATE_HOME", ".local/state")
+}
+
+/// The notes about one project.
+#[derive(Debug)]
+pub(super) struct Notes {
+    root: PathBuf,
+    /// The path of the notes, without its extension.
+    stem: PathBuf,
+}
+
+impl Notes {
+    /// `root` is the real path of the project. Returns `None` if the user has no state directory.
+    pub(super) fn of(root: &Path) -> Option<Self> {
+        let name = blake3::hash(root.as_os_str().as_bytes()).to_hex();
+        Some(Self { root: root.to_owned(), stem: state_dir()?.join("projects").join(&name[..32]) })
+    }
+
+    /// The paths that the options of the last submit have taken out of the project, such as its table.
+    pub(super) fn taken_out(&self) -> BTreeSet<String> {
+        let json = fs::read(self.stem.with_extension("sent")).unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    /// Notes that the project was sent without these paths.
+    pub(super) fn note_submit(&self, taken_out: &BTreeSet<String>) -> io::Result<()> {
+        for dir in self.stem.ancestors().skip(1).take(2).collect::<Vec<_>>().into_iter().rev() {
+            private::create_dir(dir, Access::Owner)?;
+        }
+        private::replace(&self.stem.with_extension("sent"), &serde_json::to_vec(taken_out)?)
+    }
+
+    /// The files that are still as flockwork wrote them.
+    pub(super) fn written(&self) -> BTreeMap<String, Stamp> {
+        let lines = fs::read_to_string(self.stem.with_extension("written")).unwrap_or_default();
+        let noted = lines.lines().filter_map(|line| serde_json::from_str::<(String, Stamp)>(line).ok());
+        noted.filter(|(name, stamp)| stamp_of(&self.root.join(name)) == Some(*stamp)).collect()
+    }
+
+    /// Adds files, and forgets those that have changed. Several commands may do this at the same time.
+    fn add_written(&self, names: &[String]) -> io::Result<()> {
+        let mut file = private::file_options().create(true).append(true).open(self.stem.with_extension("written"))?;
+        file.lock()?;
+        let mut all = self.written();
+        all.extend(names.iter().filter_map(|name| Some((name.clone(), stamp_of(&self.root.join(name))?))));
+        let mut lines = Vec::new();
+        for entry in all {
+            serde_json::to_writer(&mut lines, &entry)?;
+            lines.push(b'\n');
+        }
+        file.set_len(0)?;
+        file.write_all(&lines)
+    }
+}
+
+fn stamp_of(path: &Path) -> Option<Stamp> {
+    let found = fs::symlink_metadata(path).ok()?;
+    Some((found.len(), found.mtime(), found.mtime_nsec()))
+}
+
+/// Returns the absolute path without links in its directories. The end of the path need not exist.
+pub(super) fn real_path(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let real = |dir: &Path| Some(fs::canonicalize(dir).ok()?.join(path.strip_prefix(dir).ok()?));
+    if path.file_name().is_none() { fs::canonicalize(&path).ok() } else { path.ancestors().skip(1).find_map(real) }
+}
+
+/// The regular file to which this process writes with a descriptor, such as 1 for standard output.
+pub(super) fn redirected_to(descriptor: u8) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{descriptor}")).ok().filter(|path| path.is_absolute() && path.is_file())
+}
+
+/// Files that a command is about to write. When this value is dropped, the projects that contain them get a note.
+#[derive(Debug)]
+#[must_use = "the files are noted when this value is dropped"]
+pub(crate) struct Written(Vec<(Notes, Vec<String>)>);
+
+impl Written {
+    /// Call this before the files are written.
+    pub(crate) fn to_paths(paths: impl IntoIterator<Item = PathBuf>) -> Self {
+        let mut projects = Self::in_projects(paths);
+        for (notes, names) in &mut projects.0 {
+            let earlier = notes.written();
+            names.retain(|name| earlier.contains_key(name) || stamp_of(&notes.root.join(name)).is_none());
+        }
+        projects
+    }
+
+    /// The file to which the shell has redirected standard output, if there is one.
+    pub(crate) fn to_stdout() -> Self {
+        Self::in_projects(redirected_to(1))
+    }
+
+    fn in_projects(paths: impl IntoIterator<Item = PathBuf>) -> Self {
+        let mut dirs: BTreeMap<PathBuf, Option<(Notes, Vec<String>)>> = BTreeMap::new();
+        for path in paths.into_iter().filter_map(|path| real_path(&path)) {
+            for dir in path.ancestors().skip(1) {
+                let project = dirs.entry(dir.to_owned()).or_insert_with(|| {
+                    let notes = Notes::of(dir).filter(|notes| notes.stem.with_extension("sent").exists());
+                    notes.map(|notes| (notes, Vec::new()))
+                });
+                if let Some((_, names)) = project {
+                    names.extend(path.strip_prefix(dir).ok().and_then(Path::to_str).map(str::to_owned));
+                }
+            }
+        }
+        Self(dirs.into_values().flatten().collect())
+    }
+}
+
+impl Drop for Written {
+    fn drop(&mut self) {
+        for (notes, names) in &self.0 {
+            // The next submit names the files that it sends.
+            let _ = notes.add_written(names);
+        }
+    }
+}
