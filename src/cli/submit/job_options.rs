@@ -228,9 +228,17 @@ impl JobOptions {
         self.inputs.iter().chain(&self.data).any(InputFile::is_for_each_task)
     }
 
-    /// The values of `--in` and `--data`, as they were typed.
-    pub(crate) fn input_texts_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        self.inputs.iter_mut().chain(&mut self.data).map(InputFile::text_mut)
+    /// The values in which the placeholders of tasks work.
+    pub(super) fn texts_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let single = [&mut self.name, &mut self.cwd, &mut self.user, &mut self.image, &mut self.stdin];
+        let pairs = self.env.iter_mut().chain(&mut self.require).flat_map(|(name, value)| [name, value]);
+        let check = self.check.iter_mut().filter_map(|check| match check {
+            Check::Http(path) => Some(path),
+            Check::Tcp => None,
+        });
+        let sources = self.files_from.iter_mut().map(|(name, _)| name);
+        let inputs = self.inputs.iter_mut().chain(&mut self.data).map(InputFile::text_mut);
+        single.into_iter().flatten().chain(pairs).chain(check).chain(sources).chain(inputs).chain(&mut self.files_out)
     }
 
     /// Names a file that describes the jobs, such as a table. A change of it must not change the project.

@@ -18,8 +18,6 @@ pub(super) struct Inputs {
     paths: Vec<InputFile>,
     /// The paths that the step only reads.
     data: Vec<InputFile>,
-    /// The files that describe the step, such as its table.
-    lists: Vec<String>,
     /// The program of the step, if it may be a local file.
     program: Option<String>,
 }
@@ -35,17 +33,7 @@ impl Inputs {
             let paths = paths.map_err(|_| format!("{field}: must be a list of paths, such as [\"params.csv\"]"))?;
             paths.iter().map(|path| path.parse().map_err(|why| format!("{field}: {why}"))).collect::<Result<_, _>>()
         };
-        Ok(Self { paths: take("files_in")?, data: take("data")?, ..Self::default() })
-    }
-
-    /// The values of `files_in` and `data`, as the file has them.
-    pub(super) fn texts_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        self.paths.iter_mut().chain(&mut self.data).map(InputFile::text_mut)
-    }
-
-    /// Names a file that describes the step, such as its table. A change of it must not change the project.
-    pub(super) fn leave_out_of_project(&mut self, path: &str) {
-        self.lists.push(path.to_owned());
+        Ok(Self { paths: take("files_in")?, data: take("data")?, program: None })
     }
 
     /// The tasks of the step, if its paths depend on them.
@@ -81,7 +69,7 @@ impl<'a> Store<'a> {
         Self { client, directory, stored: BTreeMap::new(), project: None }
     }
 
-    /// Stores the project for all steps. It lacks what the options take out, and the data and the lists of all steps.
+    /// Stores the project for all steps. It lacks what the options take out, and the data of all steps.
     pub(super) async fn add_project<'s>(
         &mut self,
         of_options: &TakenOut,
@@ -90,7 +78,6 @@ impl<'a> Store<'a> {
         let (mut taken_out, mut outputs) = (of_options.clone(), BTreeSet::new());
         for (spec, inputs) in steps {
             taken_out.add(LocalInputs::scan(self.directory, &[], &inputs.data, &inputs.tasks(spec)?)?.taken_out());
-            taken_out.local.extend(inputs.lists.iter().map(|list| self.directory.join(list)));
             outputs.extend(spec["files_out"].as_array().into_iter().flatten().filter_map(Value::as_str));
         }
         let project = Project::scan(&taken_out)?;
