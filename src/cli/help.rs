@@ -101,6 +101,7 @@ Examples:
   ls *.txt | flockwork submit -a - --stdin {} -- wc -w
   ls *.wav | flockwork submit -a - --in {} --out '*.flac' -- flac {}
   flockwork submit -a urls.txt --name 'get {#}' --wait -- curl -sO {}
+  printf 'lr,seed\\n1,7\\n' | flockwork submit --table - -- ./train {lr} {seed}
   flockwork submit --cron '30 2 * * *' --time-zone Europe/Berlin -- ./backup
   flockwork submit -f flow.toml                 # steps in their order
   flockwork submit --file specs.ndjson          # specs as --dry-run prints them

@@ -37,6 +37,11 @@ pub(crate) struct SubmitArgs {
     /// replaced by the number
     #[arg(long, value_name = "RANGE", requires = "command", conflicts_with = "arg_file")]
     pub(super) array: Option<String>,
+    /// Run the command once for each row of this CSV or TSV file (- for standard input), as the tasks of one job. {NAME} is
+    /// replaced by the cell in the column NAME wherever {} works, and {} by the row as JSON
+    #[arg(long, value_name = "FILE|-", requires = "command",
+          conflicts_with_all = ["file", "arg_file", "array", "cron", "every", "replace"])]
+    pub(super) table: Option<String>,
     /// Run the command at these times, as a schedule: minute, hour, day of month, month and day of week, as in a
     /// crontab. `flockwork cancel ID` ends it
     #[arg(long, value_name = "PATTERN", requires = "command", conflicts_with_all = ["arg_file", "array"])]

@@ -27,7 +27,7 @@ pub(super) mod warnings;
 use flockwork::model::array::fill_text;
 
 use self::args::{SubmitArgs, schedule};
-use self::lines::{ListSpecs, read_lines, specs_of_lines, specs_of_numbers, tasks_of};
+use self::lines::{ListSpecs, read_lines, read_table, specs_of_lines, specs_of_numbers, tasks_of};
 use self::replace::Replaced;
 use self::report::{report_arrays, report_end, report_many};
 use self::send::{accepted, dry_run, print_submitted, submit_all};
@@ -45,7 +45,7 @@ use super::settings::text;
 const PREVIEWED_RUNS: usize = 5;
 
 pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
-    let lists = [("--file", &args.file), ("--arg-file", &args.arg_file)];
+    let lists = [("--file", &args.file), ("--arg-file", &args.arg_file), ("--table", &args.table)];
     if args.options.input() == Some("-")
         && let Some((list, _)) = lists.iter().find(|(_, from)| from.as_deref() == Some("-"))
     {
@@ -55,6 +55,8 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if schedule(args).is_none() && (args.overlap != "skip" || args.missed != "last") {
         note("warning: --overlap and --missed have no effect without --cron or --every");
     }
+    let reads_list_from_input = lists.iter().any(|(_, from)| from.as_deref() == Some("-"));
+    let is_list = args.arg_file.is_some() || args.table.is_some();
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
     let mut replaced = match &args.replace {
@@ -64,14 +66,17 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if let Some(old) = &replaced {
         args.options.key = Some(old.key());
     }
-    let lines = args.arg_file.as_deref().map(read_lines).transpose()?.unwrap_or_default();
-    if args.arg_file.is_some() && lines.iter().all(|line| line.trim().is_empty()) {
+    let lines = match args.table.clone() {
+        Some(table) => read_table(&mut args, &table)?,
+        None => args.arg_file.as_deref().map(read_lines).transpose()?.unwrap_or_default(),
+    };
+    if is_list && lines.iter().all(|line| line.trim().is_empty()) {
         note("nothing to submit: the input is empty");
         return Ok(exit::SUCCESS);
     }
     let tasks = if args.options.has_inputs_for_tasks() { tasks_of(&args, &lines)? } else { Vec::new() };
-    for list in args.file.iter().chain(args.arg_file.iter().filter(|_| args.options.cache)).cloned().collect::<Vec<_>>()
-    {
+    let of_cached_lines = args.arg_file.iter().filter(|_| args.options.cache);
+    for list in args.file.iter().chain(&args.table).chain(of_cached_lines).cloned().collect::<Vec<_>>() {
         args.options.leave_out_of_project(&list);
     }
     let spec_file =
@@ -83,7 +88,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         }
     }
     let args = &args;
-    let ListSpecs { mut specs, condition } = match (&spec_file, &args.arg_file, &args.array) {
+    let ListSpecs { mut specs, condition } = match (&spec_file, is_list, &args.array) {
         (Some((file, read)), ..) => match read {
             SpecFile::Flow(flow) if schedule(args).is_none() => return flows::submit(session, args, file, flow).await,
             SpecFile::Flow(flow) => {
@@ -91,15 +96,15 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             }
             SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), specs, replaced.as_mut())?.into(),
         },
-        (None, Some(_), _) => specs_of_lines(session, args, lines).await?,
-        (None, None, Some(range)) => {
+        (None, true, _) => specs_of_lines(session, args, lines).await?,
+        (None, false, Some(range)) => {
             let mut specs = specs_of_numbers(session, args, range).await?;
             if let (Some(old), [only]) = (&mut replaced, specs.as_mut_slice()) {
                 prepare_replacement(old, only)?;
             }
             specs.into()
         }
-        (None, None, None) => vec![spec_of_command(args, replaced.as_mut())?].into(),
+        (None, false, None) => vec![spec_of_command(args, replaced.as_mut())?].into(),
     };
     if specs.is_empty() {
         note("nothing to submit: the input is empty");
@@ -128,7 +133,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         _ => Some(EndedJobs::listen(&client).await),
     };
     let submitted = async {
-        if args.arg_file.is_some() && is_array && !is_single {
+        if is_list && is_array && !is_single {
             return long_lists::submit(session, &client, specs, condition).await;
         }
         submit_all(session, &client, specs, &|outcomes| print_submitted(session, is_single, outcomes)).await
@@ -141,9 +146,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         Some(old) => submitted.map_err(|refused| old.explain(refused))?,
         None => submitted?,
     };
-    if args.options.input().is_none()
-        && ![&args.file, &args.arg_file].into_iter().any(|from| from.as_deref() == Some("-"))
-    {
+    if args.options.input().is_none() && !reads_list_from_input {
         stdin_hint::hint_if_unread();
     }
     let mut ids = Vec::new();

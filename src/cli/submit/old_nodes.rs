@@ -24,7 +24,7 @@ pub(super) async fn check_placeholders(client: &Client, specs: &[Value]) -> Resu
         return Ok(());
     };
     let message = format!(
-        "node {} runs {}, which does not support {{braces}}, or {{}} in options such as --cwd and --image",
+        "node {} runs {}, which does not support --table, {{braces}}, or {{}} in options such as --cwd and --image",
         old.name, old.version
     );
     Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"))

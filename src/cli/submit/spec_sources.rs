@@ -13,7 +13,7 @@ use crate::cli::output::error::Failure;
 pub(super) fn spec_of_command(args: &SubmitArgs, replaced: Option<&mut Replaced>) -> Result<Value, Failure> {
     let mut spec = with_limits(args, args.options.spec(args.command.clone())?);
     if args.tasks_per_job.is_some() {
-        return Err(Failure::usage("--tasks-per-job needs the tasks of --array or --arg-file"));
+        return Err(Failure::usage("--tasks-per-job needs the tasks of --array, --arg-file or --table"));
     }
     spec.schedule = schedule(args).map(Box::new);
     if let Some(old) = replaced {

@@ -1,21 +1,42 @@
-//! Turns the `--cwd` of an array into an absolute path in which only the placeholders of the user are replaced.
+//! Decides in which directories the tasks of an array run, and checks that they do not overwrite each other's files.
 
 use std::path::Path;
 
-use flockwork::model::array::with_literal_braces;
+use flockwork::model::array::{COLUMN_PREFIX, differs_between_tasks, fill_text, with_literal_braces};
 use flockwork::model::spec::Spec;
 
 use crate::cli::output::error::Failure;
+use crate::cli::output::render::{note, printable};
 
-/// Corrects the `cwd` of `template`, which is `given` after the current directory. `lines` are the inputs of the tasks.
+/// Warns if tasks in one directory keep files with the same names: each would get those of the others. With `is_strict`,
+/// this is an error.
+pub(super) fn check_outputs(template: &Spec, is_strict: bool) -> Result<(), Failure> {
+    let is_shared = |dir: &String| template.cwd_optional || !differs_between_tasks(dir);
+    let shares_dir = template.image.is_none() && template.cwd.as_ref().is_some_and(is_shared);
+    let Some(pattern) = template.files_out.iter().find(|pattern| shares_dir && !differs_between_tasks(pattern)) else {
+        return Ok(());
+    };
+    let message = format!("--out {}: tasks in one directory would get each other's files", printable(pattern));
+    let hint = "give each task a directory with --project, --in or --own-dir, or put {#} into the file's name";
+    if is_strict {
+        return Err(Failure::usage(message).with_hint(hint));
+    }
+    note(&format!("warning: {message}; {hint}"));
+    Ok(())
+}
+
+/// Turns the `cwd` of `template` into a path in which only the placeholders of the user are replaced. It is `given` after
+/// the current directory. `lines` are the inputs of the tasks.
 pub(super) fn settle(template: &mut Spec, given: Option<&str>, lines: &[String]) -> Result<(), Failure> {
     let (Some(given), Some(dir)) = (given, &mut template.cwd) else { return Ok(()) };
     let lines = || lines.iter().filter(|line| !line.trim().is_empty());
+    let starts_with_input = given.starts_with("{}") || given.starts_with(COLUMN_PREFIX);
+    let is_absolute = |line: &&String| fill_text(given, line, "").starts_with('/');
     if Path::new(dir).is_dir() {
         // A directory with `{}` in its name exists, so the user means this one.
         *dir = with_literal_braces(dir);
-    } else if given.starts_with("{}") && lines().any(|line| line.starts_with('/')) {
-        if let Some(line) = lines().find(|line| !line.starts_with('/')) {
+    } else if starts_with_input && lines().any(|line| is_absolute(&line)) {
+        if let Some(line) = lines().find(|line| !is_absolute(line)) {
             return Err(Failure::usage(format!("--cwd {given}: some lines are absolute paths, but `{line}` is not"))
                 .with_hint("write all lines in one way"));
         }

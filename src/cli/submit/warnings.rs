@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::ArgMatches;
+use flockwork::model::array::{Row, columns_in};
 use flockwork::model::resources::Memory;
 use flockwork::model::spec::Spec;
 use parking_lot::Mutex;
@@ -73,6 +74,13 @@ pub(super) fn of_shell_command(command: &[String], lines: &[String]) {
         warn(format!(
             "the shell reads the line `{line}` as code; for text, write \"$FLOCKWORK_INPUT\" instead of {{}}"
         ));
+    }
+    for column in script.into_iter().flat_map(|script| columns_in(script)) {
+        let mut cells = lines.iter().filter_map(|line| Row::parse(line)?.get(column));
+        if let Some(cell) = cells.find(|cell| !cell.is_empty() && has_shell_characters(cell)) {
+            let (cell, column) = (shortened(&cell, 40), shortened(column, 40));
+            warn(format!("the shell reads the cell `{cell}` as code; for text, use -e 'X={{{column}}}' and \"$X\""));
+        }
     }
 }
 

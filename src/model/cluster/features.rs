@@ -86,7 +86,7 @@ const FEATURES: &[Feature] = &[
     },
     Feature {
         level: 2,
-        name: "`{braces}`, or `{}` in cwd, image, user, files_from, a check or the name of a variable or label",
+        name: "columns, `{braces}`, or `{}` in cwd, image, user, files_from, a check or the name of a variable or label",
         is_used: crate::model::array::has_newer_placeholders,
         leave_out: None,
     },

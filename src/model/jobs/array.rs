@@ -8,8 +8,10 @@
 //!   the same id, and it lies in the partition of its array: one owner sees the array and all its tasks.
 
 mod placeholders;
+mod row;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter, Write as _};
 use std::ops::Range;
 use std::str::FromStr;
@@ -26,8 +28,10 @@ use crate::model::unknown::Extensible;
 pub(crate) use placeholders::has_lines_to_quote;
 use placeholders::newer_texts;
 pub use placeholders::{
-    differs_between_tasks, fill_text, has_newer_placeholders, has_placeholder, task_spec, with_literal_braces,
+    COLUMN_PREFIX, column_placeholder, columns_in, differs_between_tasks, fill_text, has_newer_placeholders,
+    has_placeholder, task_spec, with_literal_braces,
 };
+pub use row::Row;
 
 /// The maximum number of jobs of an array. Usually each job runs one task.
 pub const MAX_TASKS: usize = 1 << 16;
@@ -59,7 +63,8 @@ pub struct Array {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(example = "1-100")]
     pub range: Option<String>,
-    /// The input of each task, in the order of the numbers. Without lines, the input of a task is its number.
+    /// The input of each task, in the order of the numbers. Without lines, the input of a task is its number. If the
+    /// lines are JSON objects, `{#column:NAME}` stands for their field NAME wherever `{}` works.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lines: Vec<String>,
     /// How many tasks each job of the array runs, one after the other. The default is 1. A node sets more if a new array
@@ -517,15 +522,38 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
         return wrong("name", "must have at most 256 bytes in each task");
     }
     let payload = spec.payload.as_ref().map(Value::to_string);
-    let texts = spec.command.iter().chain(spec.env.values()).chain(spec.require.values()).chain(&payload);
-    let texts = texts.chain(spec.files_in.keys()).chain(&spec.files_out);
-    let texts = texts.chain(newer_texts(spec).map(|(_, text)| text).filter(|text| text.contains("{}")));
-    let bytes = texts.map(|text| largest(text)).fold(longest, usize::saturating_add);
+    let of_columns = |text: &str| text.matches(COLUMN_PREFIX).count().saturating_mul(longest);
+    let bytes = texts_with_input(spec).chain(&payload).map(|text| largest(text).saturating_add(of_columns(text)));
+    let bytes = bytes.fold(spec.name.as_deref().map_or(0, of_columns).saturating_add(longest), usize::saturating_add);
     if bytes > MAX_SPEC_BYTES {
         return wrong("array.lines", "are too long: each task must fit into 1 MiB after `{}` was replaced");
     }
     if spec.stdin.as_ref().is_some_and(|stdin| stdin.0.len().saturating_mul(tasks) > MAX_STDIN_BYTES) {
         return wrong("stdin", "is too large: each task gets a copy, and all copies together must fit into 256 MiB");
+    }
+    Ok(())
+}
+
+/// The texts of a spec that can get the input of a task, except for the name and the payload.
+fn texts_with_input(spec: &Spec) -> impl Iterator<Item = &String> {
+    let texts = spec.command.iter().chain(spec.env.values()).chain(spec.require.values());
+    let newer = newer_texts(spec).map(|(_, text)| text);
+    let newer = newer.filter(|text| text.contains("{}") || text.contains(COLUMN_PREFIX));
+    texts.chain(spec.files_in.keys()).chain(&spec.data).chain(&spec.files_out).chain(newer)
+}
+
+/// Checks that each of the inputs has all columns that the spec names.
+fn validate_columns(spec: &Spec, inputs: &[String]) -> Result<(), InvalidField> {
+    let payload = spec.payload.as_ref().map(Value::to_string);
+    let texts = texts_with_input(spec).chain(&spec.name).chain(&payload);
+    let columns: BTreeSet<&str> = texts.flat_map(|text| columns_in(text)).collect();
+    for (at, input) in inputs.iter().enumerate().filter(|_| !columns.is_empty()) {
+        let row = Row::parse(input).unwrap_or_default();
+        let present: BTreeSet<&str> = row.0.iter().map(|(name, _)| name.as_str()).collect();
+        if let Some(missing) = columns.difference(&present).next() {
+            let message = format!("must be JSON objects with the field `{missing}`, but line {} is not", at + 1);
+            return Err(InvalidField::new("array.lines", message));
+        }
     }
     Ok(())
 }
@@ -582,6 +610,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     // Numbers are equally valid, so one is enough.
     let number = [last.to_string()];
     let inputs = if array.lines.is_empty() { &number[..] } else { &array.lines };
+    validate_columns(spec, inputs)?;
     let memory_with = |input_bytes: usize| task_spec(&template, last, &"x".repeat(input_bytes)).memory_bytes();
     let lengths = || inputs.iter().map(String::len);
     let total = memory_with(lengths().sum::<usize>().div_ceil(inputs.len())) * jobs.numbers.len().max(inputs.len());

@@ -2,6 +2,8 @@
 //!
 //! Nodes apply these rules to records, and the command line applies them to the answers of nodes.
 
+use super::array::COLUMN_PREFIX;
+
 /// Longer titles are cut.
 const MAX_TITLE_BYTES: usize = 1 << 10;
 
@@ -28,6 +30,7 @@ impl TitleParts<'_> {
             (None, Some(image)) if command.is_empty() => image.to_owned(),
             (None, _) => command.join(" "),
         };
+        let title = if title.contains(COLUMN_PREFIX) { title.replace(COLUMN_PREFIX, "{") } else { title };
         if title.len() <= MAX_TITLE_BYTES {
             title
         } else {

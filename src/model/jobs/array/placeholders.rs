@@ -5,17 +5,33 @@
 //! | `{}` | the input of the task: its line, or its number |
 //! | `{#}` | the number of the task |
 //! | `{braces}` | the text `{}` |
+//! | `{#column:NAME}` | the field NAME of the input, which is a [`Row`] |
 //!
 //! `{{}}` and `\{}` are no escapes, because commands use them for an input between braces or after a backslash.
+//! No common language has the form for columns, so it changes no script. The command line writes it for `{NAME}`.
 
 use serde_json::Value;
 
+use super::Row;
 use crate::model::file::{plain_path, plain_pattern, quoted_pattern};
 use crate::model::service::Check;
 use crate::model::spec::{Pull, Spec};
 
 /// The placeholder for the text `{}`.
 const BRACES: &str = "{braces}";
+
+/// The beginning of the placeholder for a column.
+pub const COLUMN_PREFIX: &str = "{#column:";
+
+/// Returns the placeholder for the column with this name.
+pub fn column_placeholder(name: &str) -> String {
+    format!("{COLUMN_PREFIX}{name}}}")
+}
+
+/// Returns the names of the columns whose placeholders are in the text.
+pub fn columns_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(COLUMN_PREFIX).skip(1).filter_map(|rest| Some(rest.split_once('}')?.0))
+}
 
 /// Returns the spec of one task. The placeholders are replaced in all texts and paths, except for the standard input and
 /// the directory of the submitter. The input and the number are in the environment, too.
@@ -28,6 +44,7 @@ pub fn task_spec(template: &Spec, number: u32, input: &str) -> Spec {
     spec.require = template.require.iter().map(|(label, value)| (fill(label), fill(value))).collect();
     spec.env = template.env.iter().map(|(name, value)| (fill(name), fill(value))).collect();
     spec.files_in = template.files_in.iter().map(|(path, file)| (fill_path(path, input, &number), *file)).collect();
+    spec.data = template.data.iter().map(|path| fill_path(path, input, &number)).collect();
     spec.files_from = template.files_from.iter().map(|(path, job)| (plain_path(&fill(path)), *job)).collect();
     spec.files_out = template.files_out.iter().map(|pattern| fill_pattern(pattern, input, &number)).collect();
     if let Some(dir) = named_dir(template).filter(|dir| has_placeholder(dir)) {
@@ -42,7 +59,7 @@ pub fn task_spec(template: &Spec, number: u32, input: &str) -> Spec {
     }
     for service in &mut spec.serve {
         if let Check::Http(path) = &mut service.check {
-            *path = fill_text(path, &path_in_url(input), &number);
+            *path = replace(path, input, &number, path_in_url);
         }
     }
     spec.env.insert("FLOCKWORK_INPUT".to_owned(), input.to_owned());
@@ -81,7 +98,8 @@ pub fn has_newer_placeholders(spec: &Spec) -> bool {
     let payload = spec.payload.as_ref().map(Value::to_string);
     let texts = spec.command.iter().chain(&spec.name).chain(spec.env.values()).chain(spec.require.values());
     let mut texts = texts.chain(spec.files_in.keys()).chain(&spec.files_out).chain(&payload);
-    texts.any(|text| text.contains(BRACES)) || newer_texts(spec).any(|(_, text)| has_placeholder(text))
+    texts.any(|text| text.contains(BRACES) || text.contains(COLUMN_PREFIX))
+        || newer_texts(spec).any(|(_, text)| has_placeholder(text))
 }
 
 /// Whether a task gets another text than this one.
@@ -89,9 +107,9 @@ pub fn has_placeholder(text: &str) -> bool {
     differs_between_tasks(text) || text.contains(BRACES)
 }
 
-/// Whether the text has `{}` or `{#}`.
+/// Whether the text has `{}`, `{#}` or the placeholder for a column.
 pub fn differs_between_tasks(text: &str) -> bool {
-    text.contains("{}") || text.contains("{#}")
+    text.contains("{}") || text.contains("{#}") || text.contains(COLUMN_PREFIX)
 }
 
 /// Returns the text in which each `{}` reaches the tasks unchanged.
@@ -106,7 +124,7 @@ fn fill_path(path: &str, input: &str, number: &str) -> String {
 
 /// Fills a pattern of `files_out`. The input is text, and matches only itself.
 fn fill_pattern(pattern: &str, input: &str, number: &str) -> String {
-    plain_pattern(&replace(pattern, [&quoted_pattern(input), number, &quoted_pattern("{}")]))
+    plain_pattern(&replace(pattern, input, number, quoted_pattern))
 }
 
 /// Percent-encodes the bytes that the path of a check must not have.
@@ -136,20 +154,33 @@ fn fill_json(value: &mut Value, fill: &impl Fn(&String) -> String) {
 
 /// Replaces the placeholders in one pass, so that a `{#}` within the input stays unchanged.
 pub fn fill_text(text: &str, input: &str, number: &str) -> String {
-    replace(text, [input, number, "{}"])
+    replace(text, input, number, str::to_owned)
 }
 
-/// `values` are those for `{}`, `{#}` and `{braces}`.
-fn replace(text: &str, values: [&str; 3]) -> String {
+/// `quote` writes a text so that it means itself at this place. If the input is no row, each column stands for all of it.
+fn replace(text: &str, input: &str, number: &str, quote: fn(&str) -> String) -> String {
+    let row = text.contains(COLUMN_PREFIX).then(|| Row::parse(input)).flatten();
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('{') {
         filled.push_str(&rest[..at]);
         rest = &rest[at..];
-        let found = ["{}", "{#}", BRACES].into_iter().zip(values).find(|(name, _)| rest.starts_with(name));
-        let (name, value) = found.unwrap_or(("{", "{"));
-        filled.push_str(value);
-        rest = &rest[name.len()..];
+        let (value, after) = if let Some(after) = rest.strip_prefix("{}") {
+            (quote(input), after)
+        } else if let Some(after) = rest.strip_prefix("{#}") {
+            (number.to_owned(), after)
+        } else if let Some(after) = rest.strip_prefix(BRACES) {
+            (quote("{}"), after)
+        } else if let Some(column) = rest.strip_prefix(COLUMN_PREFIX) {
+            let (name, after) = column.split_once('}').unwrap_or((column, ""));
+            (row.as_ref().map_or_else(|| quote(input), |row| quote(&row.get(name).unwrap_or_default())), after)
+        } else {
+            filled.push('{');
+            rest = &rest[1..];
+            continue;
+        };
+        filled.push_str(&value);
+        rest = after;
     }
     filled + rest
 }
@@ -187,6 +218,21 @@ mod tests {
             assert_eq!(serde_json::to_value(task_spec(&spec, 7, "a")).unwrap()[field], filled);
             assert!(has_newer_placeholders(&spec), "{field}");
             assert!(!has_newer_placeholders(&Spec { array: None, ..spec }), "{field}");
+        }
+    }
+
+    #[test]
+    fn columns_are_filled_and_must_exist_in_each_line() {
+        let file = crate::model::file::FileContent::Pieces(Vec::new()).reference();
+        let path = "in/{#column:f}";
+        let mut spec = array_with(json!({"files_in": {path: file}, "data": [path], "files_out": ["{#column:f}.*"]}));
+        let line = r#"{"f":"./a[1]"}"#;
+        let task = task_spec(&spec, 7, line);
+        assert_eq!((task.data.first().unwrap().as_str(), task.files_out[0].as_str()), ("in/a[1]", r"a\[1\].*"));
+        assert!(task.files_in.contains_key("in/a[1]") && has_newer_placeholders(&spec));
+        for (line, is_valid) in [(line, true), (r#"{"g":"a"}"#, false), ("a", false)] {
+            spec.array.as_mut().unwrap().lines = vec![line.to_owned()];
+            assert_eq!(validate_tasks(&spec).is_ok(), is_valid, "{line}");
         }
     }
 

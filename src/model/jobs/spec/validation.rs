@@ -221,6 +221,12 @@ impl Spec {
         }
         let mut paths = self.files_in.keys().map(|path| path.strip_suffix('/').unwrap_or(path));
         paths.try_for_each(|path| if path == TOP { Ok(()) } else { check_path("files_in", path) })?;
+        if let Some(path) = self.data.iter().find(|path| !self.files_in.contains_key(*path)) {
+            return wrong("data", &format!("must have only paths that are in files_in, but `{path}` is not"));
+        }
+        if self.data.iter().any(|path| path.strip_suffix('/').unwrap_or(path) == TOP) {
+            return wrong("data", "must not be the working directory itself, because the job writes there");
+        }
         self.files_from.keys().try_for_each(|path| check_path("files_from", path))?;
         if !self.files_from.values().all(|job| self.after.iter().any(|after| after.job == *job)) {
             return wrong("files_from", "must name only jobs that are in `after`, because their files must exist");
@@ -253,6 +259,7 @@ mod tests {
     fn invalid_spec_is_refused_by_field() {
         assert_eq!(echo().validate(), Ok(()));
         assert_eq!(refused_field(&Spec::default()), "command");
+        assert_eq!(refused_field(&Spec { data: ["corpus".into()].into(), ..echo() }), "data");
         assert_eq!(refused_field(&Spec { slots: 0, ..echo() }), "slots");
         assert_eq!(refused_field(&Spec { timeout: Some(Duration::ZERO), ..echo() }), "timeout");
         assert_eq!(refused_field(&Spec { cwd: Some("here".into()), ..echo() }), "cwd");

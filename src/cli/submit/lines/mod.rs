@@ -1,4 +1,7 @@
-//! Turns the lines of `submit -a` and the numbers of `submit --array` into the tasks of arrays.
+//! Turns the lines of `submit -a`, the rows of `--table` and the numbers of `--array` into the tasks of arrays.
+
+mod columns;
+mod table;
 
 use std::path::Path;
 
@@ -7,6 +10,7 @@ use flockwork::model::dependency::Condition;
 use flockwork::model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
+pub(super) use self::columns::read_table;
 use super::args::{SubmitArgs, with_limits};
 use super::earlier_specs::{EarlierField, exists_with};
 use super::input_files::Task;
@@ -82,6 +86,7 @@ pub(super) async fn specs_of_numbers(session: &Session, args: &SubmitArgs, range
     let whole = Spec { array: Some(Box::new(array)), ..spec.clone() };
     check(&whole)?;
     warnings::of_spec(&whole);
+    task_dirs::check_outputs(&spec, false)?;
     if let Some(file) = input_of_each {
         return specs_with_own_inputs(args, &spec, &file, tasks_of(args, &[])?);
     }
@@ -108,6 +113,7 @@ pub(super) async fn specs_of_lines(
     task_dirs::settle(&mut template, options.cwd.as_deref(), &lines)?;
     warnings::of_spec(&template);
     warnings::of_shell_command(&template.command, &lines);
+    task_dirs::check_outputs(&template, args.table.is_some())?;
     if args.job_per_line {
         if input_of_each.is_some() {
             return Err(Failure::usage("--job-per-line cannot be used with {} in the file name of --stdin")
@@ -118,13 +124,14 @@ pub(super) async fn specs_of_lines(
     if let Some(file) = input_of_each {
         return Ok(specs_with_own_inputs(args, &template, &file, numbered(lines))?.into());
     }
-    let needs_array = args.parallel.is_some() || args.halt.is_some() || args.tasks_per_job.is_some();
+    let needs_array =
+        args.table.is_some() || args.parallel.is_some() || args.halt.is_some() || args.tasks_per_job.is_some();
     let may_exist = template.key.is_some() && !args.dry_run;
     if may_exist && !needs_array && line_jobs::were_submitted(&session.client()?, &template, &lines).await {
         note("this --key already has a job for each line, so the submit continues with --job-per-line");
         return Ok(line_jobs::specs(&template, &lines)?.into());
     }
-    if !template.command.iter().chain(template.env.values()).any(|text| text.contains("{}")) {
+    if args.table.is_none() && !template.command.iter().chain(template.env.values()).any(|text| text.contains("{}")) {
         earlier.command.push("{}".to_owned());
         if !has_line_in_option(&template) {
             template.command.push("{}".to_owned());

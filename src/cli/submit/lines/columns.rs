@@ -1,0 +1,108 @@
+//! Turns `{name}` in the arguments of `submit --table` into the placeholder that nodes replace by a cell.
+//!
+//! Commands have braces of their own. So `${name}` stays for the shell, and only a plain word counts as an unknown column.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use flockwork::model::array::{column_placeholder, differs_between_tasks};
+
+use super::table::Table;
+use crate::cli::output::error::Failure;
+use crate::cli::output::render::{note, printable};
+use crate::cli::settings::text;
+use crate::cli::submit::args::SubmitArgs;
+
+/// The endings of the files of spreadsheets that are no text.
+const WORKBOOKS: [&str; 4] = [".xlsx", ".xls", ".ods", ".numbers"];
+
+/// Reads the table, and rewrites the names of its columns in the command and the options. Returns a line for each row.
+pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> Result<Vec<String>, Failure> {
+    let name = text::name_of(file);
+    if WORKBOOKS.iter().any(|ending| file.to_lowercase().ends_with(ending)) {
+        return Err(Failure::usage(format!("--table {name}: a workbook is no text")).with_hint("save the sheet as CSV"));
+    }
+    let mut texts: Vec<&mut String> = args.command.iter_mut().chain(args.options.texts_mut()).collect();
+    let wanted = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name.to_owned())).collect();
+    let table = Table::parse(&text::read(file, text::LIST)?.text()?, &wanted);
+    let table = table.map_err(|why| Failure::usage(format!("--table {name}: {why}")))?;
+    for text in &mut texts {
+        **text = with_placeholders(text, &table.columns).map_err(|unknown| {
+            let columns = table.columns.join(", ");
+            Failure::usage(format!("--table {name} has no column `{unknown}`; its columns are: {columns}"))
+                .with_hint(format!("for braces that belong to the command, add a space: {{ {unknown} }}"))
+        })?;
+    }
+    if let Some(line) = table.header_below_title {
+        note(&format!("{name}: the header is in line {line}, and the text above it is left out"));
+    }
+    warn_of_empty_cells(name, &table, &wanted);
+    let uses_row = |text: &&mut String| differs_between_tasks(text) || text.contains("FLOCKWORK_INPUT");
+    if let Some(column) = table.columns.first().filter(|_| !texts.iter().any(uses_row)) {
+        let column = printable(column);
+        note(&format!("warning: the command names no column, such as {{{column}}}; the row is in $FLOCKWORK_INPUT"));
+    }
+    Ok(table.lines())
+}
+
+fn warn_of_empty_cells(file: &str, table: &Table, wanted: &BTreeSet<String>) {
+    for (at, column) in table.columns.iter().enumerate().filter(|(_, column)| wanted.contains(*column)) {
+        let mut empty = table.rows.iter().filter(|row| row.cells[at].is_empty());
+        let Some(first) = empty.next() else { continue };
+        let more = Some(empty.count()).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
+        let (column, more) = (printable(column), more.unwrap_or_default());
+        note(&format!("warning: {file}: {{{column}}} is empty in line {}{more}", first.line));
+    }
+}
+
+/// Returns the texts between braces that may name a column, each with the place of its braces.
+fn names_in(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
+    text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with('$')).filter_map(|(at, _)| {
+        let rest = &text[at + 1..];
+        let name = &rest[..rest.find(['{', '}'])?];
+        let is_name = rest[name.len()..].starts_with('}') && !["", "#", "braces"].contains(&name);
+        is_name.then(|| (at..at + name.len() + 2, name))
+    })
+}
+
+/// # Errors
+/// The name of an unknown column.
+fn with_placeholders(text: &str, columns: &[String]) -> Result<String, String> {
+    let (mut rewritten, mut done) = (String::new(), 0);
+    for (place, name) in names_in(text) {
+        if columns.iter().any(|column| column == name) {
+            rewritten += &text[done..place.start];
+            rewritten += &column_placeholder(name);
+            done = place.end;
+            continue;
+        }
+        let is_word = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
+            && name.chars().all(|char| char.is_alphanumeric() || "_-".contains(char));
+        // As in `%{http_code}` of curl, `@{u}` of Git and `{{end}}` of templates.
+        let is_of_program = text[..place.start].ends_with(['%', '@', '{']);
+        if is_word && !is_of_program || columns.iter().any(|column| column.eq_ignore_ascii_case(name)) {
+            return Err(name.to_owned());
+        }
+    }
+    Ok(rewritten + &text[done..])
+}
+
+#[cfg(test)]
+mod tests {
+    use flockwork::model::array::fill_text;
+
+    use super::*;
+
+    fn filled(text: &str) -> Result<String, String> {
+        let rewritten = with_placeholders(text, &["lr".to_owned(), "batch size".to_owned()])?;
+        Ok(fill_text(&rewritten, r#"{"lr":"{#}","batch size":"8"}"#, "3"))
+    }
+
+    #[test]
+    fn only_names_of_columns_change() {
+        assert_eq!(filled(r#"{"n":{batch size}} {lr}{#} {braces}"#).unwrap(), r#"{"n":8} {#}3 {}"#);
+        let others = "${lr} ${HOME} {print $1} { x } a{3} {a,b} {a..z} %{http_code} {{end}} {lr";
+        assert_eq!(filled(others).unwrap(), others);
+        assert_eq!([filled("{rate}"), filled("{Batch Size}")], [Err("rate".into()), Err("Batch Size".into())]);
+    }
+}
