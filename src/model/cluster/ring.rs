@@ -11,10 +11,11 @@
 //! has one position. So a node that joins a cluster of N nodes takes over about 1/N of the partitions, and no other
 //! partition moves (Karger et al., "Consistent Hashing and Random Trees", STOC 1997).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use hashring::HashRing;
+use hashring::{DefaultHashBuilder, HashRing};
 
 use super::config::MAX_WEIGHT;
 use super::member::{ClusterView, Fingerprint, Member, MemberState, Status};
@@ -34,6 +35,8 @@ struct VirtualNode {
 pub struct Placement {
     /// The weight of each node on the ring.
     weights: BTreeMap<NodeId, u16>,
+    /// The virtual nodes with their hashes, so that a join needs to add only its own.
+    positions: Arc<HashRing<VirtualNode>>,
     /// The node of each virtual node, in the order of the ring.
     ring: Arc<Vec<NodeId>>,
     /// For each partition, the index in `ring` at which its walk begins.
@@ -66,11 +69,12 @@ impl Placement {
         }
         let weights: BTreeMap<NodeId, u16> =
             members.iter().map(|m| (m.info.node, m.info.weight.clamp(1, MAX_WEIGHT))).collect();
-        let (ring, starts) = match before.filter(|before| before.weights == weights) {
-            Some(before) => (Arc::clone(&before.ring), Arc::clone(&before.starts)),
+        let (positions, ring, starts) = match before.filter(|before| before.weights == weights) {
+            Some(before) => (Arc::clone(&before.positions), Arc::clone(&before.ring), Arc::clone(&before.starts)),
             None => {
-                let (ring, starts) = build_ring(&weights, partitions);
-                (Arc::new(ring), Arc::new(starts))
+                let positions = positions_of(&weights, before);
+                let (ring, starts) = build_ring(&positions, partitions);
+                (Arc::new(positions), Arc::new(ring), Arc::new(starts))
             }
         };
         let replicas = replicas as usize;
@@ -88,7 +92,7 @@ impl Placement {
         let next_candidate =
             active_replicas.iter_mut().map(|list| list.split_off(list.len().min(replicas)).pop()).collect();
         let fingerprint = fingerprint_of(&weights, &preference_list, &active_replicas);
-        Self { weights, ring, starts, preference_list, active_replicas, next_candidate, fingerprint }
+        Self { weights, positions, ring, starts, preference_list, active_replicas, next_candidate, fingerprint }
     }
 
     /// A hash of all preference lists and active replicas. Nodes that computed the same lists have the same hash.
@@ -130,12 +134,16 @@ impl Placement {
     /// All nodes of the ring in the order in which the owner offers them `job`. The jobs of one partition begin at
     /// different nodes, which spreads the load.
     pub fn walk(&self, job: ObjectId) -> Vec<NodeId> {
-        if self.ring.is_empty() {
-            return Vec::new();
-        }
+        self.walk_lazily(job).collect()
+    }
+
+    /// Like [`walk`](Self::walk), for callers that mostly need only the first nodes.
+    pub fn walk_lazily(&self, job: ObjectId) -> impl Iterator<Item = NodeId> + '_ {
         // Use the low bits. The top bits are the partition, so all its jobs would begin at the same node.
-        let start = (job.0 as u64 % self.ring.len() as u64) as usize;
-        distinct(&self.ring, start, &|_| true, self.weights.len())
+        let start = (job.0 as u64).checked_rem(self.ring.len() as u64).unwrap_or(0);
+        let (before, after) = self.ring.split_at(start as usize);
+        let mut seen = BTreeSet::new();
+        after.iter().chain(before).copied().filter(move |node| seen.insert(*node)).take(self.weights.len())
     }
 
     /// All partitions in order.
@@ -160,22 +168,33 @@ fn serves(member: &Member) -> bool {
     member.is_live() && member.info.status == Status::Serving
 }
 
-fn build_ring(weights: &BTreeMap<NodeId, u16>, partitions: u32) -> (Vec<NodeId>, Vec<usize>) {
-    let mut ring = HashRing::new();
-    ring.batch_add(
-        weights
-            .iter()
-            .flat_map(|(node, weight)| {
-                let positions = weight.saturating_mul(VIRTUAL_NODES_PER_WEIGHT);
-                (0..positions).map(|nth| VirtualNode { node: *node, nth })
-            })
-            .collect(),
-    );
-    let firsts: Vec<Option<VirtualNode>> = (0..partitions).map(|at| ring.get(&("partition", at)).copied()).collect();
-    // `HashRing` returns its order only when it is consumed, so look up the position of each virtual node by value.
-    let in_order: Vec<VirtualNode> = ring.into_iter().collect();
-    let positions: BTreeMap<VirtualNode, usize> = in_order.iter().enumerate().map(|(at, node)| (*node, at)).collect();
-    let starts = firsts.into_iter().map(|first| first.map_or(0, |node| positions[&node])).collect();
+/// The virtual nodes of these weights. Begins with those of `before`, if nodes have only joined since.
+fn positions_of(weights: &BTreeMap<NodeId, u16>, before: Option<&Placement>) -> HashRing<VirtualNode> {
+    let kept = before.filter(|before| before.weights.iter().all(|(node, weight)| weights.get(node) == Some(weight)));
+    let mut positions = kept.map_or_else(HashRing::new, |kept| HashRing::clone(&kept.positions));
+    let added = weights.iter().filter(|(node, _)| kept.is_none_or(|kept| !kept.weights.contains_key(node)));
+    let virtual_nodes = |(node, weight): (&NodeId, &u16)| {
+        let node = *node;
+        (0..weight.saturating_mul(VIRTUAL_NODES_PER_WEIGHT)).map(move |nth| VirtualNode { node, nth })
+    };
+    positions.batch_add(added.flat_map(virtual_nodes).collect());
+    positions
+}
+
+/// Returns the nodes in the order of the ring, and for each partition the index at which its walk begins.
+fn build_ring(positions: &HashRing<VirtualNode>, partitions: u32) -> (Vec<NodeId>, Vec<usize>) {
+    // `HashRing` tells no index. In the order of their hashes, the partitions meet their virtual nodes in one pass.
+    let in_order: Vec<VirtualNode> = positions.clone().into_iter().collect();
+    let key = |partition: u32| ("partition", partition);
+    let mut by_hash: Vec<u32> = (0..partitions).collect();
+    by_hash.sort_by_cached_key(|partition| DefaultHashBuilder.hash_one(key(*partition)));
+    let (mut starts, mut at) = (vec![0; partitions as usize], 0);
+    for partition in by_hash {
+        let first = positions.get(&key(partition));
+        // The partitions behind the last virtual node begin at the first one.
+        at = in_order[at..].iter().position(|node| Some(node) == first).map_or(0, |further| at + further);
+        starts[partition as usize] = at;
+    }
     (in_order.into_iter().map(|virtual_node| virtual_node.node).collect(), starts)
 }
 
@@ -225,11 +244,23 @@ mod tests {
     const NODES: [(u32, u16); 5] = [(1, 1), (0x0d3f_fc68, 1), (0x7306_68ba, 2), (0x994c_55c6, 1), (u32::MAX, 4)];
 
     fn placement() -> Placement {
+        Placement::new(&view(&NODES), 1_024, 3)
+    }
+
+    fn view(nodes: &[(u32, u16)]) -> ClusterView {
         let member = |(node, weight)| {
             let info = NodeInfo { weight, ..NodeInfo::sample(node) };
             (info.node, Member { info, state: MemberState::Alive, since: Moment::START })
         };
-        Placement::new(&NODES.into_iter().map(member).collect(), 1_024, 3)
+        nodes.iter().copied().map(member).collect()
+    }
+
+    #[test]
+    fn ring_does_not_depend_on_the_order_of_joins_and_leaves() {
+        let steps = [&NODES[..0], &NODES[3..], &NODES[2..], &NODES[..2], &NODES[..4], &NODES];
+        let first = Placement::new(&view(&NODES[..1]), 1_024, 3);
+        let last = steps.into_iter().fold(first, |before, nodes| before.after(&view(nodes), 3));
+        assert_eq!((last.fingerprint(), last.ring), (placement().fingerprint(), placement().ring));
     }
 
     #[test]
