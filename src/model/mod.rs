@@ -22,7 +22,7 @@ mod version;
 pub use self::deprecated::record;
 
 pub use self::capacity::{gpu, ports, resources, shape};
-pub use self::cluster::{config, features, invite, member, ring, roster};
+pub use self::cluster::{config, features, invite, member, ring, roster, scale};
 #[doc(hidden)]
 pub use self::jobs::headline;
 pub use self::jobs::{

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -19,6 +20,7 @@ use crate::model::id::{KeyId, NodeId};
 use crate::model::invite::{Invite, Secret, Token};
 use crate::model::job::Version;
 use crate::model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Role, Roster, Statement};
+use crate::model::scale::Scale;
 use crate::model::time::Timestamp;
 use crate::model::wire::{Credential, MAX_PROOF_STATEMENTS};
 
@@ -92,6 +94,7 @@ pub struct Credentials {
     datagram_keys: DatagramKeys,
     /// True if this is the first start of the node in this cluster.
     is_new: bool,
+    signature_checks: AtomicU64,
 }
 
 impl Credentials {
@@ -143,6 +146,7 @@ impl Credentials {
             revoked_with_jobs,
             datagram_keys: DatagramKeys::default(),
             is_new,
+            signature_checks: AtomicU64::new(0),
         })
     }
 
@@ -246,7 +250,11 @@ impl Credentials {
     ) -> Result<Vec<Statement>, NotAdmitted> {
         let mut roster = self.roster();
         let cluster = roster.cluster();
-        let genuine = credential.proof.iter().filter(|statement| is_genuine(cluster, statement)).cloned();
+        let genuine = credential
+            .proof
+            .iter()
+            .filter(|statement| roster.contains(statement) || self.check(cluster, statement))
+            .cloned();
         let genuine = if credential.cluster == cluster { genuine.collect() } else { Vec::new() };
         let admitted = roster.admit(key, credential.cluster, genuine, now)?;
         Ok(self.add(&mut roster, admitted))
@@ -260,10 +268,30 @@ impl Credentials {
     }
 
     /// Adds statements that a member has sent. Returns what was new.
-    pub(crate) fn merge(&self, statements: Vec<Statement>) -> Vec<Statement> {
-        let cluster = self.roster().cluster();
-        let genuine = statements.into_iter().filter(|statement| is_genuine(cluster, statement)).collect();
-        self.add(&mut self.roster(), genuine)
+    pub(crate) fn merge(&self, mut statements: Vec<Statement>) -> Vec<Statement> {
+        let cluster = {
+            let roster = self.roster();
+            statements.retain(|statement| !roster.contains(statement));
+            roster.cluster()
+        };
+        statements.retain(|statement| self.check(cluster, statement));
+        self.add(&mut self.roster(), statements)
+    }
+
+    /// Checks the signature of a statement. This takes long, so callers leave out those that the roster has.
+    fn check(&self, cluster: KeyId, statement: &Statement) -> bool {
+        self.signature_checks.fetch_add(1, Ordering::Relaxed);
+        is_genuine(cluster, statement)
+    }
+
+    /// The number of signatures of other nodes' statements that were checked since the start.
+    pub(crate) fn signature_checks(&self) -> u64 {
+        self.signature_checks.load(Ordering::Relaxed)
+    }
+
+    /// The size of the cluster, by the nodes that were ever admitted and not revoked.
+    pub(crate) fn scale(&self) -> Scale {
+        Scale(self.roster().member_count())
     }
 
     /// Makes an invite that admits nodes until `valid_for` is over. Also returns the statement that the other members
@@ -400,6 +428,21 @@ impl Credentials {
     /// The permissions of all tokens, also of those that have ended. Their jobs and files may still exist.
     pub(crate) fn tokens_ever_made(&self) -> Vec<Permission> {
         self.roster().tokens_ever_made().map(|(_, permission)| permission.clone()).collect()
+    }
+
+    /// Whether this token was revoked.
+    pub(crate) fn was_revoked(&self, token: KeyId) -> bool {
+        self.roster().was_revoked(token)
+    }
+
+    /// Returns the names that have a token which is not revoked, each with its number of revoked tokens.
+    pub(crate) fn revocations_by_name(&self) -> BTreeMap<String, usize> {
+        let roster = self.roster();
+        let mut counts: BTreeMap<String, usize> = roster.tokens().map(|(_, token)| (token.name.clone(), 0)).collect();
+        for (_, token) in roster.tokens_ever_made().filter(|(key, _)| roster.was_revoked(*key)) {
+            counts.entry(token.name.clone()).and_modify(|count| *count += 1);
+        }
+        counts
     }
 
     /// Returns the token to which an imported job belongs: its `old` one if that is of this cluster, else a token with the

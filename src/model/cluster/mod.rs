@@ -6,3 +6,4 @@ pub mod invite;
 pub mod member;
 pub mod ring;
 pub mod roster;
+pub mod scale;

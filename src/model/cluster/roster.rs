@@ -205,6 +205,11 @@ impl Content {
 }
 
 impl Statement {
+    /// Whether this statement admits a node. The node presents it in each handshake, so it need not spread quickly.
+    pub fn admits_node(&self) -> bool {
+        matches!(rmp_serde::from_slice(&self.content), Ok(Content::Node { .. }))
+    }
+
     /// The id of this statement.
     pub fn id(&self) -> StatementId {
         // The length separates the two parts.
@@ -300,6 +305,16 @@ impl Roster {
     /// All statements.
     pub fn statements(&self) -> impl Iterator<Item = &Statement> {
         self.statements.values().map(|entry| &entry.statement)
+    }
+
+    /// Whether the roster has this statement, with this signature.
+    pub fn contains(&self, statement: &Statement) -> bool {
+        self.statements.get(&statement.id()).is_some_and(|entry| entry.statement == *statement)
+    }
+
+    /// The number of keys of nodes that belong to the cluster.
+    pub fn member_count(&self) -> usize {
+        self.members.len()
     }
 
     /// The statements that introduce keys. They contain nothing that must stay in the cluster.

@@ -9,6 +9,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -47,6 +48,9 @@ const LARGE_FRAME_BYTES: usize = 256 << 10;
 /// it then checks.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The reason for the end of a connection that one side has closed on purpose. It says nothing about the peer's health.
+pub(super) const UNUSED: &str = "it was not used for a while";
 
 type Reader = FramedRead<Box<dyn AsyncRead + Send + Unpin>, LengthDelimitedCodec>;
 type Writer = Box<dyn AsyncWrite + Send + Sync + Unpin>;
@@ -209,6 +213,7 @@ pub(super) struct Handshake {
     faults: Faults,
     credentials: Option<Arc<Credentials>>,
     addresses: GreetedAddresses,
+    completed: AtomicU64,
 }
 
 impl Handshake {
@@ -222,7 +227,13 @@ impl Handshake {
             faults: config.faults.clone(),
             credentials: config.credentials.clone(),
             addresses: GreetedAddresses::default(),
+            completed: AtomicU64::new(0),
         }
+    }
+
+    /// The number of handshakes that have succeeded.
+    pub(super) fn completed(&self) -> u64 {
+        self.completed.load(Ordering::Relaxed)
     }
 
     /// The addresses where nodes of the cluster were found.
@@ -414,6 +425,7 @@ impl Handshake {
     }
 
     fn greeted(&self, hello: Hello, channel: Channel) -> HandshakeResult {
+        self.completed.fetch_add(1, Ordering::Relaxed);
         let Channel { mut reader, writer, tls } = channel;
         reader.decoder_mut().set_max_frame_length(self.max_frame_bytes);
         HandshakeResult { hello, key: tls.map(|tls| tls.key), reader, writer }
@@ -523,6 +535,8 @@ impl HandshakeResult {
             let frames = async {
                 loop {
                     let encoded = match reader.next().await {
+                        // Only `Connection::close` sends the farewell of TLS.
+                        None if key.is_some() => return UNUSED.to_owned(),
                         None => return "the peer closed the connection".to_owned(),
                         // TLS reports a peer that has ended without a farewell in this way.
                         Some(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -562,6 +576,18 @@ impl Connection {
     /// Ends the connection for `reason`, including its reading half.
     pub(super) fn end(&self, reason: impl Into<String>) {
         self.end.because(reason);
+    }
+
+    /// Closes an encrypted connection on purpose. Frames that the peer has already sent are still read, until the peer
+    /// closes its side too.
+    pub(super) async fn close(mut self, patience: Duration) {
+        let closing = async {
+            if self.writer.shutdown().await.is_ok() {
+                self.end.ended.cancelled().await;
+            }
+        };
+        // Dropping the connection ends it in any case.
+        let _ = timeout(patience, closing).await;
     }
 
     /// Writes all of `batch` and flushes it. The time limit `patience` starts again after each progress. Returns false

@@ -5,6 +5,7 @@
 //!   one.
 //! - [`Link`] is the task behind it. Only this task opens connections, chooses the connection to write to, and changes
 //!   the breaker after a connection or a failure.
+//! - In a large cluster, an encrypted connection is closed if it carries no frames. Its keys for datagrams stay.
 //! - All new connections reach the task as an [`Arrival`], whether this node or the peer has opened them.
 
 use std::net::SocketAddr;
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::model::id::{Generation, NodeId};
 use crate::protocol::membership::Protocol;
 
-use super::connection::{self, Connection, HandshakeError, HandshakeResult, Received};
+use super::connection::{self, Connection, HandshakeError, HandshakeResult, Received, UNUSED};
 use super::{Incoming, LinkEvent, LinkState, LinkStatus, Shared};
 
 /// The maximum number of connections with one peer. Two exist if both nodes call each other at the same moment. The
@@ -184,6 +185,7 @@ pub(super) fn start(shared: &Arc<Shared>, node: NodeId, addr: SocketAddr) -> Arc
         calling: false,
         call_again: false,
         failures: 0,
+        last_use: (Instant::now(), 0),
     };
     shared.tracker.spawn(link.run());
     peer
@@ -206,6 +208,8 @@ struct Link {
     call_again: bool,
     /// The number of failures in a row.
     failures: u32,
+    /// When the link was last checked for use, and how many frames it had carried then.
+    last_use: (Instant, u64),
 }
 
 impl Link {
@@ -244,12 +248,14 @@ impl Link {
                 self.call_if_wanted();
             }
             let (retry_at, idle) = self.next_times();
+            let check_use_at = self.last_use.0 + self.shared.config.close_unused_after;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 Some(arrival) = self.arrivals.recv() => self.handle_arrival(arrival).await,
                 () = self.peer.wake.notified() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => self.end_backoff(),
+                () = sleep_until(check_use_at), if !self.connections.is_empty() => self.close_if_unused(),
                 () = sleep(self.shared.config.dismantle_after), if idle => {
                     if self.remove_if_idle() {
                         return;
@@ -261,6 +267,29 @@ impl Link {
             // The last frames may announce that this node leaves. The peer then need not suspect it first.
             let _ = timeout(FAREWELL_TIMEOUT, current.write(&mut batch, FAREWELL_TIMEOUT)).await;
         }
+    }
+
+    /// Closes the connections if they have carried no frame since the last check, and the cluster is large.
+    fn close_if_unused(&mut self) {
+        let frames = self.peer.sent.load(Ordering::Relaxed) + self.peer.received.load(Ordering::Relaxed);
+        let (_, before) = std::mem::replace(&mut self.last_use, (Instant::now(), frames));
+        let config = &self.shared.config;
+        if frames != before || config.credentials.as_ref().is_none_or(|credentials| credentials.scale().is_small()) {
+            return;
+        }
+        for connection in self.connections.drain(..) {
+            let (closing, stop) = (connection.close(config.write_within), self.shared.stop.clone());
+            self.shared.tracker.spawn(async move { stop.run_until_cancelled(closing).await });
+        }
+        self.note_closed(UNUSED.to_owned());
+    }
+
+    /// Lets the next frame open a connection at once.
+    fn note_closed(&mut self, reason: String) {
+        self.failures = 0;
+        let mut send_queue = self.peer.send_queue();
+        send_queue.state = LinkState::Closed;
+        send_queue.last_error = Some(reason);
     }
 
     /// The time at which the backoff ends, and whether the link is idle.
@@ -358,6 +387,7 @@ impl Link {
         self.connections.push(connection);
         if first {
             self.opened_at = Instant::now();
+            self.last_use.0 = self.opened_at;
             {
                 let mut send_queue = self.peer.send_queue();
                 send_queue.addr = addr;
@@ -401,13 +431,14 @@ impl Link {
         let (Some(reason), true) = (reason, self.connections.is_empty()) else {
             return;
         };
+        let has_lasted = self.opened_at.elapsed() > self.shared.config.backoff_max;
+        if has_lasted && reason == UNUSED {
+            return self.note_closed(reason);
+        }
         tracing::info!(node = %self.peer.node, %reason, "a peer connection has ended");
         let addr = self.peer.addr();
-        if self.opened_at.elapsed() > self.shared.config.backoff_max {
-            self.failures = 0;
-            let mut send_queue = self.peer.send_queue();
-            send_queue.state = LinkState::Closed;
-            send_queue.last_error = Some(reason.clone());
+        if has_lasted {
+            self.note_closed(reason.clone());
         } else {
             self.begin_backoff(reason.clone());
         }

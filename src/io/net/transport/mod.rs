@@ -111,6 +111,9 @@ pub struct TransportConfig {
     pub backoff_max: Duration,
     /// How long a link without a connection and without queued frames is kept. Default: 10 min.
     pub dismantle_after: Duration,
+    /// In a large cluster, an encrypted connection that carries no frame for this time, or for at most twice as long, is
+    /// closed. Default: 30 s.
+    pub close_unused_after: Duration,
     /// The simulated network faults.
     pub faults: Faults,
     /// The key of this node, and the roster of its cluster. `None`: connections are neither encrypted nor checked.
@@ -133,6 +136,7 @@ impl TransportConfig {
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(2),
             dismantle_after: Duration::from_secs(600),
+            close_unused_after: Duration::from_secs(30),
             faults: Faults::disarmed(),
             credentials: None,
         }
@@ -450,6 +454,16 @@ impl Transport {
     /// The traffic of all links since the start.
     pub fn traffic(&self) -> Traffic {
         self.shared.meters.read()
+    }
+
+    /// The number of handshakes that have succeeded, as caller and as called end.
+    pub fn handshakes(&self) -> u64 {
+        self.shared.handshake.completed()
+    }
+
+    /// The number of signatures in the roster that were checked since the start.
+    pub fn signature_checks(&self) -> u64 {
+        self.shared.config.credentials.as_ref().map_or(0, |credentials| credentials.signature_checks())
     }
 
     /// The number of connections that were refused.

@@ -1,6 +1,7 @@
 //! Keeps the rosters of all nodes equal.
 //!
-//! - A node that learns new statements sends them to all connected peers at once.
+//! - A node that learns new statements sends them to all connected peers at once. In a large cluster, admissions of nodes
+//!   wait for the comparisons.
 //! - Two nodes compare the versions of their rosters when they connect, and again at regular intervals, because a frame
 //!   can be lost. If the versions differ, the second node sends all of its statements, and the first one those that
 //!   were missing. Both then have the union.
@@ -24,6 +25,8 @@ use crate::model::wire::{Frame, MAX_ROSTER_STATEMENTS};
 
 /// The time between two comparisons of the roster with a random peer.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest time between two writes of what other nodes of a large cluster have sent.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Compares the roster with one random peer again and again, until the node stops.
 pub(super) async fn compare_regularly(shared: Arc<Shared>) {
@@ -48,10 +51,15 @@ pub(super) async fn keep_stored(shared: Arc<Shared>) {
             _ = is_outdated.wait_for(|is_outdated| *is_outdated) => {}
             () = shared.stop.cancelled() => return,
         }
+        let is_small = credentials.scale().is_small();
         let credentials = Arc::clone(credentials);
         let Ok(stored) = tokio::task::spawn_blocking(move || credentials.store()).await else { return };
         let Err(error) = stored else {
             has_warned = false;
+            if !is_small {
+                // The next write follows at once if the node stops.
+                let _ = tokio::time::timeout(STORE_INTERVAL, shared.stop.cancelled()).await;
+            }
             continue;
         };
         if !std::mem::replace(&mut has_warned, true) {
@@ -92,7 +100,10 @@ impl Shared {
     ) {
         let Some(credentials) = &self.config.credentials else { return };
         let known: BTreeSet<StatementId> = statements.iter().map(Statement::id).collect();
-        let news = credentials.merge(statements);
+        let mut news = credentials.merge(statements);
+        if !credentials.scale().is_small() && news.iter().all(Statement::admits_node) {
+            news.clear();
+        }
         self.spread(&news);
         if wants_answer && credentials.roster_version() != version {
             let mut missing = credentials.statements();

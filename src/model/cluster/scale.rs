@@ -1,0 +1,103 @@
+//! Says how the work and the waits of a node depend on the number of members.
+//!
+//! In a small cluster, nodes compare all gossip whenever something changes. This costs each node as much as the cluster has
+//! members. So nodes of a larger cluster send only urgent news at once, and compare on a fixed budget. News then needs
+//! longer, and all waits that rely on it grow too.
+
+use std::time::Duration;
+
+use super::config::Timing;
+use super::member::{ClusterView, Member, MemberState};
+
+/// The lowest feature level of nodes whose waits grow with the members, and that read compressed gossip on links.
+pub const LARGE_CLUSTERS_LEVEL: u16 = 2;
+/// The most members of a small cluster. Their digest fits into one datagram.
+pub const SMALL_CLUSTER: usize = 16;
+/// The number of digest entries that a node of a large cluster sends on its own initiative in one round of gossip.
+const ENTRIES_PER_ROUND: usize = 80;
+/// How many times longer gossip takes to reach all members if a node compares with one other node in each round, instead
+/// of with three at each change.
+const SLOWER_SPREAD: f64 = 3.0;
+
+/// The number of members of a cluster, and what follows from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Scale(pub usize);
+
+impl Scale {
+    /// The scale of the members that have not left. Down members count, so both sides of a network partition agree.
+    pub fn of(view: &ClusterView) -> Self {
+        Self(view.values().filter(|member| member.state != MemberState::Left).count())
+    }
+
+    /// Whether every node may talk to every other one at each change.
+    pub fn is_small(self) -> bool {
+        self.0 <= SMALL_CLUSTER
+    }
+
+    /// Stretches the time between two actions whose cost, for one node or for all together, grows with the members.
+    pub fn pace(self, interval: Duration) -> Duration {
+        interval.mul_f64((self.0 as f64 / SMALL_CLUSTER as f64).max(1.0))
+    }
+
+    /// The time between two comparisons of all gossip, if it is `round` in a small cluster.
+    pub fn round(self, round: Duration) -> Duration {
+        round.mul_f64((self.0 as f64 / ENTRIES_PER_ROUND as f64).max(1.0))
+    }
+
+    /// Stretches a wait for urgent news, which passes a logarithmic number of nodes.
+    pub fn for_news(self, wait: Duration) -> Duration {
+        if self.is_small() { wait } else { wait.mul_f64((self.0 as f64).log10()) }
+    }
+
+    /// Stretches a wait for gossip that is not urgent.
+    pub fn for_comparisons(self, wait: Duration) -> Duration {
+        if self.is_small() { wait } else { self.round(wait).mul_f64(SLOWER_SPREAD) }
+    }
+}
+
+/// Returns the configured timings, with grace periods in which a refutation can reach all members of `view`.
+///
+/// They do not grow while a member runs version 0.2.0: as an owner, it would not wait for as long as an executor of
+/// exclusive jobs needs to notice a network partition.
+pub fn timing_for(configured: &Timing, view: &ClusterView) -> Timing {
+    let is_old =
+        |member: &Member| member.state != MemberState::Left && member.info.feature_level < LARGE_CLUSTERS_LEVEL;
+    let scale = if view.values().any(is_old) { Scale(1) } else { Scale::of(view) };
+    Timing {
+        suspicion_min: scale.for_news(configured.suspicion_min),
+        suspicion_max: scale.for_news(configured.suspicion_max),
+        ..configured.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::member::NodeInfo;
+    use crate::model::time::Moment;
+
+    fn view(members: u32, feature_level_of_first: u16) -> ClusterView {
+        let member = |node| {
+            let mut info = NodeInfo::sample(node);
+            if node == 0 {
+                info.feature_level = feature_level_of_first;
+            }
+            (info.node, Member { info, state: MemberState::Alive, since: Moment::START })
+        };
+        (0..members).map(member).collect()
+    }
+
+    #[test]
+    fn grace_periods_grow_with_the_members_unless_one_is_old() {
+        let timing = Timing::default();
+        assert_eq!(timing_for(&timing, &view(16, LARGE_CLUSTERS_LEVEL)), timing);
+        assert_eq!(timing_for(&timing, &view(100, LARGE_CLUSTERS_LEVEL)).suspicion_max, timing.suspicion_max * 2);
+        assert_eq!(timing_for(&timing, &view(100, 1)), timing);
+    }
+
+    #[test]
+    fn digest_entries_in_a_second_have_a_limit() {
+        let entries = |members| members as f64 / Scale(members).round(Duration::from_secs(1)).as_secs_f64();
+        assert_eq!([24, 80, 200, 1_000].map(entries), [24.0, 80.0, 80.0, 80.0]);
+    }
+}
