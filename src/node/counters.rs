@@ -10,6 +10,8 @@ pub(super) struct IoCounts {
     pub(super) records_set_aside: u64,
     pub(super) gossip: GossipStatus,
     pub(super) links: Traffic,
+    pub(super) handshakes: u64,
+    pub(super) signature_checks: u64,
     pub(super) datagrams: DatagramStatus,
 }
 
@@ -94,6 +96,21 @@ const COUNTERS: &[Counter] = &[
         name: "gossip_link_bytes_received",
         help: "Bytes of the gossip messages received over TCP.",
         read: |io| io.gossip.received_over_links.bytes,
+    },
+    Counter {
+        name: "gossip_digest_entries_received",
+        help: "Entries in the digests with which other nodes compared their gossip with that of this node.",
+        read: |io| io.gossip.digest_entries,
+    },
+    Counter {
+        name: "link_handshakes",
+        help: "Connections with other nodes that were opened.",
+        read: |io| io.handshakes,
+    },
+    Counter {
+        name: "roster_signature_checks",
+        help: "Signatures of statements in the roster that this node has checked.",
+        read: |io| io.signature_checks,
     },
     Counter {
         name: "link_frames_sent",

@@ -11,6 +11,7 @@ pub(crate) mod counters;
 pub(crate) mod export;
 pub mod files;
 pub mod handle;
+mod info_changes;
 mod joining;
 mod log_requests;
 mod logs;
@@ -344,7 +345,7 @@ impl Node {
                 .map_or_else(|| watch::channel(BTreeSet::new()).1, |credentials| credentials.revoked_with_jobs()),
             incoming,
             probes,
-            node_infos: gossip.node_infos(),
+            node_infos: gossip.shared_infos(),
             pods,
             fetched,
             damaged,

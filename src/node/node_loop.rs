@@ -21,7 +21,7 @@ use crate::io::crash_points::{self, CrashPoint};
 use crate::io::datagram::Datagrams;
 use crate::io::executor::Executor;
 use crate::io::faults::{DiskFault, Faults};
-use crate::io::gossip::Gossip;
+use crate::io::gossip::{Gossip, SharedInfos};
 use crate::io::machine::{DiskSpace, Machine};
 use crate::io::store::{CommitDone, CommitError, Store};
 use crate::io::transport::{Incoming, LinkEvent, RosterError, Transport};
@@ -43,6 +43,7 @@ use crate::protocol::snapshot::{QuarantinedRecord, Snapshot};
 use super::Stopped;
 use super::counters::IoCounts;
 use super::handle::{Command, ReplySender};
+use super::info_changes::InfoChanges;
 use super::log_requests::LogRequests;
 use super::publisher::Publisher;
 use super::reminders::Reminders;
@@ -57,6 +58,8 @@ const YIELD_INTERVAL: Duration = Duration::from_millis(20);
 const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum age of the published snapshot.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
+/// The shortest time between two snapshots of a large cluster.
+const MIN_SNAPSHOT_AGE: Duration = Duration::from_millis(250);
 /// The time between two searches for logs of jobs whose retention is over.
 const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long a leaving node may take to hand off its records.
@@ -89,7 +92,7 @@ pub(super) struct IoServices {
 pub(super) struct Inputs {
     pub(super) incoming: mpsc::Receiver<Incoming>,
     pub(super) probes: mpsc::Receiver<(SocketAddr, Probe)>,
-    pub(super) node_infos: watch::Receiver<Arc<Vec<NodeInfo>>>,
+    pub(super) node_infos: watch::Receiver<SharedInfos>,
     pub(super) pods: mpsc::UnboundedReceiver<PodEvent>,
     pub(super) fetched: mpsc::UnboundedReceiver<(NodeId, BlobId, BlobFetchResult)>,
     pub(super) damaged: mpsc::UnboundedReceiver<BlobId>,
@@ -180,6 +183,7 @@ impl NodeLoop {
         let mut done = Vec::new();
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut yielded_at = Instant::now();
+        let mut info_changes = InfoChanges::new();
         self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
         let stopped = loop {
             if let LoopAction::Stop(why) = self.carry_out_effects() {
@@ -189,8 +193,8 @@ impl NodeLoop {
                 break self.announce_leaving().await;
             }
             let epoch = self.peer.membership().view_epoch();
-            if std::mem::take(&mut self.snapshot_is_stale) || self.snapshot_epoch != epoch {
-                self.snapshot_epoch = epoch;
+            if (self.snapshot_is_stale || self.snapshot_epoch != epoch) && self.may_renew_snapshot() {
+                (self.snapshot_is_stale, self.snapshot_epoch) = (false, epoch);
                 self.publish_snapshot();
             }
             if yielded_at.elapsed() >= YIELD_INTERVAL {
@@ -208,7 +212,7 @@ impl NodeLoop {
                 }
                 changed = inputs.node_infos.changed() => {
                     if changed.is_err() { break Stopped::Failed("the gossip task has stopped".to_owned()); }
-                    let node_infos = Vec::clone(&inputs.node_infos.borrow_and_update());
+                    let node_infos = info_changes.take(Arc::clone(&inputs.node_infos.borrow_and_update()));
                     self.peer.handle_node_infos(self.services.clock.now(), node_infos);
                 }
                 taken = inputs.pods.recv_many(&mut pods, MAX_INPUTS_PER_ROUND) => {
@@ -617,7 +621,9 @@ impl NodeLoop {
                     MemberState::Alive => tracing::info!(%node, name, ?status, ?was, reason, "member is alive"),
                     MemberState::Left => tracing::info!(%node, name, reason, "member left"),
                 }
-                self.contact_member(*node, *state, *was);
+                if let Some(addr) = self.addr_of(*node) {
+                    self.services.gossip.handle_member(*node, addr, *state, *was);
+                }
                 self.snapshot_is_stale = true;
             }
             EventKind::Forgotten { node, name } => {
@@ -635,23 +641,6 @@ impl NodeLoop {
         }
     }
 
-    /// Contacts a member by gossip at once when it returns, and when it goes down.
-    ///
-    /// - A returning member may belong to the other side of a network partition. Both sides then learn about each other
-    ///   at once.
-    /// - Contact with down members lets a network partition heal even if no seed address answers any more.
-    fn contact_member(&self, node: NodeId, state: MemberState, was: Option<MemberState>) {
-        let should_contact = match (was, state) {
-            (None | Some(MemberState::Down | MemberState::Left), MemberState::Alive) => true,
-            (_, MemberState::Down) => true,
-            (Some(MemberState::Alive | MemberState::Suspect), MemberState::Alive) => false,
-            (_, MemberState::Suspect | MemberState::Left) => false,
-        };
-        if let Some(addr) = self.addr_of(node).filter(|_| should_contact) {
-            self.services.gossip.contact([addr]);
-        }
-    }
-
     /// Returns the state of the `Peer`, with the counters of the IO services.
     fn snapshot(&self) -> Snapshot {
         let mut snapshot = self.peer.snapshot(self.services.clock.now());
@@ -662,6 +651,8 @@ impl NodeLoop {
             records_set_aside: self.services.quarantined.len() as u64,
             gossip: self.services.gossip.status(),
             links: self.services.transport.traffic(),
+            handshakes: self.services.transport.handshakes(),
+            signature_checks: self.services.transport.signature_checks(),
             datagrams: self.services.datagrams.status(),
         };
         snapshot.counters.extend(counts.values());
@@ -677,6 +668,12 @@ impl NodeLoop {
 
     fn io_warnings(&self) -> impl Iterator<Item = String> {
         self.services.gossip.warning().into_iter().chain(self.services.seeds.warning())
+    }
+
+    /// A snapshot copies all members, and in a large cluster they change often.
+    fn may_renew_snapshot(&self) -> bool {
+        let age = || self.services.clock.moment().since(self.snapshots.borrow().now.moment);
+        self.peer.membership().scale().is_small() || age() >= MIN_SNAPSHOT_AGE
     }
 
     fn publish_snapshot(&mut self) {

@@ -24,7 +24,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use chitchat::{ChitchatId, ChitchatMessage, Deserializable};
+use chitchat::{ChitchatId, ChitchatMessage, DeletionStatus, Deserializable, VersionedValue};
 
 use crate::model::id::{Generation, NodeId};
 
@@ -46,7 +46,7 @@ const MAX_BLOCK_BYTES: usize = 65_535;
 /// more.
 const MAX_KEYS: usize = 48;
 const MAX_KEY_BYTES: usize = 64;
-const MAGIC: u16 = 45_139;
+pub(super) const MAGIC: u16 = 45_139;
 
 /// One run of a node, as the library identifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +62,11 @@ impl NodeRun {
     pub(super) fn of(id: &ChitchatId) -> Option<Self> {
         let node = id.node_id.parse().ok()?;
         Some(Self { node, generation: id.generation_id, addr: id.gossip_advertise_addr })
+    }
+
+    /// The library's id of this run.
+    pub(super) fn id(&self) -> ChitchatId {
+        ChitchatId::new(self.node.to_string(), self.generation, self.addr)
     }
 
     /// The size of this run's entry in a digest.
@@ -105,7 +110,14 @@ pub(super) struct CheckedMessage {
     pub(super) kept_out: usize,
     /// A run that was removed because its generation is too far in the future.
     pub(super) from_the_future: Option<NodeRun>,
+    /// The number of entries in the message's digest.
+    pub(super) digest_entries: usize,
+    /// The unknown runs whose keys have arrived as news. The library ignores them, because no digest has named them.
+    pub(super) introduced: Vec<Introduction>,
 }
+
+/// A run with all its keys.
+pub(super) type Introduction = (NodeRun, Vec<(String, VersionedValue)>);
 
 /// The known state of one run of a node.
 #[derive(Debug, Default)]
@@ -188,7 +200,7 @@ impl MessageCheck {
         if bytes.len() > MAX_MESSAGE_BYTES {
             return Err(UnsafeMessage::Malformed("it is longer than 65,507 bytes"));
         }
-        let contents = Contents::read(bytes, &mut self.unpacker)?;
+        let contents = Contents::read(bytes, &mut self.unpacker, |run| !self.known.contains_key(run))?;
         let reported_run =
             |entry: &DigestEntry| GenerationSeen { generation: entry.run.generation, heartbeat: entry.heartbeat };
         self.reported_run = contents
@@ -214,27 +226,27 @@ impl MessageCheck {
                 return Err(UnsafeMessage::TooManyKeys);
             }
         }
-        let mut room = MAX_DIGEST_BYTES.saturating_sub(self.digest_bytes());
-        let unconfirmed = self.known.values().filter(|known| !known.is_confirmed).count();
-        let mut places = MAX_UNCONFIRMED.saturating_sub(unconfirmed);
-        let mut named = BTreeSet::new();
-        let mut from_the_future = None;
-        for DigestEntry { run, .. } in &contents.digest {
+        let in_news = contents.deltas.iter().filter(|(run, delta)| delta.values.is_some() && !self.is_own(run));
+        let mentioned = contents.digest.iter().map(|entry| entry.run).chain(in_news.map(|(run, _)| *run));
+        let (mut named, mut space) = (BTreeSet::new(), None);
+        let (mut from_the_future, mut kept_out) = (None, 0);
+        for run in mentioned {
             if run.generation >> EPOCH_BITS > latest.0 {
-                from_the_future = Some(*run);
+                from_the_future = Some(run);
                 continue;
             }
-            if !self.known.contains_key(run) && !named.contains(run) {
-                let place = usize::from(!is_confirmed(run));
-                let (Some(left), true) = (room.checked_sub(run.digest_bytes()), places >= place) else { continue };
-                (room, places) = (left, places - place);
+            if !self.known.contains_key(&run) && !named.contains(&run) {
+                let (room, places) = space.get_or_insert_with(|| self.free_space());
+                let place = usize::from(!is_confirmed(&run));
+                let (Some(left), true) = (room.checked_sub(run.digest_bytes()), *places >= place) else {
+                    kept_out += 1;
+                    continue;
+                };
+                (*room, *places) = (left, *places - place);
             }
-            named.insert(*run);
+            named.insert(run);
         }
-        let is_out = |entry: &&DigestEntry<'_>| !named.contains(&entry.run);
-        let left_out = contents.digest.iter().filter(is_out).count();
-        let is_future = |entry: &&DigestEntry<'_>| entry.run.generation >> EPOCH_BITS > latest.0;
-        let kept_out = left_out - contents.digest.iter().filter(is_future).count();
+        let left_out = contents.digest.iter().filter(|entry| !named.contains(&entry.run)).count();
         let without = (left_out > 0).then(|| contents.encode_only(&named));
         let message = ChitchatMessage::deserialize(&mut without.as_deref().unwrap_or(bytes))
             .map_err(|_| UnsafeMessage::Malformed("the library cannot parse it"))?;
@@ -242,14 +254,22 @@ impl MessageCheck {
             let known = self.known.entry(*run).or_default();
             known.is_confirmed = known.is_confirmed || is_confirmed(run);
         }
-        for (run, Delta { mut keys, .. }) in contents.deltas {
+        let mut introduced = Vec::new();
+        for (run, Delta { mut keys, values, .. }) in contents.deltas {
             // The library ignores keys of a node that no digest has named.
             if let Some(known) = self.known.get_mut(&run) {
                 known.keys.append(&mut keys);
+                introduced.extend(values.map(|values| (run, values)));
             }
         }
         self.latest = named;
-        Ok(CheckedMessage { message, kept_out, from_the_future })
+        Ok(CheckedMessage { message, kept_out, from_the_future, digest_entries: contents.digest.len(), introduced })
+    }
+
+    /// The bytes that the digest may still grow, and the number of further runs that only datagrams may name.
+    fn free_space(&self) -> (usize, usize) {
+        let unconfirmed = self.known.values().filter(|known| !known.is_confirmed).count();
+        (MAX_DIGEST_BYTES.saturating_sub(self.digest_bytes()), MAX_UNCONFIRMED.saturating_sub(unconfirmed))
     }
 
     /// Removes the runs that the library has forgotten, and confirms those whose node has completed a handshake.
@@ -266,10 +286,10 @@ impl MessageCheck {
         (self.known.len(), self.digest_bytes())
     }
 
-    /// The node that listens at `addr`. If there were several, the one with the latest run.
-    pub(super) fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
+    /// The latest run of another node at `addr`.
+    pub(super) fn run_at(&self, addr: SocketAddr) -> Option<NodeRun> {
         let there = self.known.keys().filter(|run| run.addr == addr && run.node != self.own);
-        there.max_by_key(|run| run.generation).map(|run| run.node)
+        there.max_by_key(|run| run.generation).copied()
     }
 
     /// The address of the latest run of `node`.
@@ -310,10 +330,16 @@ struct Delta {
     keys: BTreeSet<String>,
     /// The highest version that occurs in the delta, including that of deleted keys.
     latest_version: u64,
+    /// The values, if they are all of an unknown run and arrive without a digest.
+    values: Option<Vec<(String, VersionedValue)>>,
 }
 
 impl<'a> Contents<'a> {
-    fn read(message: &'a [u8], unpacker: &mut Unpacker) -> Result<Self, UnsafeMessage> {
+    fn read(
+        message: &'a [u8],
+        unpacker: &mut Unpacker,
+        is_unknown: impl Fn(&NodeRun) -> bool,
+    ) -> Result<Self, UnsafeMessage> {
         let mut bytes = ByteReader(message);
         if bytes.u16()? != MAGIC || bytes.u8()? != 0 {
             return Err(UnsafeMessage::Malformed("it does not begin with the protocol number"));
@@ -326,7 +352,7 @@ impl<'a> Contents<'a> {
             0 => {
                 bytes.text()?;
             }
-            1 | 2 => contents.read_delta(&unpack(&mut bytes, unpacker)?)?,
+            1 | 2 => contents.read_delta(&unpack(&mut bytes, unpacker)?, |run| kind == 2 && is_unknown(run))?,
             3 => {}
             _ => return Err(UnsafeMessage::Malformed("its kind is unknown")),
         }
@@ -341,7 +367,7 @@ impl<'a> Contents<'a> {
         [self.head, &count, &kept.concat(), self.tail].concat()
     }
 
-    fn read_delta(&mut self, operations: &[u8]) -> Result<(), UnsafeMessage> {
+    fn read_delta(&mut self, operations: &[u8], wants_values: impl Fn(&NodeRun) -> bool) -> Result<(), UnsafeMessage> {
         let mut operations = ByteReader(operations);
         // The run that the operations describe, and the highest version of its keys so far.
         let mut current: Option<(&mut Delta, u64)> = None;
@@ -350,12 +376,13 @@ impl<'a> Contents<'a> {
             match operations.u8()? {
                 0 => {
                     let run = operations.node_run()?;
-                    let (deleted_up_to, _from) = (operations.u64()?, operations.u64()?);
+                    let (deleted_up_to, from) = (operations.u64()?, operations.u64()?);
                     if self.deltas.contains_key(&run) {
                         return Err(UnsafeMessage::Malformed("a node occurs twice"));
                     }
                     let delta = self.deltas.entry(run).or_default();
                     delta.latest_version = deleted_up_to;
+                    delta.values = (from == 0 && wants_values(&run)).then(Vec::new);
                     current = Some((delta, 0));
                 }
                 1 => {
@@ -378,6 +405,10 @@ impl<'a> Contents<'a> {
                     *highest = version;
                     delta.latest_version = delta.latest_version.max(version);
                     delta.keys.insert(key.to_owned());
+                    if let Some(values) = &mut delta.values {
+                        let value = VersionedValue { value: value.to_owned(), version, status: DeletionStatus::Set };
+                        values.push((key.to_owned(), value));
+                    }
                 }
                 2 => {
                     let version = operations.u64()?;
@@ -559,7 +590,7 @@ pub(super) mod tests {
         let admitted = admit(&mut check, &message.forge()).unwrap();
         assert!(matches!(admitted, CheckedMessage { message: ChitchatMessage::SynAck { .. }, kept_out: 0, .. }));
         let addr = SocketAddr::from(([127, 0, 0, 1], 1_000));
-        assert_eq!((check.node_at(addr), check.addr_of(NodeId(2))), (Some(NodeId(2)), Some(addr)));
+        assert_eq!((check.run_at(addr).map(|run| run.node), check.addr_of(NodeId(2))), (Some(NodeId(2)), Some(addr)));
         assert_eq!(check.size().0, 1);
         // When the library forgets a run, the check forgets it after the next message.
         assert!(admit(&mut check, &Forgery::default().forge()).is_ok());

@@ -2,15 +2,8 @@
 //!
 //! The `chitchat` library implements the protocol, which is Scuttlebutt (van Renesse et al., "Efficient Reconciliation
 //! and Flow Control for Anti-Entropy Protocols", LADIS 2008). Each node has a version of its own keys and copies of all
-//! others' keys. In a round, two nodes compare versions and send each other the newer keys. A change travels in one of
-//! three ways:
-//!
-//! - Urgent changes are suspicions, refutations and changes of a node's status. When a node learns of one, it gossips
-//!   with three other nodes at once. Each node does this once for each change.
-//! - Other changes, such as the load, are less urgent. A node sends its own changes to three random nodes, at most once
-//!   in an interval.
-//! - In regular rounds, nodes compare everything with some other nodes. The rounds repair all losses. A round costs the
-//!   same even if nothing has changed, so rounds are less frequent.
+//! others' keys. In a *comparison*, two nodes compare versions and send each other the newer keys. `spreading` decides when
+//! a node compares, and when it sends `news` instead.
 //!
 //! Only this module uses the library. It works around these properties of the library:
 //!
@@ -35,7 +28,9 @@
 //! only forgotten it. The membership decides whether the node is down.
 
 mod message_check;
+mod news;
 mod node_info;
+mod spreading;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -47,17 +42,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
+use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, KeyChangeEvent, spawn_chitchat};
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IteratorRandom;
 use serde::Serialize;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::model::id::{Generation, NodeId};
-use crate::model::member::NodeInfo;
+use crate::model::member::{MemberState, NodeInfo};
 
 use self::message_check::{CROWDED_DIGEST_BYTES, GenerationSeen, MAX_DIGEST_BYTES, NodeRun};
 pub use self::node_info::EncodeNodeInfoError;
@@ -73,18 +68,19 @@ use crate::io::limits::throttle::Throttle;
 /// keys of that node. Each remembered run takes space in every digest, so this time is short. The membership remembers
 /// members that are down for longer.
 const FORGET_NODE_DELAY: Duration = Duration::from_secs(180);
-/// The number of random nodes with which a node gossips at once when it has news.
-const FANOUT: usize = 3;
-/// The time between two of the library's own rounds, as a multiple of [`GossipConfig::interval`].
+/// The time between two rounds of a small cluster, as a multiple of [`GossipConfig::interval`].
 const INTERVALS_PER_ROUND: u32 = 4;
+/// The shortest time between two of the library's own rounds. In them it notices silent nodes, and compares with three
+/// random ones. The library cannot change this time while it runs, so `spreading` begins the frequent rounds.
+const LIBRARY_ROUND: Duration = Duration::from_secs(30);
 /// Changes that arrive within this time are reported together.
 const COALESCE_DELAY: Duration = Duration::from_millis(2);
-/// How often the library's state is read even if it reports no change. The library does not report which nodes it
+/// How often a node of a small cluster reads all of the library's state. The library does not report which nodes it
 /// forgets.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the names of the seed addresses are resolved.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
-/// The number of library rounds between two calls to a seed address or known contact, while other nodes are known.
+/// The number of rounds between two calls to a seed address or known contact, while other nodes are known.
 /// These calls reconnect two parts of a cluster that have forgotten each other.
 const ROUNDS_PER_CONTACT_CALL: u32 = 10;
 /// How long resolving one name may take.
@@ -108,6 +104,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct GossipConfig {
     /// How often a node sends its own changes to three other nodes. Full comparisons happen at every fourth interval. A
     /// shorter interval spreads node info faster. Each time, the node sends and receives about six digests.
+    /// In a cluster of more than 16 nodes, a node compares less often.
     pub interval: Duration,
     /// Seed addresses, as `host:port`. The host is a name or an IP address. All of them are called while no other node
     /// is known.
@@ -154,6 +151,8 @@ pub struct GossipStatus {
     pub datagrams_from_strangers: u64,
     /// Messages that were dropped because their sender's address is unknown.
     pub dropped_messages: u64,
+    /// Entries of the digests that this node has received.
+    pub digest_entries: u64,
     /// Messages sent as datagrams.
     pub sent_as_datagrams: Traffic,
     /// Messages sent over peer connections.
@@ -166,6 +165,9 @@ pub struct GossipStatus {
     /// node has lost its stored generation. Other nodes ignore this node until it starts with a higher generation.
     pub outdone_by: Option<Generation>,
 }
+
+/// The node infos that gossip knows. An entry stays the same allocation until it changes.
+pub(crate) type SharedInfos = Arc<Vec<Arc<NodeInfo>>>;
 
 /// The gossip of this node. Clones share one state.
 #[derive(Clone)]
@@ -186,7 +188,7 @@ struct Shared {
     cluster: String,
     /// [`GossipConfig::interval`].
     interval: Duration,
-    /// The time between two rounds of the library.
+    /// The time between two rounds in a small cluster.
     round: Duration,
     seeds: Vec<String>,
     wire: Arc<Wire>,
@@ -194,11 +196,17 @@ struct Shared {
     published: Mutex<Keys>,
     running: Mutex<Option<Arc<ChitchatHandle>>>,
     view: Mutex<GossipView>,
-    node_infos: watch::Sender<Arc<Vec<NodeInfo>>>,
-    /// The library's state has changed.
-    changed: Arc<Notify>,
+    infos: watch::Sender<SharedInfos>,
+    /// Copies of `infos`. They are made only while they have a receiver.
+    copies: watch::Sender<Arc<Vec<NodeInfo>>>,
+    /// The runs whose keys the library has changed since the view was updated.
+    changed_runs: Arc<Mutex<BTreeSet<ChitchatId>>>,
+    /// The members that are down.
+    down: Mutex<BTreeSet<NodeId>>,
     /// This node's info has a change that is not urgent.
-    news: Notify,
+    own_change: Notify,
+    /// The view has news to send.
+    has_news: Notify,
     /// Other nodes know more of this run of the node than it has published.
     overtaken: Notify,
     contacts: Mutex<BTreeSet<SocketAddr>>,
@@ -243,9 +251,12 @@ impl Gossip {
             published: Mutex::new(node_info::encode(me)?),
             running: Mutex::default(),
             view: Mutex::default(),
-            node_infos: watch::Sender::default(),
-            changed: Arc::default(),
-            news: Notify::new(),
+            infos: watch::Sender::default(),
+            copies: watch::Sender::default(),
+            changed_runs: Arc::default(),
+            down: Mutex::default(),
+            own_change: Notify::new(),
+            has_news: Notify::new(),
             overtaken: Notify::new(),
             contacts: Mutex::default(),
             restarts: AtomicU64::new(0),
@@ -259,13 +270,15 @@ impl Gossip {
         tracker.spawn(Arc::clone(&shared).supervise(first));
         tracker.spawn(Arc::clone(&shared).watch());
         tracker.spawn(Arc::clone(&shared).send_own_changes());
+        tracker.spawn(Arc::clone(&shared).send_news());
+        tracker.spawn(Arc::clone(&shared).compare_regularly());
         tracker.spawn(Arc::clone(&shared).keep_contact());
         tracker.spawn(Arc::clone(&shared).greet(tracker.clone(), false));
         tracker.spawn(Arc::clone(&shared).greet(tracker.clone(), true));
         Ok(Self { shared })
     }
 
-    /// Publishes `info` as this node's info. If `urgent`, three other nodes receive it at once.
+    /// Publishes `info` as this node's info. If `urgent`, some other nodes receive it at once.
     ///
     /// # Errors
     /// The node info is too large for gossip, or cannot be encoded. The previously published node info remains.
@@ -285,9 +298,9 @@ impl Gossip {
         };
         self.shared.set(&handle, &keys).await;
         if urgent {
-            self.shared.gossip_with_some();
+            self.shared.spread_urgently(NodeRun::of(handle.chitchat_id())).await;
         } else {
-            self.shared.news.notify_one();
+            self.shared.own_change.notify_one();
         }
         Ok(())
     }
@@ -296,7 +309,36 @@ impl Gossip {
     /// address. The list also contains other processes that run, or ran, with this node's id, but not this process. The
     /// receiver wakes when an entry changes.
     pub fn node_infos(&self) -> watch::Receiver<Arc<Vec<NodeInfo>>> {
-        self.shared.node_infos.subscribe()
+        let mut receiver = self.shared.copies.subscribe();
+        self.shared.update_copies();
+        receiver.mark_unchanged();
+        receiver
+    }
+
+    /// Like [`node_infos`](Self::node_infos), without copying all of them at each change.
+    pub(crate) fn shared_infos(&self) -> watch::Receiver<SharedInfos> {
+        self.shared.infos.subscribe()
+    }
+
+    /// Handles a change of a member's state. `was` is `None` for a new member.
+    ///
+    /// - A member that returns may belong to the other side of a network partition. A call lets both sides learn about each
+    ///   other at once.
+    /// - Calls to down members let a network partition heal even if no seed address answers any more.
+    pub(crate) fn handle_member(&self, node: NodeId, addr: SocketAddr, state: MemberState, was: Option<MemberState>) {
+        if state == MemberState::Down {
+            lock(&self.shared.down).insert(node);
+        } else {
+            lock(&self.shared.down).remove(&node);
+        }
+        let is_back = matches!(was, None | Some(MemberState::Down | MemberState::Left)) && state == MemberState::Alive;
+        if !is_back && state != MemberState::Down {
+            return;
+        }
+        self.shared.remember(&[addr]);
+        if self.shared.is_among_callers(was.is_none()) {
+            self.shared.call(vec![addr]);
+        }
     }
 
     /// Gossips with the nodes at `addresses` now, and again from time to time. The caller passes the addresses of
@@ -337,6 +379,7 @@ impl Gossip {
             kept_out_starts: get(&shared.wire.kept_out),
             datagrams_from_strangers: get(&shared.wire.from_strangers),
             dropped_messages: get(&shared.wire.dropped),
+            digest_entries: get(&shared.wire.digest_entries),
             sent_as_datagrams: shared.wire.by_datagram.read(),
             sent_over_links: shared.wire.by_link.read(),
             received_as_datagrams: shared.wire.from_datagram.read(),
@@ -357,7 +400,7 @@ impl Shared {
         let config = ChitchatConfig {
             chitchat_id: ChitchatId::new(self.node.to_string(), generation, self.addr),
             cluster_id: self.cluster.clone(),
-            gossip_interval: self.round,
+            gossip_interval: self.round.max(LIBRARY_ROUND),
             listen_addr: self.addr,
             // This module calls the seed addresses itself, because the library resolves names only once a minute.
             seed_nodes: Vec::new(),
@@ -365,32 +408,39 @@ impl Shared {
             failure_detector_config: FailureDetectorConfig {
                 phi_threshold: 8.0,
                 sampling_window_size: 100,
-                max_interval: self.round.saturating_mul(40),
+                max_interval: self.round.saturating_mul(40).max(FORGET_NODE_DELAY / 2),
                 initial_interval: self.round,
                 dead_node_grace_period: FORGET_NODE_DELAY,
             },
             marked_for_deletion_grace_period: Duration::from_secs(3_600),
             catchup_callback: None,
-            extra_liveness_predicate: None,
+            // Otherwise the library copies all keys of all nodes in each round, for receivers that do not exist.
+            extra_liveness_predicate: Some(Box::new(|_| false)),
         };
         let keys = lock(&self.published).clone();
         self.wire.check().begin(generation, self.addr, keys.len());
         let handle = spawn_chitchat(config, keys.into_iter().collect(), &Sockets(Arc::clone(&self.wire)))
             .await
             .map_err(|error| GossipError::Library(error.to_string()))?;
-        let changed = Arc::clone(&self.changed);
-        handle
-            .with_chitchat(|chitchat| {
-                let changed = Arc::clone(&changed);
-                chitchat.subscribe_event("", move |_| changed.notify_one()).forever();
-            })
-            .await;
+        let (wire, changed_runs) = (Arc::clone(&self.wire), Arc::clone(&self.changed_runs));
+        let note_change = move |event: KeyChangeEvent<'_>| {
+            if lock(&changed_runs).insert(event.node.clone()) {
+                wire.changed.notify_one();
+            }
+        };
+        {
+            let chitchat = handle.chitchat();
+            let chitchat = chitchat.lock().await;
+            chitchat.subscribe_event("", note_change).forever();
+            // A message may have arrived before.
+            lock(&self.changed_runs).extend(chitchat.node_states().keys().cloned());
+        }
         let handle = Arc::new(handle);
         *lock(&self.running) = Some(Arc::clone(&handle));
         // Includes what was published while the library started.
         let keys = lock(&self.published).clone();
         self.set(&handle, &keys).await;
-        self.changed.notify_one();
+        self.wire.changed.notify_one();
         Ok(handle)
     }
 
@@ -446,7 +496,7 @@ impl Shared {
                 }
             };
             let known = lock(&self.view).addresses();
-            self.call(known);
+            self.call(known.into_iter().map(|(_, addr)| addr).collect());
         }
     }
 
@@ -463,51 +513,76 @@ impl Shared {
 
     /// Keeps the view up to date, and sends urgent changes on.
     async fn watch(self: Arc<Self>) {
+        let mut read_all_at = tokio::time::Instant::now();
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.changed.notified() => sleep(COALESCE_DELAY).await,
-                () = sleep(POLL_INTERVAL) => {}
+                () = self.wire.changed.notified() => sleep(COALESCE_DELAY).await,
+                () = sleep_until(read_all_at) => {}
+            }
+            let now = tokio::time::Instant::now();
+            let reads_all = read_all_at <= now;
+            if reads_all {
+                read_all_at = now + self.scale().pace(POLL_INTERVAL);
             }
             if let Some(handle) = self.handle() {
-                self.update_view(&handle).await;
+                self.update_view(&handle, reads_all).await;
             }
         }
     }
 
-    async fn update_view(&self, handle: &ChitchatHandle) {
+    /// Updates the view with the runs that have changed, or with all runs.
+    async fn update_view(&self, handle: &ChitchatHandle, reads_all: bool) {
         // Read before the library's state: otherwise another node could have heard a heartbeat that is newer than the
         // one read here.
         let reported_run = self.wire.check().reported_run();
         let chitchat = handle.chitchat();
         let (listed, own) = {
             let mut chitchat = chitchat.lock().await;
+            for introduction in std::mem::take(&mut *lock(&self.wire.introduced)) {
+                news::introduce(&mut chitchat, introduction);
+            }
             let own = chitchat.self_node_state();
             let own = (own.chitchat_id().generation_id, u64::from(own.heartbeat()));
-            let view = lock(&self.view);
-            let listed: Vec<ListedRun> =
-                chitchat.node_states().values().filter_map(|state| ListedRun::of(state, &view)).collect();
+            let (changed, view) = (std::mem::take(&mut *lock(&self.changed_runs)), lock(&self.view));
+            let list = |state| ListedRun::of(state, &view);
+            let listed: Vec<ListedRun> = if reads_all {
+                chitchat.node_states().values().filter_map(list).collect()
+            } else {
+                changed.iter().filter_map(|id| chitchat.node_state(id)).filter_map(list).collect()
+            };
             (listed, own)
         };
-        let runs: BTreeSet<NodeRun> = listed.iter().map(|listed| listed.run).collect();
+        if reads_all {
+            self.check_digest_size(&listed.iter().map(|listed| listed.run).collect());
+        }
         let is_this = |run: &NodeRun| run.node == self.node && run.addr == self.addr;
         let others = listed.into_iter().filter(|listed| !is_this(&listed.run));
+        let was_small = self.scale().is_small();
         let changes = lock(&self.view).update(others, Instant::now());
         if changes.urgent {
-            self.gossip_with_some();
+            *lock(&self.wire.reading_compressed) = lock(&self.view).reading_compressed();
+            if was_small {
+                // All nodes of a large cluster are new to a node that joins, but not to the others.
+                self.compare_with_some();
+            } else {
+                self.has_news.notify_one();
+            }
         }
         if changes.info {
-            let infos = Arc::new(lock(&self.view).node_infos());
-            self.node_infos.send_if_modified(|known| {
-                let changed = *known != infos;
-                *known = infos;
-                changed
-            });
+            self.infos.send_replace(Arc::new(lock(&self.view).node_infos()));
+            self.update_copies();
         }
         self.remember(&changes.forgotten);
-        self.check_digest_size(&runs);
         if let Some(reported_run) = reported_run {
             self.check_reported_run(reported_run, own);
+        }
+    }
+
+    fn update_copies(&self) {
+        if self.copies.receiver_count() > 0 {
+            let copy = || self.infos.borrow().iter().map(|info| NodeInfo::clone(info)).collect();
+            self.copies.send_modify(|copies| *copies = Arc::new(copy()));
         }
     }
 
@@ -548,26 +623,6 @@ impl Shared {
         } else if (reported_run.generation, reported_run.heartbeat) > (generation, heartbeat) {
             self.overtaken.notify_one();
         }
-    }
-
-    /// Sends this node's own changes to some others, at most once in an interval.
-    async fn send_own_changes(self: Arc<Self>) {
-        loop {
-            tokio::select! {
-                () = self.stop.cancelled() => return,
-                () = self.news.notified() => self.gossip_with_some(),
-            }
-            tokio::select! {
-                () = self.stop.cancelled() => return,
-                () = sleep(self.interval) => {}
-            }
-        }
-    }
-
-    /// Gossips with some random nodes now.
-    fn gossip_with_some(&self) {
-        let others = lock(&self.view).addresses();
-        self.call(others.into_iter().sample(&mut rand::rng(), FANOUT));
     }
 
     /// Gossips with the nodes at `addresses`, or with a random selection if there are too many.
@@ -624,11 +679,11 @@ impl Shared {
 
     /// Calls seed addresses and known contacts: often while no other node is known, and otherwise rarely.
     async fn keep_contact(self: Arc<Self>) {
-        let mut infos = self.node_infos.subscribe();
+        let mut infos = self.infos.subscribe();
         let mut resolved: BTreeMap<String, Vec<SocketAddr>> = BTreeMap::new();
         let mut resolved_at: Option<Instant> = None;
         loop {
-            let is_alone = |infos: &[NodeInfo]| infos.iter().all(|info| info.node == self.node);
+            let is_alone = |infos: &[Arc<NodeInfo>]| infos.iter().all(|info| info.node == self.node);
             let alone = is_alone(&infos.borrow_and_update());
             if resolved_at.is_none_or(|at| at.elapsed() >= RESOLVE_INTERVAL) {
                 self.resolve_seeds(&mut resolved).await;
@@ -642,7 +697,7 @@ impl Shared {
                 self.interval.saturating_mul(2)
             } else {
                 self.call(candidates.into_iter().choose(&mut rand::rng()).into_iter().collect());
-                self.round.saturating_mul(ROUNDS_PER_CONTACT_CALL)
+                self.scale().pace(self.round.saturating_mul(ROUNDS_PER_CONTACT_CALL))
             };
             let until_company_changes = async {
                 // Node info changes all the time. Here it only matters whether there are other nodes.

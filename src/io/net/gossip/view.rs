@@ -9,12 +9,15 @@
 //!   for another [`FORGET_DELAY`].
 //! - The view reports each change of an urgent key once, so that it can be sent on at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::model::id::{Generation, NodeId};
+use crate::model::id::{Generation, Incarnation, NodeId};
 use crate::model::member::{NodeInfo, Status};
+use crate::model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
+use crate::protocol::membership::MAX_VOTES_PER_SUSPECT;
 
 use super::message_check::NodeRun;
 use super::node_info::{self, DecodeNodeInfoError, Keys, URGENT};
@@ -57,9 +60,15 @@ struct KnownNode {
     version: u64,
     urgent: u64,
     /// The last valid info. It is that of an earlier run until the keys of the latest run are complete.
-    info: Option<NodeInfo>,
+    info: Option<Arc<NodeInfo>>,
     decode_error: Option<DecodeNodeInfoError>,
     listed_at: Instant,
+}
+
+impl KnownNode {
+    fn has_left(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| info.status == Status::Left)
+    }
 }
 
 /// The changes of one update.
@@ -77,6 +86,10 @@ pub(super) struct Changes {
 #[derive(Debug, Default)]
 pub(super) struct GossipView {
     seen: BTreeMap<(NodeId, SocketAddr), KnownNode>,
+    /// The runs with changes that other nodes need at once, until they are taken.
+    news: BTreeSet<NodeRun>,
+    /// For each suspect, its latest suspected incarnation and the number of votes against it that have arrived.
+    votes_sent_on: BTreeMap<NodeId, ((Generation, Incarnation), usize)>,
 }
 
 impl GossipView {
@@ -88,7 +101,7 @@ impl GossipView {
 
     /// Updates the view with what the library lists now.
     pub(super) fn update(&mut self, listed: impl IntoIterator<Item = ListedRun>, now: Instant) -> Changes {
-        let mut changes = Changes::default();
+        let (mut changes, mut urgent_changes) = (Changes::default(), Vec::new());
         for ListedRun { run, version, urgent, keys } in listed {
             let seen = self.seen.entry((run.node, run.addr)).or_insert_with(|| KnownNode {
                 run,
@@ -111,10 +124,14 @@ impl GossipView {
             seen.version = version;
             match node_info::decode(run.node, Generation(run.generation >> EPOCH_BITS), &keys) {
                 Ok(info) => {
-                    changes.urgent |= urgent > seen.urgent;
-                    changes.info |= seen.info.as_ref() != Some(&info);
-                    seen.urgent = urgent;
-                    seen.info = Some(info);
+                    let info = Arc::new(info);
+                    if std::mem::replace(&mut seen.urgent, urgent) < urgent {
+                        urgent_changes.push((run, seen.info.clone(), Arc::clone(&info)));
+                    }
+                    if seen.info.as_ref() != Some(&info) {
+                        changes.info = true;
+                        seen.info = Some(info);
+                    }
                     seen.decode_error = None;
                 }
                 Err(DecodeNodeInfoError::Incomplete(_)) => {}
@@ -126,26 +143,70 @@ impl GossipView {
                 }
             }
         }
+        changes.urgent = !urgent_changes.is_empty();
+        for (run, before, after) in urgent_changes {
+            if self.is_news(before.as_deref(), &after) {
+                self.news.insert(run);
+            }
+        }
         self.seen.retain(|_, seen| {
             let kept = now.duration_since(seen.listed_at) < FORGET_DELAY;
             if !kept {
                 changes.info |= seen.info.is_some();
                 changes.forgotten.push(seen.run.addr);
+                self.votes_sent_on.remove(&seen.run.node);
             }
             kept
         });
         changes
     }
 
+    /// Whether other nodes need a change of an urgent key at once. A withdrawn vote can wait, because its suspect has
+    /// refuted it. So can a vote against a suspect for which enough were sent on.
+    fn is_news(&mut self, before: Option<&NodeInfo>, after: &NodeInfo) -> bool {
+        let standing = |info: &NodeInfo| (info.generation, info.incarnation, info.status, info.revision);
+        let Some(before) = before.filter(|before| standing(before) == standing(after)) else { return true };
+        let mut is_news = false;
+        for (node, accused) in after.suspicions.iter().filter(|(node, vote)| before.suspicions.get(node) != Some(vote))
+        {
+            let (latest, votes) = self.votes_sent_on.entry(*node).or_insert((*accused, 0));
+            if accused > latest {
+                (*latest, *votes) = (*accused, 0);
+            }
+            *votes += usize::from(accused == latest);
+            is_news |= accused == latest && *votes <= MAX_VOTES_PER_SUSPECT;
+        }
+        is_news
+    }
+
+    /// Returns the runs with changes that other nodes need at once, each change once.
+    pub(super) fn take_news(&mut self) -> BTreeSet<NodeRun> {
+        std::mem::take(&mut self.news)
+    }
+
+    /// The size of the cluster: this node, and the others that have not left.
+    pub(super) fn scale(&self) -> Scale {
+        Scale(1 + self.seen.values().filter(|seen| !seen.has_left()).count())
+    }
+
+    /// The runs that read compressed messages on links.
+    pub(super) fn reading_compressed(&self) -> BTreeSet<NodeRun> {
+        let reads = |seen: &&KnownNode| {
+            let of_this_run = seen.info.as_ref().filter(|info| info.generation.0 == seen.run.generation >> EPOCH_BITS);
+            of_this_run.is_some_and(|info| info.feature_level >= LARGE_CLUSTERS_LEVEL)
+        };
+        self.seen.values().filter(reads).map(|seen| seen.run).collect()
+    }
+
     /// The latest complete info of every node, at each of its addresses. Sorted by node, then by generation.
-    pub(super) fn node_infos(&self) -> Vec<NodeInfo> {
-        let mut infos: Vec<NodeInfo> = self.seen.values().filter_map(|seen| seen.info.clone()).collect();
+    pub(super) fn node_infos(&self) -> Vec<Arc<NodeInfo>> {
+        let mut infos: Vec<Arc<NodeInfo>> = self.seen.values().filter_map(|seen| seen.info.clone()).collect();
         infos.sort_by_key(|info| (info.node, info.generation));
         infos
     }
 
     /// The addresses to gossip with: for each node, the one of its latest run. Nodes that have left are omitted.
-    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+    pub(super) fn addresses(&self) -> Vec<(NodeId, SocketAddr)> {
         let mut latest: BTreeMap<NodeId, &KnownNode> = BTreeMap::new();
         for seen in self.seen.values() {
             let known = latest.entry(seen.run.node).or_insert(seen);
@@ -153,8 +214,7 @@ impl GossipView {
                 *known = seen;
             }
         }
-        let left = |seen: &KnownNode| seen.info.as_ref().is_some_and(|info| info.status == Status::Left);
-        latest.values().filter(|seen| !left(seen)).map(|seen| seen.run.addr).collect()
+        latest.values().filter(|seen| !seen.has_left()).map(|seen| (seen.run.node, seen.run.addr)).collect()
     }
 }
 
@@ -162,7 +222,6 @@ impl GossipView {
 mod tests {
     use super::*;
     use crate::io::gossip::node_info::tests::info as some_info;
-    use crate::model::id::Incarnation;
 
     fn addr() -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], 1_000))
@@ -207,7 +266,7 @@ mod tests {
         assert!(view.update(both, now).info);
         let generations: Vec<u64> = view.node_infos().iter().map(|info| info.generation.0).collect();
         assert_eq!(generations, [5, 6], "the earlier run comes first");
-        assert_eq!(view.addresses(), [elsewhere], "the later run is called");
+        assert_eq!(view.addresses(), [(NodeId(1), elsewhere)], "the later run is called");
     }
 
     #[test]
@@ -222,7 +281,7 @@ mod tests {
             Changes::default(),
             "keys of another generation"
         );
-        assert_eq!(view.node_infos(), [some_info(1, 5, addr())]);
+        assert_eq!(view.node_infos(), [Arc::new(some_info(1, 5, addr()))]);
     }
 
     #[test]
@@ -233,6 +292,22 @@ mod tests {
         let keys = node_info::encode(&refuted).unwrap();
         assert!(view.update([listed(run(5, 0), 7, 7, keys.clone())], now).urgent);
         assert!(!view.update([listed(run(5, 0), 8, 7, keys)], now).urgent);
+    }
+
+    #[test]
+    fn only_the_first_votes_against_a_suspect_are_news() {
+        let (mut view, now) = (GossipView::default(), Instant::now());
+        let mut is_news = |voter: u32, version, incarnation: Option<u64>| {
+            let vote = incarnation.map(|incarnation| (NodeId(99), (Generation(1), Incarnation(incarnation))));
+            let info = NodeInfo { suspicions: vote.into_iter().collect(), ..some_info(voter, 5, addr()) };
+            let run = NodeRun { node: NodeId(voter), ..run(5, 0) };
+            view.update([listed(run, version, version, node_info::encode(&info).unwrap())], now);
+            view.take_news().contains(&run)
+        };
+        assert!((1..=20).all(|voter| is_news(voter, 1, None)), "a new run is news");
+        assert_eq!((1..=20).filter(|voter| is_news(*voter, 2, Some(0))).count(), MAX_VOTES_PER_SUSPECT);
+        assert!(!is_news(1, 3, None), "a withdrawn vote is no news");
+        assert!(is_news(2, 3, Some(1)), "a vote against the next incarnation is news");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Sends and receives gossip messages for the gossip library, in place of a socket.
 //!
 //! - A message that fits into one safe packet travels as a datagram. It is compressed if that makes it smaller.
-//! - A larger message travels over the peer connection.
+//! - A larger message travels over the peer connection. It is compressed if the receiver can read that.
 //! - Datagrams are sent only to addresses where a handshake over TCP with a node of this cluster has succeeded. They
 //!   are accepted only from such addresses. The first message to any other address is not sent. Instead a handshake
 //!   begins ([`HandshakeQueue`]), and after its success the library gossips with that node again. So a forged datagram
@@ -20,7 +20,7 @@ use chitchat::transport::Socket;
 use chitchat::{ChitchatMessage, Serializable};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use crate::io::clock::latest_generation;
 use crate::io::datagram::{self, Datagrams, GossipPacket};
@@ -29,7 +29,7 @@ use crate::io::transport::{GossipFrame, Transport};
 use crate::model::id::NodeId;
 use crate::model::wire::Frame;
 
-use super::message_check::{CheckedMessage, MAX_MESSAGE_BYTES, MessageCheck, NodeRun};
+use super::message_check::{CheckedMessage, Introduction, MAX_MESSAGE_BYTES, MessageCheck, NodeRun};
 use super::view::EPOCH_BITS;
 
 /// The first byte of a datagram's payload.
@@ -46,6 +46,14 @@ pub(super) struct Wire {
     inbox: tokio::sync::Mutex<Inbox>,
     packer: Mutex<Packer>,
     refusals: Throttle,
+    /// The runs that read compressed messages on links.
+    pub(super) reading_compressed: Mutex<BTreeSet<NodeRun>>,
+    /// The runs that news has introduced, until the library is told.
+    pub(super) introduced: Mutex<Vec<Introduction>>,
+    /// The library's state has changed, or a run was introduced.
+    pub(super) changed: Notify,
+    /// Entries of the digests that have arrived.
+    pub(super) digest_entries: AtomicU64,
     /// Handshakes with nodes that this node wants to gossip with.
     pub(super) wanted: HandshakeQueue,
     /// Handshakes with senders of datagrams at whose address no handshake has succeeded yet.
@@ -162,6 +170,10 @@ impl Wire {
             }),
             packer: Mutex::default(),
             refusals: Throttle::default(),
+            reading_compressed: Mutex::default(),
+            introduced: Mutex::default(),
+            changed: Notify::new(),
+            digest_entries: AtomicU64::new(0),
             wanted: HandshakeQueue::new(256),
             strangers: HandshakeQueue::new(16),
             from_strangers: AtomicU64::new(0),
@@ -201,23 +213,26 @@ impl Wire {
         self.check.lock()
     }
 
-    fn send(&self, to: SocketAddr, message: &ChitchatMessage) {
-        if self.transport.is_own(to) {
-            // The library still knows an earlier run of this node.
-            return;
+    /// Sends a message in the library's format to each of these addresses.
+    pub(super) fn send(&self, addresses: &[SocketAddr], plain: &[u8]) {
+        let payload = self.packer.lock().pack(plain);
+        // The library may still know an earlier run of this node.
+        for to in addresses.iter().copied().filter(|to| !self.transport.is_own(*to)) {
+            let Some(greeted) = self.transport.node_at(to) else {
+                self.wanted.add(to);
+                continue;
+            };
+            if payload.len() <= datagram::SAFE_BYTES && self.datagrams.send_gossip(to, &payload) {
+                self.by_datagram.count(payload.len());
+                continue;
+            }
+            // Another node may have taken the address since the handshake.
+            let run = self.check().run_at(to);
+            let reads_compressed = run.is_some_and(|run| self.reading_compressed.lock().contains(&run));
+            let message = if payload[0] == COMPRESSED && reads_compressed { &payload } else { plain };
+            self.by_link.count(message.len());
+            self.transport.send(run.map_or(greeted, |run| run.node), to, &Frame::Gossip(message.to_vec()));
         }
-        let Some(greeted) = self.transport.node_at(to) else {
-            return self.wanted.add(to);
-        };
-        let plain = message.serialize_to_vec();
-        let payload = self.packer.lock().pack(&plain);
-        if payload.len() <= datagram::SAFE_BYTES && self.datagrams.send_gossip(to, &payload) {
-            return self.by_datagram.count(payload.len());
-        }
-        // Another node may have taken the address since the handshake.
-        let node = self.check().node_at(to).unwrap_or(greeted);
-        self.by_link.count(plain.len());
-        self.transport.send(node, to, &Frame::Gossip(plain));
     }
 
     /// The next message that is safe for the library. Never returns after the node has stopped.
@@ -243,7 +258,9 @@ impl Wire {
                             count(&self.dropped);
                             continue;
                         };
-                        (addr, true, Some(message))
+                        // A message of the library begins with another byte.
+                        let is_compressed = message.first() == Some(&COMPRESSED);
+                        (addr, true, if is_compressed { unpacker.unpack(&message) } else { Some(message) })
                     }
                     // Both channels have closed, so the node stops and will end this task.
                     else => std::future::pending().await,
@@ -258,7 +275,12 @@ impl Wire {
                 None => Err("its payload cannot be decompressed".to_owned()),
             };
             match admitted {
-                Ok(CheckedMessage { message, kept_out, from_the_future }) => {
+                Ok(CheckedMessage { message, kept_out, from_the_future, digest_entries, introduced }) => {
+                    self.digest_entries.fetch_add(digest_entries as u64, Ordering::Relaxed);
+                    if !introduced.is_empty() {
+                        self.introduced.lock().extend(introduced);
+                        self.changed.notify_one();
+                    }
                     if let Some(run) = from_the_future
                         && let Some(left_out) = self.refusals.admit()
                     {
@@ -353,7 +375,7 @@ impl chitchat::transport::Transport for Sockets {
 #[async_trait]
 impl Socket for Sockets {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.0.send(to, &message);
+        self.0.send(&[to], &message.serialize_to_vec());
         Ok(())
     }
 

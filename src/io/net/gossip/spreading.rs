@@ -1,0 +1,171 @@
+//! Decides when gossip is sent, and to whom. Urgent changes are suspicions, refutations and changes of a node's status.
+//!
+//! | | small cluster | large cluster |
+//! |---|---|---|
+//! | an urgent change of any node | compare with three nodes | send `news` to the neighbours |
+//! | another change of this node | compare with three nodes, once in an interval | compare with one neighbour, less often |
+//! | a round, which repairs all losses | compare with three nodes | compare with one neighbour, on a fixed budget |
+//!
+//! The *neighbours* of a node are those before and behind it in the order of ids, so that news reaches every node, and
+//! two that a hash selects, so that it needs few steps. They seldom change, so their links stay open.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use rand::seq::{IndexedRandom, IteratorRandom};
+use tokio::time::sleep;
+
+use super::message_check::NodeRun;
+use super::{Shared, lock, news};
+use crate::model::id::NodeId;
+use crate::model::scale::{SMALL_CLUSTER, Scale};
+
+/// The number of random nodes with which a node of a small cluster compares at once.
+const FANOUT: usize = 3;
+/// The number of neighbours that a hash selects.
+const DISTANT_NEIGHBOURS: usize = 2;
+/// With this many members, a node collects news for one gossip interval after it has sent some. With fewer, it collects
+/// for a part of it.
+const MEMBERS_PER_NEWS_INTERVAL: f64 = 250.0;
+
+impl Shared {
+    pub(super) fn scale(&self) -> Scale {
+        lock(&self.view).scale()
+    }
+
+    /// Sends an urgent change of this node's own run now, because the node may be about to stop.
+    pub(super) async fn spread_urgently(&self, own: Option<NodeRun>) {
+        if self.scale().is_small() {
+            self.compare_with_some();
+        } else {
+            self.send_news_of(own.into_iter().collect()).await;
+        }
+    }
+
+    /// Compares with some random nodes now. This also brings them all news.
+    pub(super) fn compare_with_some(&self) {
+        lock(&self.view).take_news();
+        let others = lock(&self.view).addresses().into_iter().map(|(_, addr)| addr);
+        self.call(others.sample(&mut rand::rng(), FANOUT));
+    }
+
+    /// Whether this node is one of those that call a member whose state has changed. In a large cluster, news alone tells
+    /// of a new member, and a few calls are enough for the others.
+    pub(super) fn is_among_callers(&self, is_new_member: bool) -> bool {
+        let scale = self.scale();
+        scale.is_small() || !is_new_member && rand::random_range(0..scale.0) < SMALL_CLUSTER / 2
+    }
+
+    /// Sends news of other nodes to the neighbours: the first at once, and further ones together.
+    pub(super) async fn send_news(self: Arc<Self>) {
+        let sending = async {
+            loop {
+                self.has_news.notified().await;
+                let runs = lock(&self.view).take_news();
+                if !runs.is_empty() {
+                    self.send_news_of(runs).await;
+                    sleep(self.interval.mul_f64(self.scale().0 as f64 / MEMBERS_PER_NEWS_INTERVAL)).await;
+                }
+            }
+        };
+        self.stop.run_until_cancelled(sending).await;
+    }
+
+    async fn send_news_of(&self, runs: BTreeSet<NodeRun>) {
+        let Some(chitchat) = self.handle().map(|handle| handle.chitchat()) else { return };
+        let chitchat = chitchat.lock().await;
+        let messages = news::encode(runs.iter().filter_map(|run| chitchat.node_state(&run.id())));
+        drop(chitchat);
+        let neighbours = self.neighbours();
+        messages.iter().for_each(|message| self.wire.send(&neighbours, message));
+    }
+
+    /// Sends this node's own changes that are not urgent.
+    pub(super) async fn send_own_changes(self: Arc<Self>) {
+        let sending = async {
+            loop {
+                self.own_change.notified().await;
+                let scale = self.scale();
+                if scale.is_small() {
+                    self.compare_with_some();
+                } else {
+                    self.compare_with_neighbour();
+                }
+                sleep(scale.pace(self.interval)).await;
+            }
+        };
+        self.stop.run_until_cancelled(sending).await;
+    }
+
+    /// Begins the rounds. Nodes that are down are called too, more often the more of them there are.
+    pub(super) async fn compare_regularly(self: Arc<Self>) {
+        let comparing = async {
+            loop {
+                sleep(self.scale().round(self.round)).await;
+                let (live, down) = self.live_and_down();
+                if self.scale().is_small() {
+                    self.call(live.sample(&mut rand::rng(), FANOUT).map(|(_, addr)| *addr).collect());
+                } else {
+                    self.compare_with_neighbour();
+                }
+                if rand::random_range(0..=live.len()) < down.len() {
+                    self.call(down.choose(&mut rand::rng()).map(|(_, addr)| *addr).into_iter().collect());
+                }
+            }
+        };
+        self.stop.run_until_cancelled(comparing).await;
+    }
+
+    fn compare_with_neighbour(&self) {
+        self.call(self.neighbours().choose(&mut rand::rng()).copied().into_iter().collect());
+    }
+
+    fn neighbours(&self) -> Vec<SocketAddr> {
+        neighbours(self.node, self.live_and_down().0)
+    }
+
+    fn live_and_down(&self) -> (Vec<Peer>, Vec<Peer>) {
+        let (others, down) = (lock(&self.view).addresses(), lock(&self.down));
+        others.into_iter().partition(|(node, _)| !down.contains(node))
+    }
+}
+
+type Peer = (NodeId, SocketAddr);
+
+/// Returns the neighbours of `me` among `others`, which are sorted by id.
+fn neighbours(me: NodeId, mut others: Vec<Peer>) -> Vec<SocketAddr> {
+    let behind = others.partition_point(|(node, _)| *node < me);
+    others.rotate_left(behind);
+    if let [_, between @ .., _] = &mut others[..]
+        && between.len() > DISTANT_NEIGHBOURS
+    {
+        between.select_nth_unstable_by_key(DISTANT_NEIGHBOURS, |(node, _)| mix(me, *node));
+        others.drain(1 + DISTANT_NEIGHBOURS..others.len() - 1);
+    }
+    others.into_iter().map(|(_, addr)| addr).collect()
+}
+
+/// A hash of two ids: the last steps of SplitMix64.
+fn mix(one: NodeId, other: NodeId) -> u64 {
+    let both = u64::from(one.0) << 32 | u64::from(other.0);
+    let mixed = (both ^ both >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn news_reaches_a_thousand_nodes_in_few_steps() {
+        let peer = |port: u16| (NodeId(port.into()), SocketAddr::from(([127, 0, 0, 1], port)));
+        let of = |me: u16| neighbours(peer(me).0, (0..1_000).filter(|port| *port != me).map(peer).collect());
+        assert_eq!((of(0).len(), of(0)[0].port(), of(0)[3].port()), (4, 1, 999));
+        let (mut reached, mut newest) = (BTreeSet::from([0]), vec![0]);
+        for _ in 0..10 {
+            newest = newest.into_iter().flat_map(of).map(|addr| addr.port()).filter(|to| reached.insert(*to)).collect();
+        }
+        assert_eq!(reached.len(), 1_000);
+    }
+}
