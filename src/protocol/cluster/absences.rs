@@ -114,7 +114,7 @@ impl Absences {
         let (view, majority_since) = (membership.view(), ring.majority_since());
         // In this time, each side of a network partition has probed all members and decided about them.
         let members = u32::try_from(view.len()).unwrap_or(u32::MAX);
-        let settle_time = timing.suspicion_max + timing.probe_interval.saturating_mul(members);
+        let settle_time = membership.timing().suspicion_max + timing.probe_interval.saturating_mul(members);
         (self.has_majority, self.review_at) = (majority_since.is_some(), None);
         for member in view.values().filter(|member| member.state == MemberState::Down) {
             let node = member.info.node;

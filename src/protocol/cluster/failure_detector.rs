@@ -34,6 +34,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::model::config::Timing;
 use crate::model::id::{Generation, Incarnation, NodeId};
+use crate::model::scale::{SMALL_CLUSTER, Scale};
 use crate::model::time::Moment;
 use crate::model::wire::{Probe, ProbeBody};
 use crate::protocol::counters::DetectorCounters;
@@ -306,6 +307,18 @@ impl FailureDetector {
         scheduled.due = scheduled.due.min(due);
         scheduled.by_link |= by_link;
         self.begin_scheduled(now);
+    }
+
+    /// Probes a member that other nodes suspect. In a large cluster only some nodes do this at once, and the others at a
+    /// random time unless the member has refuted by then. Otherwise a busy member would get busier.
+    pub(super) fn check_suspicion(&mut self, now: Moment, node: NodeId, scale: Scale) {
+        if scale.is_small() || self.rng.random_range(0..scale.0) < SMALL_CLUSTER {
+            return self.look(now, node, Duration::ZERO, true);
+        }
+        let due = now + self.timing.suspicion_min.mul_f64(self.rng.random_range(0.3..1.0));
+        if self.watched.contains_key(&node) {
+            self.scheduled.entry(node).or_insert(ScheduledProbe { due, by_link: true });
+        }
     }
 
     /// Probes some trusted members out of turn, to test whether this node receives anything.

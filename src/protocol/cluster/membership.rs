@@ -7,7 +7,7 @@
 //! 1. A node that gets no answer from a member, directly or through others, votes against it. The vote is an entry in
 //!    the node info that it gossips.
 //! 2. A node that sees the vote of a live member suspects the same member. It starts a grace period, tells the suspect,
-//!    and probes it.
+//!    and probes it. In a large cluster most nodes wait with this, because the refutation may come first.
 //! 3. The suspect learns of the suspicion from a ping or by gossip. It refutes the suspicion: it raises its
 //!    incarnation, which voids all votes against the earlier incarnation.
 //! 4. If the grace period ends without a refutation, the suspect is down for each node whose own probe failed too.
@@ -58,9 +58,10 @@ use std::time::Duration;
 use crate::model::config::{Config, Timing};
 use crate::model::id::{Generation, Incarnation, NodeId, Partition};
 use crate::model::member::{
-    AbsentMembers, ClusterSettings, ClusterView, Load, Member, MemberState, NodeInfo, PartitionSet, Status,
-    majority_in_reach,
+    AbsentMembers, ClusterSettings, ClusterView, Fingerprint, Load, Member, MemberState, NodeInfo, PartitionSet,
+    Status, majority_in_reach,
 };
+use crate::model::scale::{Scale, timing_for};
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::{Probe, ProbeBody};
 use crate::protocol::counters::MembershipCounters;
@@ -77,6 +78,7 @@ use self::duplicate::{Duplicates, Role};
 pub use self::report::{MemberReport, MembershipReport, SuspicionReport, Verdict};
 pub use self::silence::{Contact, Witnesses};
 use self::suspicion::{Cause, Suspicion};
+pub use self::verdicts::MAX_VOTES_PER_SUSPECT;
 use self::votes::{SuspicionVotes, Votes};
 
 /// The shortest delay of a tick that counts as a pause of this process. The limit is `probe_timeout` if that is longer.
@@ -151,7 +153,13 @@ impl Default for Rules {
 pub struct Membership {
     me: NodeId,
     settings: ClusterSettings,
+    configured_timing: Timing,
+    /// The timings and the scale for the members of `scale_epoch`.
     timing: Timing,
+    scale: Scale,
+    scale_epoch: u64,
+    /// Since when this node has had the same ring.
+    ring_since: (Fingerprint, Moment),
     view: ClusterView,
     epoch: u64,
     known: BTreeMap<NodeId, LocalKnowledge>,
@@ -273,6 +281,10 @@ impl Membership {
             outputs: VecDeque::new(),
             history: VecDeque::new(),
             counters: MembershipCounters::default(),
+            configured_timing: timing.clone(),
+            scale: Scale(1),
+            scale_epoch: 0,
+            ring_since: (me.ring, now.moment),
             timing,
         };
         for mut node_info in remembered {
@@ -473,6 +485,22 @@ impl Membership {
     /// All members that are not forgotten. This node is one of them and always alive.
     pub fn view(&self) -> &ClusterView {
         &self.view
+    }
+
+    /// The size of the cluster.
+    pub fn scale(&self) -> Scale {
+        self.scale
+    }
+
+    /// The timings in use. The grace periods grow with the cluster.
+    pub fn timing(&self) -> &Timing {
+        &self.timing
+    }
+
+    fn update_scale(&mut self) {
+        if std::mem::replace(&mut self.scale_epoch, self.epoch) != self.epoch {
+            (self.scale, self.timing) = (Scale::of(&self.view), timing_for(&self.configured_timing, &self.view));
+        }
     }
 
     /// Whether a member is alive or only suspected.

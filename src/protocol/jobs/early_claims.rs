@@ -3,6 +3,9 @@
 //! A pod starts only when its claim is on disk, and this takes longer than a very short task runs. An *early claim* is
 //! stored while other tasks still use the slots. So the next task starts as soon as one ends.
 //!
+//! Single jobs that one request has submitted with the same program and needs count as the tasks of one array here, see
+//! [`group_of`].
+//!
 //! [`TaskRates`] decides for the owner:
 //!
 //! - Only arrays whose latest tasks were all short get early claims.
@@ -22,7 +25,7 @@ use std::time::Duration;
 
 use crate::model::attempt::{Attempt, Phase};
 use crate::model::id::{AttemptKey, Dot, NodeId, ObjectId};
-use crate::model::job::Job;
+use crate::model::job::{Job, Submission, Version};
 use crate::model::spec::{Driver, OnPartition, Spec};
 use crate::model::time::Moment;
 
@@ -40,6 +43,8 @@ const MAX_CLAIMS_PER_SLOT: usize = 3 * MAX_SEQUENCE_PODS;
 const MAX_SEQUENCE_RUN_TIME: Duration = Duration::from_millis(5);
 /// The maximum number of pods in a sequence.
 pub const MAX_SEQUENCE_PODS: usize = 24;
+/// The number of groups of single jobs that an owner observes.
+const MAX_GROUPS_OF_SINGLE_JOBS: usize = 16;
 /// How long an early claim may wait for a slot.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,7 +61,18 @@ pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
         && !spec.has_input_files()
         && spec.serve.is_empty()
         && spec.driver != Driver::Container;
-    task.submission.task_of.filter(|_| is_eligible).map(|task| task.array)
+    is_eligible.then(|| group_of(task))
+}
+
+/// Returns the array of a task. For a single job, returns an id that it shares with the similar jobs of its submit.
+pub fn group_of(job: &Job) -> ObjectId {
+    let Submission { spec, submitted_at, coordinator, task_of, .. } = &*job.submission;
+    let of_submit = || {
+        let program = (spec.command.first(), &spec.handler, &spec.user);
+        let similar = rmp_serde::to_vec(&(submitted_at, coordinator, program, spec.need())).unwrap_or_default();
+        ObjectId(Version::of(&similar).0)
+    };
+    task_of.map_or_else(of_submit, |task| task.array)
 }
 
 /// Whether the pod of a task with this spec can be part of a sequence: it is a process that needs no input from the node,
@@ -72,7 +88,11 @@ pub fn run_time(attempt: &Attempt) -> Option<Duration> {
 
 /// How fast each executor ends the tasks of the arrays that this node owns.
 #[derive(Debug, Default)]
-pub struct TaskRates(BTreeMap<ObjectId, ArrayRates>);
+pub struct TaskRates {
+    groups: BTreeMap<ObjectId, ArrayRates>,
+    /// The groups of single jobs among them, the oldest first.
+    of_single_jobs: VecDeque<ObjectId>,
+}
 
 #[derive(Debug, Default)]
 struct ArrayRates {
@@ -105,17 +125,31 @@ impl ArrayRates {
 impl TaskRates {
     /// Begins to observe an array that this node owns. Does nothing for a known array.
     pub fn add_array(&mut self, array: ObjectId) {
-        self.0.entry(array).or_default();
+        self.groups.entry(array).or_default();
+    }
+
+    /// Begins to observe a group of single jobs that wait on this node. No event ends such a group, so the oldest is forgotten.
+    pub fn add_single_jobs(&mut self, group: ObjectId) {
+        if self.groups.contains_key(&group) {
+            return;
+        }
+        self.add_array(group);
+        self.of_single_jobs.push_back(group);
+        if self.of_single_jobs.len() > MAX_GROUPS_OF_SINGLE_JOBS
+            && let Some(oldest) = self.of_single_jobs.pop_front()
+        {
+            self.remove_array(oldest);
+        }
     }
 
     /// Forgets an array. Its early claims still start.
     pub fn remove_array(&mut self, array: ObjectId) {
-        self.0.remove(&array);
+        self.groups.remove(&array);
     }
 
     /// Handles the end of an attempt of a task. Returns whether an early claim gets its capacity.
     pub fn handle_end(&mut self, now: Moment, array: ObjectId, attempt: &Attempt) -> bool {
-        let Some(rates) = self.0.get_mut(&array) else { return false };
+        let Some(rates) = self.groups.get_mut(&array) else { return false };
         let is_short = run_time(attempt).is_some_and(|time| time <= MAX_SHORT_RUN_TIME);
         rates.short_in_a_row = if is_short { rates.short_in_a_row + 1 } else { 0 };
         let rate = rates.executors.entry(attempt.claim.executor.node).or_default();
@@ -129,14 +163,14 @@ impl TaskRates {
 
     /// Notes that `executor` has got an early claim.
     pub fn handle_claim(&mut self, array: ObjectId, executor: NodeId) {
-        if let Some(rates) = self.0.get_mut(&array) {
+        if let Some(rates) = self.groups.get_mut(&array) {
             rates.executors.entry(executor).or_default().waiting += 1;
         }
     }
 
     /// Returns the executors whose next batch is due, with its size. `slots_of` returns the slots of a node.
     pub fn due_batches(&self, now: Moment, array: ObjectId, slots_of: impl Fn(NodeId) -> u32) -> Vec<(NodeId, usize)> {
-        let Some(rates) = self.0.get(&array) else { return Vec::new() };
+        let Some(rates) = self.groups.get(&array) else { return Vec::new() };
         let batch = |(node, rate): (&NodeId, &ExecutorRate)| {
             let allowed = rates.allowed_claims(now, rate, slots_of(*node));
             let lead = (rate.recent_ends(now) as f64 * BATCH_LEAD.div_duration_f64(LOOKAHEAD)) as usize;
@@ -147,7 +181,7 @@ impl TaskRates {
 
     /// Returns how many early claims of the array all executors together may have.
     pub fn allowed_claims(&self, now: Moment, array: ObjectId, slots_of: impl Fn(NodeId) -> u32) -> usize {
-        let Some(rates) = self.0.get(&array) else { return 0 };
+        let Some(rates) = self.groups.get(&array) else { return 0 };
         rates.executors.iter().map(|(node, rate)| rates.allowed_claims(now, rate, slots_of(*node))).sum()
     }
 }
@@ -199,7 +233,7 @@ impl EarlyClaims {
 
     /// Whether the first claim belongs to the same array as this job.
     pub fn is_busy_with(&self, job: &Job) -> bool {
-        self.waiting.values().next().zip(job.submission.task_of).is_some_and(|(early, task)| early.array == task.array)
+        self.waiting.values().next().is_some_and(|early| early.array == group_of(job))
     }
 
     /// Notes that enough nodes have stored the claim. Returns `false` if the claim does not wait for a slot.

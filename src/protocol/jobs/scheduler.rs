@@ -495,10 +495,22 @@ impl Scheduler {
         me: NodeId,
         view: &ClusterView,
     ) -> Option<NodeId> {
+        self.choose_among(now, job, walk.iter().copied(), me, view)
+    }
+
+    /// Like [`choose`](Self::choose), but takes only as many nodes from `walk` as it needs.
+    pub fn choose_among(
+        &self,
+        now: Moment,
+        job: ObjectId,
+        walk: impl Iterator<Item = NodeId>,
+        me: NodeId,
+        view: &ClusterView,
+    ) -> Option<NodeId> {
         let need = self.need_of(job)?;
         let bound = FairShare::of(view, need.slots);
-        walk.iter().copied().filter(|node| *node != me && !self.declined.contains_key(node)).find(|node| {
-            let Some(member) = view.get(node) else {
+        walk.filter(|node| *node != me && !self.declined.contains_key(node)).find(|node| {
+            let Some(member) = view.get(node).filter(|member| has_free_slot(member)) else {
                 return false;
             };
             let free = self.free_on(member);
@@ -511,7 +523,11 @@ impl Scheduler {
     pub fn others_have_free_slots(&self, me: NodeId, view: &ClusterView) -> bool {
         view.values().any(|member| {
             let node = member.info.node;
-            node != me && member.takes_work() && !self.declined.contains_key(&node) && self.free_on(member).slots > 0
+            node != me
+                && has_free_slot(member)
+                && member.takes_work()
+                && !self.declined.contains_key(&node)
+                && self.free_on(member).slots > 0
         })
     }
 
@@ -566,6 +582,11 @@ impl Scheduler {
         self.reservation = Some(Reservation { job, on, ends_at: now + MAX_RESERVATION, renew_at });
         Some((job, on))
     }
+}
+
+/// Whether a member reports a free slot. This is much quicker than [`Scheduler::free_on`].
+fn has_free_slot(member: &Member) -> bool {
+    member.info.load.used.slots < member.info.capacity.slots
 }
 
 /// The bound of consistent hashing with bounded loads, in slots.

@@ -220,7 +220,8 @@ impl Peer {
         }
         self.membership.notice_pause(now);
         self.drain_membership(now);
-        let caught_up_after = self.config.timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS;
+        let caught_up_after =
+            self.membership.scale().for_news(self.config.timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS);
         let is_alone = self.membership.view().len() == 1;
         is_alone || self.ring.majority_since().is_some_and(|since| now.moment.since(since) >= caught_up_after)
     }

@@ -11,7 +11,7 @@ use crate::model::job::Job;
 use crate::model::member::{Member, MemberState};
 use crate::model::time::Now;
 
-use super::super::early_claims::{MAX_SEQUENCE_PODS, array_of_eligible, fits_into_sequence, run_time};
+use super::super::early_claims::{MAX_SEQUENCE_PODS, array_of_eligible, fits_into_sequence, group_of, run_time};
 use super::super::effect::{Effect, PodStart};
 use super::super::sabotage::Bug;
 use super::Peer;
@@ -19,7 +19,10 @@ use super::Peer;
 impl Peer {
     /// Claims batches of tasks that no node has a slot for. Returns whether any task was claimed.
     pub(super) fn claim_early(&mut self, now: Now) -> bool {
-        let Some((_, array)) = self.next_early_task() else { return false };
+        let Some((job, array)) = self.next_early_task() else { return false };
+        if self.records.get(job).is_some_and(|held| !held.summary.is_task()) {
+            self.task_rates.add_single_jobs(array);
+        }
         // Early claims would take every slot that becomes free, and leave none for the jobs of other owners.
         let has_backlog = |member: &Member| member.is_live() && member.info.load.backlog > 0;
         let me = self.me.node;
@@ -50,7 +53,7 @@ impl Peer {
     /// Returns the first waiting job and its array, if the job may be claimed early. So no task overtakes another job.
     fn next_early_task(&self) -> Option<(ObjectId, ObjectId)> {
         let job = self.scheduler.first().filter(|job| !self.jobs_to_reconcile.contains(job))?;
-        let held = self.records.get(job).filter(|held| held.summary.is_task() && !held.summary.has_attempts())?;
+        let held = self.records.get(job).filter(|held| !held.summary.has_attempts())?;
         Some((job, array_of_eligible(&held.record())?))
     }
 
@@ -104,9 +107,10 @@ impl Peer {
     fn prepare_followers(&mut self, now: Now, first: &PodStart) -> Vec<PodStart> {
         let mut followers = Vec::new();
         let can_lead = fits_into_sequence(&first.submission.spec) && self.is_ready_for_sequence(first.key);
-        let Some(task) = first.submission.task_of.filter(|_| can_lead) else { return followers };
+        let Some(record) = self.record_if_claimed(first.key).filter(|_| can_lead) else { return followers };
+        let group = group_of(&record);
         while followers.len() + 1 < MAX_SEQUENCE_PODS
-            && let Some(key @ AttemptKey { job, claim }) = self.early_claims.next_in_sequence(task.array)
+            && let Some(key @ AttemptKey { job, claim }) = self.early_claims.next_in_sequence(group)
             && self.is_ready_for_sequence(key)
         {
             self.early_claims.remove(claim);
@@ -134,18 +138,18 @@ impl Peer {
         self.reservations.release(key.claim);
         self.scheduler.is_due = true;
         self.jobs_to_reconcile.insert(key.job);
-        if let Some(task) = self.record_if_claimed(key).and_then(|record| record.submission.task_of) {
-            self.early_claims.put_back(now.moment, key, task.array);
+        if let Some(record) = self.record_if_claimed(key) {
+            self.early_claims.put_back(now.moment, key, group_of(&record));
         }
     }
 
-    /// Notes the run time of an attempt that has ended on this node, if its job is a task.
+    /// Notes the run time of an attempt that has ended on this node.
     pub(super) fn note_end_of_task(&mut self, now: Now, key: AttemptKey) {
-        let Some(held) = self.records.get(key.job).filter(|held| held.summary.is_task()) else { return };
-        let record = held.record();
-        if let (Some(task), Some(attempt)) = (record.submission.task_of, record.attempts.get(&key.claim)) {
-            self.task_rates.handle_end(now.moment, task.array, attempt);
-            self.early_claims.handle_run_time(task.array, run_time(attempt).unwrap_or(Duration::MAX));
+        let Some(record) = self.records.get(key.job).map(|held| held.record()) else { return };
+        if let Some(attempt) = record.attempts.get(&key.claim) {
+            let group = group_of(&record);
+            self.task_rates.handle_end(now.moment, group, attempt);
+            self.early_claims.handle_run_time(group, run_time(attempt).unwrap_or(Duration::MAX));
         }
     }
 

@@ -31,6 +31,8 @@ const MIN_CPU_CHANGE_PERMILLE: u16 = 100;
 const MIN_MEMORY_CHANGE_DIVISOR: u64 = 16;
 /// How often the number of waiting jobs is gossiped while it stays above zero.
 const BACKLOG_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node of a large cluster collects changes of the members before it saves them.
+const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(1);
 
 impl Peer {
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
@@ -165,7 +167,7 @@ impl Peer {
                         }
                         self.publish_event(now, kind);
                     }
-                    self.save_changed_members();
+                    self.save_members_soon(now);
                 }
                 MembershipOutput::SendAbsentMembers { to, members } => {
                     self.send(to, Message::AbsentMembers { members });
@@ -174,7 +176,7 @@ impl Peer {
                 MembershipOutput::Forgotten { node, name } => {
                     self.handle_node_down(node);
                     self.publish_event(now, EventKind::Forgotten { node, name });
-                    self.save_changed_members();
+                    self.save_members_soon(now);
                 }
                 MembershipOutput::LateTick { by } => {
                     // A member must be silent for a whole grace period before others take over its decisions. A short
@@ -195,6 +197,15 @@ impl Peer {
         self.ownership.handle_pause();
         self.comparison.start_over();
         self.ring.handle_pause();
+    }
+
+    /// Saves the members now, or in a large cluster together with the changes that follow.
+    fn save_members_soon(&mut self, now: Now) {
+        if self.membership.scale().is_small() {
+            self.save_changed_members();
+        } else {
+            self.save_members_at.get_or_insert(now.moment + MEMBERS_SAVE_DELAY);
+        }
     }
 
     /// Saves the members for the next start of this node, if they have changed.
@@ -282,7 +293,10 @@ impl Peer {
         let urgent = std::mem::take(&mut self.gossip_urgently);
         if due {
             self.help_starved_jobs(now);
-            self.ask_for_work();
+            self.ask_for_work(now);
+            if self.save_members_at.take_if(|at| *at <= now.moment).is_some() {
+                self.save_changed_members();
+            }
             self.try_to_join(now);
             self.update_convergence(now);
             let mut holders = std::mem::take(&mut self.unlisted_holders);

@@ -216,6 +216,10 @@ pub struct Peer {
     published: Option<(Moment, NodeInfo)>,
     gossip_urgently: bool,
     next_backlog_update: Moment,
+    /// When the members are saved, if they have changed in a large cluster.
+    save_members_at: Option<Moment>,
+    /// When this node last asked for work, and the number of free slots that it had then.
+    asked_for_work: Option<(Moment, u32)>,
     full_disk: FullDisk,
     /// The progress of the handoff, while this node shuts down.
     leaving: Option<Handoff>,
@@ -338,6 +342,8 @@ impl Peer {
             published: None,
             gossip_urgently: true,
             next_backlog_update: moment,
+            save_members_at: None,
+            asked_for_work: None,
             full_disk: FullDisk::default(),
             leaving: None,
             counters: PeerCounters::default(),
@@ -613,7 +619,8 @@ impl Peer {
             self.next_comparison = moment + self.jittered(self.config.timing.compare_interval);
             self.compare_with_random_member();
             self.resend_overdue_objects(moment);
-            self.unlisted_holders.review(moment, self.membership.view(), self.config.timing.gossip_interval);
+            let gossip_interval = self.membership.scale().for_comparisons(self.config.timing.gossip_interval);
+            self.unlisted_holders.review(moment, self.membership.view(), gossip_interval);
             self.ask_for_agreement(now);
             self.expire_objects(now);
             self.keep_needed_files(now);

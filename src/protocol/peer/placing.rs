@@ -14,6 +14,7 @@ use crate::model::resources::Resources;
 use crate::model::time::Now;
 use crate::model::wire::Message;
 
+use super::super::early_claims::group_of;
 use super::super::lifecycle::{OwnerAction, owner_decides};
 use super::super::sabotage::Bug;
 use super::Peer;
@@ -55,8 +56,7 @@ impl Peer {
             self.claim(now, job, self.me);
             return true;
         }
-        let walk = self.ring.walk(job);
-        match self.scheduler.choose(now.moment, job, &walk, me, view) {
+        match self.scheduler.choose_among(now.moment, job, self.ring.walk_lazily(job), me, view) {
             Some(node) => {
                 self.offer(now, job, node, need, false);
                 true
@@ -180,10 +180,7 @@ impl Peer {
             .filter(|(claim, attempt)| attempt.claim.executor.node == from && !attempt.is_live() && was_live(claim));
         let mut freed = 0;
         for (_, attempt) in ended {
-            let has_successor = after
-                .submission
-                .task_of
-                .is_some_and(|task| self.task_rates.handle_end(now.moment, task.array, attempt));
+            let has_successor = self.task_rates.handle_end(now.moment, group_of(after), attempt);
             freed += usize::from(!has_successor);
             self.scheduler.is_due = true;
         }
@@ -209,13 +206,18 @@ impl Peer {
         }
     }
 
-    /// Requests work from a random member with waiting jobs, if this node has free capacity.
-    pub(super) fn ask_for_work(&mut self) {
-        let free = self.reservations.free();
-        if self.status() != Status::Serving || free.slots == 0 {
+    /// Requests work from a random member with waiting jobs, if this node has free capacity. In a large cluster it repeats
+    /// a request that brought nothing less often, because all idle nodes may ask one owner.
+    pub(super) fn ask_for_work(&mut self, now: Now) {
+        let (free, scale) = (self.reservations.free(), self.membership.scale());
+        self.asked_for_work.take_if(|(at, slots)| {
+            *slots != free.slots || now.moment >= *at + scale.pace(self.config.timing.gossip_interval)
+        });
+        if self.status() != Status::Serving || free.slots == 0 || self.asked_for_work.is_some() && !scale.is_small() {
             return;
         }
         if let Some(busy) = self.random_member(|member| member.info.load.backlog > 0) {
+            self.asked_for_work = Some((now.moment, free.slots));
             self.send(busy, Message::RequestWork { free });
         }
     }

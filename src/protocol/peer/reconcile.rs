@@ -360,13 +360,13 @@ impl Peer {
             revoked_tokens: &self.revoked_tokens,
             known_since: held.known_since,
             idle_since: held.idle_since,
-            unknown_nodes_until: self.started + self.config.timing.suspicion_max * 2,
+            unknown_nodes_until: self.started + self.membership.timing().suspicion_max * 2,
             undisputed_since: owned_since.unwrap_or(now).max(self.ring.majority_since().unwrap_or(now)),
             exclusive_start_delay: self.exclusive_start_delay(),
             absences: &self.absences,
             is_from_before_cut: self.is_from_before_cut(held.job()),
             hold_back: self.hold_back.as_ref(),
-            refutation_timeout: self.config.timing.suspicion_max * 2,
+            refutation_timeout: self.membership.timing().suspicion_max * 2,
         }
     }
 
@@ -377,7 +377,7 @@ impl Peer {
     /// grace period, and then gives its pods [`POD_STOP_TIMEOUT`]. A cluster of one node has no other executor to wait
     /// for.
     pub(super) fn exclusive_start_delay(&self) -> Duration {
-        let timing = &self.config.timing;
+        let timing = self.membership.timing();
         let members = u32::try_from(self.membership.view().len()).unwrap_or(u32::MAX);
         if members == 1 || self.sabotage.has(Bug::StartExclusiveTooEarly) {
             return Duration::ZERO;

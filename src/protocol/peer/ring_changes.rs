@@ -40,7 +40,7 @@ impl Peer {
 
     fn handle_ring_change(&mut self, now: Now, former: &FormerRing) {
         if former.placement.fingerprint() != self.ring.fingerprint() {
-            self.gossip_urgently |= self.status() == Status::Serving;
+            self.gossip_urgently |= self.status() == Status::Serving && self.membership.scale().is_small();
             self.rebalance.begin(now);
         }
         for partition in self.ring.all() {
@@ -189,7 +189,8 @@ impl Peer {
     }
 
     pub(super) fn step_down(&mut self, now: Moment, partition: Partition, to: NodeId) {
-        if self.ownership.step_down(partition, to, now + self.config.timing.gossip_interval * 4) {
+        let until = now + self.membership.scale().for_news(self.config.timing.gossip_interval * 4);
+        if self.ownership.step_down(partition, to, until) {
             self.reconcile_partition(partition);
         }
     }

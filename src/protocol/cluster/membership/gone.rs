@@ -35,10 +35,21 @@ use super::admission::describe_differences;
 use super::dismissal::RemovalReason;
 use super::{Membership, MembershipOutput, Opinion};
 
+/// The number of gossip intervals after which most members of a small cluster know a changed ring.
+const RING_SPREAD_INTERVALS: u32 = 8;
+
 impl Membership {
     /// Sends the absent members to one of the members whose rings differ, to each in turn.
     pub(super) fn send_absent_members(&mut self, now: Now) {
         let ring = self.me().ring;
+        if self.ring_since.0 != ring {
+            self.ring_since = (ring, now.moment);
+        }
+        // In a large cluster, most rings that seem to differ after a change are only old gossip.
+        let spread = self.scale.for_comparisons(self.timing.gossip_interval * RING_SPREAD_INTERVALS);
+        if !self.scale.is_small() && now.moment < self.ring_since.1 + spread {
+            return;
+        }
         let last = self.last_sent_to;
         let differs = |member: &&Member| member.state == MemberState::Alive && member.info.ring != ring;
         let mut others = self.view.values().filter(differs).map(|member| member.info.node);

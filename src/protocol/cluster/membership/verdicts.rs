@@ -5,7 +5,6 @@
 //! repeated messages do no harm.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use crate::model::id::{Generation, Incarnation, NodeId};
 use crate::model::member::{Member, MemberState};
@@ -20,7 +19,7 @@ use super::{LaterStart, Membership, MembershipOutput, Opinion};
 const MAX_GOSSIPED_VOTES: usize = 128;
 /// A node does not vote against a member that already has this many votes. Further votes would change nothing: in a
 /// cluster of a thousand nodes, they would only be traffic.
-pub(super) const MAX_VOTES_PER_SUSPECT: usize = 8;
+pub const MAX_VOTES_PER_SUSPECT: usize = 8;
 /// The shortest grace period of an isolated node, in multiples of `suspicion_max`.
 const ISOLATED_GRACE_FACTOR: u32 = 8;
 /// The largest factor by which bad local health extends a grace period.
@@ -31,6 +30,7 @@ impl Membership {
     /// to do.
     pub(super) fn process_findings(&mut self, now: Now) {
         loop {
+            self.update_scale();
             while let Some(output) = self.detector.poll_output() {
                 match output {
                     DetectorOutput::Send { to, addr, probe, by_link } => {
@@ -224,7 +224,7 @@ impl Membership {
                 let mut suspicion = Suspicion::new(Cause::Votes, now.moment);
                 suspicion.voters = voters;
                 self.start_suspicion(now, node, suspicion, "suspected by other nodes");
-                self.detector.look(now.moment, node, Duration::ZERO, true);
+                self.detector.check_suspicion(now.moment, node, self.scale);
                 true
             }
             Opinion::Suspected(suspicion) => {

@@ -1,6 +1,6 @@
 //! `Peer` compares its partitions with other nodes and exchanges the records that differ.
 //!
-//! - Each `compare_interval` this node compares all common partitions with one random live member. Ring changes and
+//! - Each `compare_interval` this node compares all common partitions with one random member that has some. Ring changes and
 //!   takeovers start further comparisons.
 //! - Each node fetches what it is missing. If the question of another node shows a difference that this node does not
 //!   know of, this node asks back.
@@ -74,14 +74,19 @@ impl Peer {
         if self.sabotage.has(Bug::SkipAntiEntropy) {
             return;
         }
-        let Some(peer) = self.random_member(|_| true) else { return };
-        for partition in self.ring.all() {
-            let is_misplaced = !self.is_replica_after_restart(partition) && self.records.count_in(partition) > 0;
-            if (is_misplaced || self.ring.should_keep(self.me.node, partition))
-                && self.ring.should_keep(peer, partition)
-            {
-                self.comparison.request(peer, partition, Purpose::Routine);
-            }
+        let is_held = |partition: &Partition| {
+            self.ring.should_keep(self.me.node, *partition)
+                || !self.is_replica_after_restart(*partition) && self.records.count_in(*partition) > 0
+        };
+        let held: Vec<Partition> = self.ring.all().filter(is_held).collect();
+        let keepers = |partition: &Partition| {
+            let (ring, partition) = (&self.ring, *partition);
+            ring.other_replicas(partition).filter(move |node| ring.should_keep(*node, partition))
+        };
+        let partners: BTreeSet<NodeId> = held.iter().flat_map(keepers).collect();
+        let Some(peer) = self.random_member(|member| partners.contains(&member.info.node)) else { return };
+        for partition in held.into_iter().filter(|partition| self.ring.should_keep(peer, *partition)) {
+            self.comparison.request(peer, partition, Purpose::Routine);
         }
     }
 
