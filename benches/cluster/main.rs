@@ -28,6 +28,7 @@ mod limits;
 mod nodes;
 mod overload;
 mod peers;
+mod slots;
 mod submits;
 mod table;
 mod throughput;
@@ -75,9 +76,11 @@ type Measurement = fn(&Arguments, &mut Table) -> anyhow::Result<()>;
 type Growth = fn(&Arguments) -> anyhow::Result<Chart>;
 
 /// All measurements, by name.
-const MEASUREMENTS: [(&str, Measurement); 13] = [
+const MEASUREMENTS: [(&str, Measurement); 15] = [
     ("throughput", |arguments, table| throughput::processes(arguments.rounds, table)),
     ("arrays", |arguments, table| workloads::arrays(arguments.rounds, table)),
+    ("slots", |arguments, table| slots::busy(arguments.rounds, table)),
+    ("crowd", |_, table| slots::on_many_nodes(table)),
     ("million", |arguments, table| workloads::large_array(arguments.jobs, table)),
     ("lists", |arguments, table| workloads::lists(arguments.rounds, table)),
     ("handlers", |arguments, table| handlers::throughput(arguments.rounds, table)),

@@ -65,7 +65,7 @@ fn run_timed(nodes: &Nodes, times: &mut Vec<Times>) -> anyhow::Result<f64> {
 
 /// Submits `count` jobs that do nothing, in equal parts to all nodes, and waits until they have ended. Returns the jobs
 /// per second.
-fn run(nodes: &Nodes, count: usize) -> anyhow::Result<f64> {
+pub fn run(nodes: &Nodes, count: usize) -> anyhow::Result<f64> {
     let request = json!(vec![json!({"command": ["/bin/true"]}); REQUEST.min(count)]);
     let begun = Instant::now();
     for at in 0..count.div_ceil(REQUEST) {

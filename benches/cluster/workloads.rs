@@ -105,14 +105,14 @@ pub fn lists(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn flockwork(nodes: &Nodes) -> Command {
+pub fn flockwork(nodes: &Nodes) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_flockwork"));
     command.env("FLOCKWORK_ADDR", nodes.http(0).to_string()).stdin(Stdio::null()).stderr(Stdio::null());
     command
 }
 
 /// Runs a command, and returns its output.
-fn output_of(command: &mut Command) -> anyhow::Result<String> {
+pub fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output()?;
     ensure!(output.status.success(), "flockwork failed: {}", output.status);
     Ok(String::from_utf8(output.stdout)?)

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Longest time until all processes have detected a fault.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between the starts of two processes.
-const START_INTERVAL: Duration = Duration::from_millis(30);
+const START_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay between two measurements, so that the cluster has recovered from the last fault. It is longer after a freeze,
 /// because a process that was frozen distrusts its own timing for some seconds.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
@@ -37,6 +37,10 @@ pub(crate) trait System {
     fn leave_signal(&self) -> Signal;
     /// Returns the bytes that process `place` has sent, or `None` if the system does not count them.
     fn sent_bytes(&self, place: usize) -> Option<f64>;
+    /// Runs tasks that need all slots for `span`. Returns `span` over the real time, or `None` if the system runs no jobs.
+    fn run_array(&self, _span: Duration) -> Option<f64> {
+        None
+    }
 }
 
 /// A change of a member that another process has logged. The number is the member's index.
@@ -85,6 +89,8 @@ pub(crate) struct Idle {
     /// share.
     pub own_mb: f64,
     pub traffic: String,
+    /// All traffic on the loopback interface, so also that of other programs.
+    pub loopback_bytes_per_s: f64,
 }
 
 /// The results of the measurement on an overloaded machine.
@@ -337,21 +343,24 @@ impl<'a> Cluster<'a> {
             cluster.processes.keys().map(|place| cluster.system.sent_bytes(*place)).sum()
         };
         let cpu = |cluster: &Self| -> Duration { cluster.processes.values().map(|child| cpu_time(child.id())).sum() };
-        let (began, sent_before, cpu_before) = (Instant::now(), sent(self), cpu(self));
+        let (asked_at, sent_before) = (Instant::now(), sent(self));
+        let (cpu_before, loopback_before) = (cpu(self), loopback_bytes());
         self.settle(span);
-        let (took, sent_after, cpu_after) = (began.elapsed().as_secs_f64(), sent(self), cpu(self));
+        let (cpu_after, loopback_after, took) = (cpu(self), loopback_bytes(), span.as_secs_f64());
+        let (between_questions, sent_after) = (asked_at.elapsed().as_secs_f64(), sent(self));
         let nodes = self.processes.len() as f64;
         let median_mb = |field| {
             let mut memory: Vec<u64> = self.processes.values().map(|child| memory_kb(child.id(), field)).collect();
             memory.sort_unstable();
             memory[memory.len() / 2] as f64 / 1_024.0
         };
-        let traffic = sent_before.zip(sent_after).map(|(before, after)| (after - before) / took / nodes);
+        let traffic = sent_before.zip(sent_after).map(|(before, after)| (after - before) / between_questions / nodes);
         Idle {
             cpu_ms_per_s: (cpu_after - cpu_before).as_secs_f64() * 1_000.0 / took / nodes,
             rss_mb: median_mb("VmRSS:"),
             own_mb: median_mb("RssAnon:"),
-            traffic: traffic.map_or_else(|| "unknown".to_owned(), |bytes| format!("{:.1} kB/s sent", bytes / 1_000.0)),
+            traffic: traffic.map_or_else(|| "unknown".to_owned(), |bytes| format!("{bytes:.0} B/s sent")),
+            loopback_bytes_per_s: (loopback_after - loopback_before) / took / nodes,
         }
     }
 
@@ -398,4 +407,11 @@ fn memory_kb(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
     let figure = status.lines().find_map(|line| line.strip_prefix(field));
     figure.and_then(|figure| figure.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+}
+
+/// Returns the bytes that the loopback interface has carried.
+fn loopback_bytes() -> f64 {
+    let interfaces = std::fs::read_to_string("/proc/net/dev").expect("Linux has this file");
+    let figures = interfaces.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
+    figures.and_then(|figures| figures.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
 }

@@ -2,8 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::Command;
-use std::time::Duration;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -13,6 +13,10 @@ use super::cluster::{Observation, System};
 
 /// Longest time for a request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The slots of a node.
+const SLOTS: usize = 2;
+/// The time for which a task of the array sleeps.
+const TASK_SECONDS: u64 = 5;
 
 pub(crate) struct Flockwork {
     dir: TempDir,
@@ -22,9 +26,10 @@ pub(crate) struct Flockwork {
 
 impl Flockwork {
     pub(crate) fn new(nodes: usize) -> Self {
-        // Bind all ports at the same time, so that each is different.
-        let bound: Vec<TcpListener> = (0..nodes * 2).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let free: Vec<SocketAddr> = bound.iter().map(|listener| listener.local_addr().unwrap()).collect();
+        // The ports are below those that the kernel gives to the connections of the nodes that have started.
+        let is_free = |addr: &SocketAddr| TcpListener::bind(addr).is_ok();
+        let ports = (20_000..32_768).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let free: Vec<SocketAddr> = ports.filter(is_free).take(nodes * 2).collect();
         let addrs = free.chunks(2).map(|pair| (pair[0], pair[1])).collect();
         Self { dir: TempDir::new().unwrap(), addrs }
     }
@@ -49,7 +54,8 @@ impl System for Flockwork {
         let (cluster, http) = self.addrs[place];
         let mut command = Command::new(env!("CARGO_BIN_EXE_flockwork"));
         command
-            .args(["node", "--config", "/dev/null", "--log-format", "json", "--slots", "1", "--cluster", "bench"])
+            .args(["node", "--config", "/dev/null", "--log-format", "json", "--cluster", "bench"])
+            .args(["--slots", &SLOTS.to_string()])
             .args([
                 "--name",
                 &Observation::name_of(place),
@@ -106,6 +112,20 @@ impl System for Flockwork {
         let value = |name: &str| -> Option<f64> {
             metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
         };
-        Some(value("flockwork_datagram_bytes_sent_total")? + value("flockwork_gossip_link_bytes_sent_total")?)
+        Some(value("flockwork_datagram_bytes_sent_total")? + value("flockwork_link_bytes_sent_total")?)
+    }
+
+    fn run_array(&self, span: Duration) -> Option<f64> {
+        let waves = span.as_secs().div_ceil(TASK_SECONDS);
+        let (tasks, began) = (waves as usize * self.addrs.len() * SLOTS, Instant::now());
+        let submit = Command::new(env!("CARGO_BIN_EXE_flockwork"))
+            .env("FLOCKWORK_ADDR", self.addrs[0].1.to_string())
+            .args(["submit", "--wait", "--array", &format!("1-{tasks}"), "--env", "TASK={}"])
+            .args(["--", "sleep", &TASK_SECONDS.to_string()])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .status();
+        assert!(submit.is_ok_and(|status| status.success()), "the array has failed");
+        Some((waves * TASK_SECONDS) as f64 / began.elapsed().as_secs_f64())
     }
 }

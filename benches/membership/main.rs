@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! cargo bench --bench membership -- [--nodes 24] [--rounds 20] [--only WORD] [--idle 60] \
-//!     [--overload MINUTES] [--without-serf]
+//!     [--array MINUTES] [--overload MINUTES] [--without-serf]
 //! ```
 #![allow(
     clippy::disallowed_methods,
@@ -44,6 +44,9 @@ struct Arguments {
     /// Time for which the idle cluster is measured, in seconds
     #[arg(long, default_value_t = 60)]
     idle: u64,
+    /// Time in minutes for which an array of `sleep 5` uses all slots
+    #[arg(long, default_value_t = 0.0)]
+    array: f64,
     /// Time at the end, in minutes, during which other processes need twice the CPU time that the machine has
     #[arg(long, default_value_t = 0.0)]
     overload: f64,
@@ -84,12 +87,23 @@ fn measure(system: &dyn System, arguments: &Arguments, rounds: usize) -> Column 
     let mut column = Column::new(system.name());
     let mut cluster = Cluster::new(system, arguments.nodes);
     column.add_times("all see all, from the last start", vec![cluster.join()]);
-    cluster.settle(Duration::from_secs(8));
+    // A node opens a connection when it first probes a member. These handshakes belong to the start.
+    cluster.settle(Duration::from_secs(8) + Duration::from_millis(400) * arguments.nodes as u32);
     let idle = cluster.idle(Duration::from_secs(arguments.idle));
     column.add_row("idle: CPU a node, ms/s", format!("{:.2}", idle.cpu_ms_per_s));
     let (rss, own) = (idle.rss_mb, idle.own_mb);
     column.add_row("idle: memory a node (median RSS, of which its own)", format!("{rss:.1} MB, {own:.1} MB"));
     column.add_row("idle: traffic a node", idle.traffic);
+    column.add_row("idle: loopback traffic a node, with headers", format!("{:.0} B/s", idle.loopback_bytes_per_s));
+    column.add_row("false downs until then", cluster.false_downs().to_string());
+    if arguments.array > 0.0 {
+        let downs = cluster.false_downs();
+        if let Some(busy) = system.run_array(Duration::from_secs_f64(arguments.array * 60.0)) {
+            cluster.settle(Duration::from_secs(5));
+            column.add_row("array: ideal time over real time", format!("{:.0}%", busy * 100.0));
+            column.add_row("array: false downs", (cluster.false_downs() - downs).to_string());
+        }
+    }
     if !arguments.no_faults {
         let victims: Vec<usize> = (0..rounds).map(|round| 1 + round * 7 % (arguments.nodes - 1)).collect();
         let faults: [(&str, Fault); 4] = [

@@ -1,4 +1,4 @@
-//! Runs Serf agents for the membership benchmark, with their default profile for local networks.
+//! Runs Serf agents for the membership benchmark, encrypted and with their default profile for local networks.
 
 use std::process::Command;
 
@@ -20,7 +20,7 @@ impl Serf {
     }
 
     fn addr(place: usize) -> String {
-        format!("127.0.1.{}:7946", place + 1)
+        format!("127.0.{}.{}:7946", 1 + place / 250, 1 + place % 250)
     }
 
     fn rpc_addr(place: usize) -> String {
@@ -40,7 +40,7 @@ impl System for Serf {
             .arg(format!("-node={}", Observation::name_of(place)))
             .arg(format!("-bind={}", Self::addr(place)))
             .arg(format!("-rpc-addr={}", Self::rpc_addr(place)))
-            .args(["-log-level=info", "-tag=role=worker", "-tag=cpus=8"])
+            .args(["-log-level=info", "-tag=role=worker", "-tag=cpus=8", "-encrypt=YmVuY2htYXJrIG9ubHkhIQ=="])
             // Agent 0 joins through agent 1, so that it finds the others when it is restarted.
             .arg(format!("-retry-join={}", Self::addr(usize::from(place == 0))))
             .arg("-retry-interval=1s");

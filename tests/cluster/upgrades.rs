@@ -133,9 +133,11 @@ impl OldClient {
     }
 }
 
+/// `UPGRADED_NODES=30` makes the cluster a large one.
 #[tokio::test]
 async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
-    let mut cluster = Cluster::of_program(3, &program_of(PREVIOUS), "--slots 8").await;
+    let nodes = std::env::var("UPGRADED_NODES").map_or(3, |nodes| nodes.parse().unwrap());
+    let mut cluster = Cluster::of_program(nodes, &program_of(PREVIOUS), "--slots 8").await;
     let client = OldClient::of(&cluster);
     let token = client.prepare().await;
     let revoked = client.create_token("bob").await;
@@ -157,9 +159,9 @@ async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
     };
     let upgrade = async {
         finished_rounds.changed().await.unwrap();
-        for node in 0..3 {
+        for node in 0..nodes {
             // Without `drain`, the jobs of the node start again on other nodes. Both ways must work.
-            if node != 1 {
+            if node % 3 != 1 {
                 client.flockwork(&["drain", &cluster.node(node).name]).await;
             }
             cluster.leave(node).await;
