@@ -10,6 +10,8 @@
 //!   back what is newer there.
 //! - A node sends its own changes to three others at once. Each node that did not know an urgent change forwards it at
 //!   once.
+//! - In a large cluster, only urgent changes go to four others at once. All else waits for the rounds, in which a node
+//!   calls one other, on a fixed budget.
 //! - Node info without a new heartbeat for [`REMOVE_TIMEOUT`] is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +21,7 @@ use std::time::Duration;
 
 use flockwork::model::id::{Generation, NodeId};
 use flockwork::model::member::{NodeInfo, Status};
+use flockwork::model::scale::Scale;
 use flockwork::model::time::Now;
 use flockwork::model::wire::{Message, Probe};
 use flockwork::protocol::sequence_numbers::NUMBERS_PER_RUN;
@@ -29,6 +32,8 @@ use crate::world::{SimEvent, World};
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(800);
 /// How many nodes with a fresh heartbeat get each gossip message.
 const GOSSIP_FANOUT: usize = 3;
+/// How many nodes of a large cluster get news at once.
+const NEIGHBOURS: usize = 4;
 /// How many nodes get each gossip message while the sender knows no other node.
 const ISOLATED_GOSSIP_FANOUT: usize = 16;
 /// The gossip library counts a node as silent if its heartbeat is older than this. It calls silent nodes one at a time,
@@ -141,6 +146,10 @@ impl Gossip {
     /// A gossip layer that knows these nodes to call.
     pub fn new(contacts: Vec<NodeId>) -> Self {
         Self { contacts, known: BTreeMap::new() }
+    }
+
+    fn scale(&self) -> Scale {
+        Scale(self.known.len())
     }
 
     fn knows_only(&self, me: NodeId) -> bool {
@@ -332,7 +341,9 @@ impl World {
             info: Some(Arc::new(info)),
         };
         process.gossip.known.insert(me, (own.clone(), now));
-        self.spread(node, vec![(me, own)], false, urgent);
+        if urgent || process.gossip.scale().is_small() {
+            self.spread(node, vec![(me, own)], false, urgent);
+        }
     }
 
     pub fn gossip_tick(&mut self, node: usize) {
@@ -346,8 +357,9 @@ impl World {
         }
         process.gossip.known.retain(|_, (_, heard_at)| now.saturating_sub(*heard_at) < REMOVE_TIMEOUT);
         let (number, all) = (process.number, process.gossip.all(now));
+        let round = process.gossip.scale().round(GOSSIP_INTERVAL);
         self.spread(node, all, true, false);
-        self.schedule(GOSSIP_INTERVAL, SimEvent::GossipTick { node, process: number });
+        self.schedule(round, SimEvent::GossipTick { node, process: number });
     }
 
     /// Sends entries to randomly chosen nodes, as the gossip library does. While the sender knows no other node, it
@@ -360,7 +372,12 @@ impl World {
         let (heard, silent) = process.gossip.others(self.now, me, urgent);
         let (mut candidates, silent) = if heard.is_empty() { (silent, heard) } else { (heard, silent) };
         let for_one_of_the_silent = 100.0 * silent.len() as f64 / (candidates.len() + 1) as f64;
-        let most = if process.gossip.knows_only(me) { ISOLATED_GOSSIP_FANOUT } else { GOSSIP_FANOUT };
+        let most = match process.gossip.scale().is_small() {
+            _ if process.gossip.knows_only(me) => ISOLATED_GOSSIP_FANOUT,
+            true => GOSSIP_FANOUT,
+            false if urgent => NEIGHBOURS,
+            false => 1,
+        };
         let mut chosen = Vec::with_capacity(GOSSIP_FANOUT + 1);
         while let Some(one) = self.rng.pick(&candidates).filter(|_| chosen.len() < most) {
             candidates.retain(|other| *other != one);

@@ -27,6 +27,8 @@
 //! This module does not decide which nodes are down. If a node is missing from the list of node infos, the library has
 //! only forgotten it. The membership decides whether the node is down.
 
+#[cfg(test)]
+mod growth_tests;
 mod message_check;
 mod news;
 mod node_info;

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::time::sleep;
@@ -25,9 +26,8 @@ use crate::model::scale::{SMALL_CLUSTER, Scale};
 const FANOUT: usize = 3;
 /// The number of neighbours that a hash selects.
 const DISTANT_NEIGHBOURS: usize = 2;
-/// With this many members, a node collects news for one gossip interval after it has sent some. With fewer, it collects
-/// for a part of it.
-const MEMBERS_PER_NEWS_INTERVAL: f64 = 250.0;
+/// For how long a node collects news after it has sent some, for each member. More members cause more news.
+const NEWS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
 
 impl Shared {
     pub(super) fn scale(&self) -> Scale {
@@ -65,7 +65,7 @@ impl Shared {
                 let runs = lock(&self.view).take_news();
                 if !runs.is_empty() {
                     self.send_news_of(runs).await;
-                    sleep(self.interval.mul_f64(self.scale().0 as f64 / MEMBERS_PER_NEWS_INTERVAL)).await;
+                    sleep(NEWS_PAUSE_PER_MEMBER * self.scale().0 as u32).await;
                 }
             }
         };

@@ -35,7 +35,7 @@ struct Node {
 }
 
 /// A UDP and a TCP socket with the same port.
-async fn sockets(addr: SocketAddr) -> (UdpSocket, TcpListener) {
+pub(super) async fn sockets(addr: SocketAddr) -> (UdpSocket, TcpListener) {
     loop {
         let listener = TcpListener::bind(addr).await.unwrap();
         match UdpSocket::bind(listener.local_addr().unwrap()).await {
@@ -45,7 +45,7 @@ async fn sockets(addr: SocketAddr) -> (UdpSocket, TcpListener) {
     }
 }
 
-fn any_port() -> SocketAddr {
+pub(super) fn any_port() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
