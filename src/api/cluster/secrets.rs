@@ -96,7 +96,8 @@ pub(crate) fn names(app: &App) -> Result<BTreeSet<String>, ApiError> {
     Ok(all(app)?.into_iter().map(|(name, _)| name).collect())
 }
 
-fn all(app: &App) -> Result<Vec<(String, Timestamp)>, ApiError> {
+/// Returns the names of all secrets, each with the time of its last change.
+pub(crate) fn all(app: &App) -> Result<Vec<(String, Timestamp)>, ApiError> {
     let insecure = || ApiError::conflict("this node runs with --insecure, so it has no secrets").with_field("secrets");
     app.config().credentials.as_ref().map(|credentials| credentials.secrets()).ok_or_else(insecure)
 }

@@ -637,7 +637,7 @@ impl AttemptReader {
         let stream = self.streams[self.older_node.map_or(0, |older| older.next)];
         let other = self.streams.iter().find(|other| **other != stream);
         let request = LogRequest {
-            job: self.answer.record.id,
+            job: self.answer.record.reuse_of(self.claim).map_or(self.answer.record.id, |reuse| reuse.origin),
             claim: self.claim,
             stream,
             offset: self.at[stream as usize],

@@ -48,7 +48,11 @@ pub(crate) fn of(record: &Job, pending: Option<&PendingReason>, snapshot: &Snaps
         JobState::Running => running(record, representative, names),
         JobState::Succeeded => representative.map_or_else(String::new, |attempt| {
             let (number, node) = (attempt.claim.number, names.of(attempt.claim.executor.node));
-            with_reason(&format!("attempt {number} succeeded on {node}"), &attempt.outcome.reason)
+            let what = match record.representative_reuse() {
+                Some(reuse) => format!("reused from {}, which succeeded on {node}", reuse.shown_origin()),
+                None => format!("attempt {number} succeeded on {node}"),
+            };
+            with_reason(&what, &attempt.outcome.reason)
         }),
         JobState::Cancelled => match &record.stop {
             Some(stop) if stop.skipped => with_reason("skipped", &stop.reason),

@@ -210,7 +210,8 @@ pub(super) async fn retry_draft(
         ))
         .with_hint("cancel it first, or wait until it ends"));
     }
-    let mut spec = Spec { key: None, ..old.spec().clone() };
+    // With `cache`, the retry of a job that has succeeded would reuse that job.
+    let mut spec = Spec { key: None, cache: old.spec().cache && state != JobState::Succeeded, ..old.spec().clone() };
     if let Some(array) = &mut spec.array {
         let succeeded = successful_tasks(app, old.id).await?;
         if succeeded.len() < array.numbers()?.len() {
@@ -317,6 +318,10 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     spec.submitted_by = owner.or(spec.submitted_by);
     spec.token_id = spec.token_id.or(token_id);
     check_secrets(app, &spec)?;
+    spec.secret_versions.clear();
+    if spec.cache && !spec.secrets.is_empty() {
+        spec.secret_versions.extend(secrets::all(app)?.into_iter().filter(|(name, _)| spec.secrets.contains(name)));
+    }
     Ok(JobDraft { spec, ..draft })
 }
 

@@ -12,10 +12,10 @@ use serde::{Serialize, Serializer};
 use super::flows::StepView;
 use super::reason::{self, Names};
 use crate::api::auth::requester::Requester;
-use crate::model::array::TaskCounts;
+use crate::model::array::{Row, TaskCounts};
 use crate::model::attempt::{Attempt, Exit, Phase};
 use crate::model::id::{Clock, Dot, NodeId, ObjectId};
-use crate::model::job::{Job, JobState, StopKind, Submission};
+use crate::model::job::{Job, JobState, Reuse, StopKind, Submission};
 use crate::model::kind::Kind;
 use crate::model::request::{JobSnapshot, Receipt, Submitted};
 use crate::model::spec::{Spec, Stdin, TextOrBytes};
@@ -31,6 +31,9 @@ const MAX_ATTEMPTS_IN_LISTS: usize = 20;
 
 /// Lists leave out standard input, and the lines of an array, above this size.
 const MAX_INPUT_BYTES_IN_LISTS: usize = 1 << 10;
+
+/// Short lists cut the input of a task after this many bytes.
+const MAX_SHOWN_INPUT_BYTES: usize = 256;
 
 /// The id and the name of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -69,6 +72,9 @@ pub(crate) struct JobView {
     /// ID of the old job, if this job is a retry.
     #[schema(value_type = Option<String>)]
     pub(crate) retry_of: Option<ObjectId>,
+    /// ID of the equal job that ran, if this job has `cache` and did not run. The attempt and its times are those of that job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) reused_from: Option<String>,
     /// Why the job is in this state, in a sentence.
     #[schema(example = "attempt 2 runs on node-b")]
     pub(crate) reason: String,
@@ -215,6 +221,17 @@ pub(crate) struct ShortJobView {
     /// Number of the task in its array.
     #[serde(skip_serializing_if = "Option::is_none")]
     number: Option<u32>,
+    /// The line or the row of a task, for people. Absent if the input is its number, or is hidden.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "lr=0.1 seed=7")]
+    input: Option<String>,
+    /// ID of the equal job that ran, if this job has `cache` and did not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reused_from: Option<String>,
+    /// ID of the old job, if this job is a retry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    retry_of: Option<ObjectId>,
     /// True if the job is a schedule that is paused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     paused: bool,
@@ -264,6 +281,9 @@ impl ShortJobView {
             tasks_per_job: record.spec().array.as_ref().and_then(|array| array.tasks_per_job),
             array: record.submission.task_of.map(|task| task.array),
             number: record.submission.task_of.map(|task| task.number),
+            input: input_of(record),
+            reused_from: record.representative_reuse().map(Reuse::shown_origin),
+            retry_of: record.submission.retry_of,
             paused: record.is_paused(),
             next_run: record.next_runs(now, 1).first().copied(),
             submitted_at: record.submission.submitted_at,
@@ -271,6 +291,15 @@ impl ShortJobView {
             ended_at: record.ended_at(),
         }
     }
+}
+
+/// Returns the input of a task, if it says more than the number and the sender of the request may see it.
+fn input_of(record: &Job) -> Option<String> {
+    let (task, spec) = (record.submission.task_of?, record.spec());
+    let line = spec.env.get("FLOCKWORK_INPUT").filter(|line| line.parse() != Ok(task.number) && !is_hidden(spec))?;
+    let shown = Row::shown(line);
+    let end = shown.floor_char_boundary(MAX_SHOWN_INPUT_BYTES);
+    Some(if end < shown.len() { format!("{}…", &shown[..end]) } else { shown })
 }
 
 /// Returns the tasks of an array, or the runs of a schedule. A flow counts its steps only at its end, for its reason.
@@ -555,6 +584,7 @@ impl JobView {
             state,
             is_final: record.is_final(),
             retry_of: record.submission.retry_of,
+            reused_from: record.representative_reuse().map(Reuse::shown_origin),
             reason: reason::of(record, pending.as_ref(), snapshot, now),
             waiting_for: pending.map(|reason| reason.waiting_for),
             spec: SpecView { submission: Arc::clone(&record.submission), without_stdin: false, without_lines: false },

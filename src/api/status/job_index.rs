@@ -198,7 +198,8 @@ fn first_clause(reason: &str) -> &str {
 fn attempts_of(record: &Job) -> Box<[IndexedAttempt]> {
     let ran = |attempt: &Attempt| attempt.outcome.phase == Phase::Running || attempt.may_have_run();
     let mut order: Vec<(Dot, &Attempt)> = Vec::with_capacity(record.attempts.len());
-    order.extend(record.attempts.iter().map(|(dot, attempt)| (*dot, &**attempt)).filter(|(_, attempt)| ran(attempt)));
+    let own = record.attempts.iter().filter(|(dot, _)| record.reuse_of(**dot).is_none());
+    order.extend(own.map(|(dot, attempt)| (*dot, &**attempt)).filter(|(_, attempt)| ran(attempt)));
     order.sort_unstable_by_key(|(dot, attempt)| (attempt.fence(), *dot));
     let omitted = order.len().saturating_sub(MAX_ATTEMPTS);
     let overlaps = if order.len() > 1 && omitted == 0 { record.overlaps() } else { Vec::new() };

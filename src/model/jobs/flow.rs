@@ -97,10 +97,17 @@ impl Step {
         if !spec.steps.is_empty() {
             return wrong("steps", "is not allowed in a step");
         }
-        let used_once =
-            [("key", spec.key.is_some()), ("after", !spec.after.is_empty()), ("schedule", spec.schedule.is_some())];
+        let used_once = [
+            ("key", spec.key.is_some()),
+            ("after", !spec.after.is_empty()),
+            ("schedule", spec.schedule.is_some()),
+            ("cache", spec.cache),
+        ];
         if let Some((field, _)) = used_once.into_iter().find(|(_, is_set)| is_scheduled && *is_set) {
-            return wrong(field, "is not allowed in the spec of a scheduled step, because each run is a new job");
+            return wrong(
+                field,
+                &format!("is not allowed: a scheduled step has no `{field}`, because each run is a new job"),
+            );
         }
         spec.validate()
     }

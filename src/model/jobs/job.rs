@@ -16,6 +16,7 @@ mod attempts;
 mod dependencies;
 mod files;
 mod flows;
+mod reuse;
 mod schedules;
 mod status;
 mod validation;
@@ -38,6 +39,7 @@ use crate::model::messages::limits::MAX_NODES;
 use crate::model::time::Timestamp;
 use crate::model::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
+pub use self::reuse::{CacheKey, EqualJob, Reuse};
 pub use super::state::JobState;
 pub use crate::model::version::Version;
 
@@ -175,6 +177,9 @@ pub struct Job {
     /// The latest planned time of a schedule for which the owner has begun or skipped a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handled_until: Option<Timestamp>,
+    /// The hash of the contents of the input files, if their ids do not stand for them. It is a part of the cache key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inputs_hash: Option<Box<CacheKey>>,
     /// When a stored file expires, or a job at the earliest. The owners of the jobs that need it postpone this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<Timestamp>,
@@ -184,6 +189,9 @@ pub struct Job {
     /// When all dependencies of the job were known to hold. Absent if the job has none, or still waits for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub released_at: Option<Timestamp>,
+    /// The origin of an attempt that did not run for this job, but for an equal one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reused: Option<Box<Reuse>>,
     /// The latest count of an array's tasks, or of a flow's steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tasks: Option<Box<Extended<ArrayProgress>>>,
@@ -225,6 +233,8 @@ impl Job {
             released_at: None,
             handled_until: None,
             kept_until: None,
+            inputs_hash: None,
+            reused: None,
             unknown,
         }
     }
@@ -243,9 +253,9 @@ impl Job {
     ///
     /// The operation is commutative, associative and idempotent, because each part merges by such a rule:
     ///
-    /// - Submission, stop request, checkpoint, count of tasks, and the times and pauses of schedules and dependencies:
-    ///   the maximum of a total order. Two copies have different submissions only if a client used one idempotency key
-    ///   on both sides of a network partition.
+    /// - Submission, stop request, checkpoint, count of tasks, reuse, hash of the inputs, and the times and pauses of
+    ///   schedules and dependencies: the maximum of a total order. Two copies have different submissions only if a client
+    ///   used one idempotency key on both sides of a network partition.
     /// - Clock: as vector clocks merge.
     /// - Attempts: the union by write id. Two copies of one attempt merge field by field.
     ///
@@ -283,6 +293,10 @@ impl Job {
         self.handled_until = self.handled_until.max(other.handled_until);
         self.pauses = self.pauses.max(other.pauses);
         self.kept_until = self.kept_until.max(other.kept_until);
+        if other.inputs_hash > self.inputs_hash {
+            self.inputs_hash.clone_from(&other.inputs_hash);
+        }
+        Reuse::merge_into(&mut self.reused, other.reused.as_deref());
         self.unknown.merge(&other.unknown);
         for (dot, attempt) in &other.attempts {
             match self.attempts.get_mut(dot) {

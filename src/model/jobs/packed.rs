@@ -33,6 +33,7 @@ pub struct Summary {
     pub state: JobState,
     flags: SummaryFlags,
     /// The number of attempts, at most [`MANY_ATTEMPTS`]. An array has none, and has the value [`ARRAY`] instead.
+    /// A job that others may reuse has the value [`REUSABLE`].
     attempts: u8,
     /// The hour after which the record may be deleted, as three little-endian bytes: enough for 1900 years from 1970.
     /// [`NEVER`] if the record is not sealed.
@@ -43,7 +44,10 @@ pub struct Summary {
 const NEVER: u32 = (1 << 24) - 1;
 
 /// The value of `attempts` for this and all higher numbers.
-const MANY_ATTEMPTS: u8 = 254;
+const MANY_ATTEMPTS: u8 = 253;
+
+/// The value of `attempts` for a job with `cache` that has succeeded.
+const REUSABLE: u8 = 254;
 
 /// The value of `attempts` for an array. All bits of the flags are in use.
 const ARRAY: u8 = 255;
@@ -83,6 +87,7 @@ impl Summary {
             flags: SummaryFlags(flags),
             attempts: match record.attempts.len() {
                 0 if record.has_tasks() && record.spec().schedule.is_none() => ARRAY,
+                _ if record.is_reusable() => REUSABLE,
                 attempts => attempts.min(MANY_ATTEMPTS.into()) as u8,
             },
             expires_hour: [hour[0], hour[1], hour[2]],
@@ -105,10 +110,15 @@ impl Summary {
         self.attempts == ARRAY
     }
 
-    /// Whether both records have the same number of attempts. Always `false` from 254 attempts on, because they are not
-    /// counted.
+    /// Whether equal jobs may reuse the attempt of this job.
+    pub fn is_reusable(&self) -> bool {
+        self.attempts == REUSABLE
+    }
+
+    /// Whether both records have the same number of attempts. Always `false` from 253 attempts on, and for reusable jobs,
+    /// because these attempts are not counted.
     pub fn has_as_many_attempts(&self, other: &Self) -> bool {
-        self.attempts == other.attempts && self.attempts != MANY_ATTEMPTS
+        self.attempts == other.attempts && ![MANY_ATTEMPTS, REUSABLE].contains(&self.attempts)
     }
 
     /// Whether the record refers to any blob.

@@ -26,7 +26,7 @@ use crate::model::id::{KeyId, ObjectId};
 use crate::model::ports::Ports;
 use crate::model::resources::{Cpus, Gpus, Memory, Resources};
 use crate::model::roster::Role;
-use crate::model::time::duration;
+use crate::model::time::{Timestamp, duration};
 use crate::model::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::backoff::Backoff;
@@ -320,6 +320,10 @@ pub struct Spec {
     /// The planned times of a schedule. The job then runs its command at each of them, as a job of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<Schedule>>,
+    /// With `cache`: when each of the `secrets` was set, as of the submit. The node sets it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub secret_versions: BTreeMap<String, Timestamp>,
     /// Secrets of the cluster that the job gets as environment variables, by name. `POST /v1/secrets` sets them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schema(example = json!(["DB_PASSWORD"]))]
@@ -407,6 +411,7 @@ impl Default for Spec {
             queue: None,
             resources: BTreeMap::new(),
             schedule: None,
+            secret_versions: BTreeMap::new(),
             secrets: BTreeSet::new(),
             serve: Vec::new(),
             steps: Vec::new(),
@@ -436,14 +441,15 @@ impl Spec {
         }
     }
 
-    /// The spec without the fields that depend on where the job was submitted: an optional `cwd`, `submitter_env` and
-    /// `token_id`.
+    /// The spec without the fields that depend on where the job was submitted: an optional `cwd`, `submitter_env`,
+    /// `token_id` and `secret_versions`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
         let cwd = self.cwd.clone().filter(|_| !self.cwd_optional);
         let mut spec =
             Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() };
+        spec.secret_versions.clear();
         spec.steps.iter_mut().for_each(|step| step.spec = step.spec.without_submitter_context());
         spec
     }

@@ -15,7 +15,7 @@ use crate::model::blob::Blob;
 use crate::model::encoding::{at_most, read_untrusted};
 use crate::model::export::records::ExportedJob;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
-use crate::model::job::{Job, JobState, Submission, Version};
+use crate::model::job::{CacheKey, EqualJob, Job, JobState, Submission, Version};
 use crate::model::member::{MemberState, PartitionSet, Status};
 use crate::model::queue::QueueStatus;
 use crate::model::schedule::ScheduleAction;
@@ -123,6 +123,13 @@ pub enum Request {
         /// The partitions for which the node shall answer.
         partitions: PartitionSet,
     },
+    /// Search the answering node's records for jobs that have succeeded with these keys. The answer is
+    /// [`Response::EqualJobs`].
+    EqualJobs {
+        /// The keys.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_CACHE_KEYS>")]
+        keys: Vec<CacheKey>,
+    },
     /// Read the answering node's own copy of a record, for debugging. The answer is [`Response::Copy`].
     Copy(JobIdPrefix),
     /// Read the events of the answering node that follow `after`. The node waits up to `patience` for the first one.
@@ -162,6 +169,9 @@ pub struct JobFilter {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
 }
+
+/// The maximum number of keys in one [`Request::EqualJobs`].
+pub const MAX_CACHE_KEYS: usize = 64;
 
 /// The maximum number of queues that one node lists.
 pub const MAX_QUEUES: usize = 10_000;
@@ -253,6 +263,7 @@ impl Request {
             | Self::List { .. }
             | Self::NodeImpact(_)
             | Self::Queues { .. }
+            | Self::EqualJobs { .. }
             | Self::Copy(_) => Duration::ZERO,
         }
     }
@@ -448,6 +459,8 @@ pub enum Response {
     NodeImpact(NodeImpact),
     /// The answer to [`Request::Queues`], in no certain order.
     Queues(#[serde(deserialize_with = "at_most::<_, _, MAX_QUEUES>")] Vec<QueueStatus>),
+    /// The answer to [`Request::EqualJobs`]. Each node names at most one job for each key.
+    EqualJobs(#[serde(deserialize_with = "at_most::<_, _, MAX_CACHE_KEYS>")] Vec<EqualJob>),
     /// The answer to [`Request::Copy`]. `None` if the node has no copy.
     Copy(Option<Arc<Job>>),
     /// The answer to [`Request::Events`].
@@ -478,6 +491,7 @@ impl Response {
             }
             (Self::NodeImpact(impact), Self::NodeImpact(other)) => impact.add(other),
             (Self::Queues(queues), Self::Queues(other)) => queues.extend(other),
+            (Self::EqualJobs(jobs), Self::EqualJobs(other)) => jobs.extend(other),
             _ => return false,
         }
         true
@@ -546,7 +560,9 @@ impl JobSnapshot {
         let replicas = self.replicas.iter().map(|(node, _)| *node);
         let executors = self.record.attempts.values().rev().map(|attempt| attempt.claim.executor.node);
         let mut holders = Vec::new();
-        for node in [self.by].into_iter().chain(replicas).chain(executors) {
+        // The replicas may not have fetched the blobs of a reused attempt yet.
+        let of_reused = self.record.reused.as_ref().map(|reuse| reuse.holder);
+        for node in [self.by].into_iter().chain(replicas).chain(of_reused).chain(executors) {
             if !holders.contains(&node) && holders.len() < MAX_HOLDERS {
                 holders.push(node);
             }

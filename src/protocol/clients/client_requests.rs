@@ -57,6 +57,8 @@ pub enum Requester {
     Dependency(ObjectId),
     /// The owner of this flow.
     Flow(ObjectId, FlowQuestion),
+    /// The owner of due jobs with `cache`. It reads one of their inputs, or with `None` searches equal jobs.
+    Cache(Option<ObjectId>),
 }
 
 /// How long a submit may take, including the time until enough copies exist.
@@ -68,6 +70,9 @@ const FILE_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for the answers of several nodes, or of a certain node.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a busy node may take to search equal jobs. A repeated call goes to several nodes and discards the first answer,
+/// so an early one would slow all of them down until the jobs run again.
+const EQUAL_JOBS_PATIENCE: Duration = Duration::from_secs(3);
 /// How long to wait before asking again if no node is the owner yet.
 const NOT_OWNER_DELAY: Duration = Duration::from_millis(40);
 
@@ -116,6 +121,11 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
         Request::List { .. } => replicas(Response::EncodedJobs(JobPage::default())),
         Request::NodeImpact(_) => replicas(Response::NodeImpact(NodeImpact::default())),
         Request::Queues { .. } => replicas(Response::Queues(Vec::new())),
+        Request::EqualJobs { .. } => {
+            // The replica of a silent node must get the time to answer, or its jobs would run again.
+            let (part, _, empty) = replicas(Response::EqualJobs(Vec::new()));
+            (part, REQUEST_TIMEOUT, empty)
+        }
         Request::Copy(_) | Request::Events { .. } => (Part::Node(routing.me), GATHER_TIMEOUT, None),
     }
 }
@@ -409,6 +419,7 @@ impl ClientRequests {
     fn patience(&self, request: &Request) -> Duration {
         match request {
             Request::Submit { .. } => self.acknowledge_timeout,
+            Request::EqualJobs { .. } => EQUAL_JOBS_PATIENCE,
             // The answer can be large.
             Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => self.resend_after,
             Request::Job(_)

@@ -2,6 +2,7 @@
 
 pub mod arrays;
 pub mod autoscale;
+pub mod cache_lookups;
 pub mod cancel_order;
 pub mod dependencies;
 pub mod early_claims;

@@ -30,6 +30,10 @@ impl JobStatistics {
         if state.is_terminal() && !before.state().is_terminal() {
             *self.ended.entry(state).or_default() += 1;
         }
+        if before.reused != after.reused {
+            // The attempt has waited and run for another job.
+            return;
+        }
         let first_start = |record: &Job| record.attempts.values().filter_map(|attempt| attempt.started_at).min();
         if let (None, Some(started_at)) = (first_start(before), first_start(after)) {
             let ready_at = after.submission.submitted_at + after.spec().delay.unwrap_or_default();

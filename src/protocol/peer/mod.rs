@@ -78,6 +78,7 @@ use super::absences::Absences;
 use super::agreement::Agreement;
 use super::arrays::Arrays;
 use super::blobs::Blobs;
+use super::cache_lookups::CacheLookups;
 use super::client_requests::{ClientRequests, RequestId, Requester};
 use super::comparison::{Comparison, ComparisonAction, ComparisonAnswer};
 use super::convergence::{ConvergenceTimer, Rebalance};
@@ -211,6 +212,7 @@ pub struct Peer {
     event_log: EventLog,
     event_follower: EventFollower,
     dependencies: Dependencies,
+    cache_lookups: CacheLookups,
 
     /// The node info that was gossiped last, and when.
     published: Option<(Moment, NodeInfo)>,
@@ -339,6 +341,7 @@ impl Peer {
             event_log: EventLog::new(me.generation),
             event_follower: EventFollower::default(),
             dependencies: Dependencies::default(),
+            cache_lookups: CacheLookups::default(),
             published: None,
             gossip_urgently: true,
             next_backlog_update: moment,
@@ -683,6 +686,7 @@ impl Peer {
             self.reconcile(now, job);
         }
         progress |= self.run_changed_arrays(now);
+        progress |= self.look_up_equal_jobs(now);
         if self.scheduler.wants_pass() {
             progress |= self.start_early_claims(now);
             progress |= self.schedule(now);
@@ -703,6 +707,7 @@ impl Peer {
                 Requester::Client(request) => self.storage_queue.send(Effect::Reply { request, response }),
                 Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
                 Requester::Dependency(job) => self.handle_dependency(now, job, &response),
+                Requester::Cache(input) => self.handle_cache_answer(now, input, &response),
                 Requester::Flow(flow, question) => self.handle_flow_answer(now, flow, question, &response),
             }
         }

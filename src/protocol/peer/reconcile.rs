@@ -266,6 +266,7 @@ impl Peer {
             self.sabotaged(now, &record, owner_decides(now.moment, &record, &self.owner_context(now.moment, &held)));
         if does != OwnerAction::Place {
             self.unqueue(job);
+            self.cache_lookups.remove(job);
         }
         if !matches!(does, OwnerAction::AwaitJobs(_)) {
             self.dependencies.remove(job);
@@ -310,6 +311,9 @@ impl Peer {
             OwnerAction::Confirm(claim) => self.confirm(now, job, claim),
             OwnerAction::Place => {
                 self.pending_claims.remove(&job);
+                if self.awaits_equal_job(now, &record) {
+                    return;
+                }
                 if let Some(until) = self.expects_checkpoint_until(now.moment, job) {
                     self.unqueue(job);
                     return self.records.schedule_review(job, Some(until));
@@ -400,6 +404,7 @@ impl Peer {
         self.flows.remove(job);
         self.task_rates.remove_array(job);
         self.dependencies.remove(job);
+        self.cache_lookups.remove(job);
         self.records.schedule_review(job, None);
         self.pending_claims.remove(&job);
     }

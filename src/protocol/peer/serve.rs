@@ -92,6 +92,7 @@ impl Peer {
             | Request::Explain(job) => self.find(*job).ok()?,
             Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
             Request::Watch { job, .. } => *job,
+            Request::EqualJobs { keys } => return Some(keys.len().clamp(1, MAX_WEIGHT_PER_STEP)),
             Request::Submit { .. } | Request::Events { .. } => {
                 return None;
             }
@@ -147,6 +148,8 @@ impl Peer {
             Request::Copy(prefix) => {
                 Ok(Response::Copy(self.records.with_prefix(prefix).next().map(|(_, held)| held.record())))
             }
+            // The asking owner stores its own copy, so this answer need not wait for the disk.
+            Request::EqualJobs { keys } => return self.answer_at_once(caller, self.equal_jobs(&keys)),
             Request::NodeImpact(node) => {
                 return self.answer_at_once(caller, Response::NodeImpact(self.node_impact(node)));
             }

@@ -29,7 +29,7 @@ use self::lists::{IdHalves, ListPosition, Lists, join_id, split_id};
 use crate::model::array::TaskCounts;
 use crate::model::encoding;
 use crate::model::id::{JobIdPrefix, ObjectId, Partition};
-use crate::model::job::{Job, JobState, Submission, Version};
+use crate::model::job::{CacheKey, Job, JobState, Submission, Version};
 use crate::model::member::PartitionSet;
 use crate::model::packed::{PackedRecord, Packer, Summary, weight_of};
 use crate::model::request::ListCursor;
@@ -44,6 +44,8 @@ const MAX_UNPACKED_RECORDS: usize = 8_192;
 /// The number of records that stay unpacked even if they are idle. They take about half a megabyte. A node that stores
 /// few jobs thus never packs or unpacks.
 const MIN_UNPACKED_RECORDS: usize = 256;
+/// So many records with one cache key are compared. Each repeated sweep adds one.
+const MAX_EQUAL_RECORDS: usize = 64;
 /// The review time of jobs that need no review until an event happens.
 const NEVER: CoarseMoment = CoarseMoment::LAST;
 
@@ -61,6 +63,8 @@ pub struct Records {
     arrays: BTreeMap<u128, ObjectId>,
     /// The jobs in queues.
     queues: Queues,
+    /// The jobs that equal ones may reuse, with their keys.
+    reusable: BTreeSet<(CacheKey, ObjectId)>,
     /// The times of all reviews, in order. Each is also in the job's entry.
     reviews: ChunkedSortedSet<(CoarseMoment, IdHalves)>,
     digests: Vec<Digest>,
@@ -179,6 +183,8 @@ impl Records {
         for (job, entry) in held.iter().filter(|(_, entry)| entry.summary.is_in_queue()) {
             queues.insert(&entry.body.record(*job));
         }
+        let reusable = held.iter().filter(|(_, entry)| entry.summary.is_reusable());
+        let reusable = reusable.filter_map(|(job, entry)| Some((entry.body.record(*job).cache_key()?, *job))).collect();
         let large_bytes = held.values().map(Entry::large_bytes).sum();
         let mut quotas = Quotas::default();
         held.values().for_each(|entry| entry.add_to(&mut quotas));
@@ -190,6 +196,7 @@ impl Records {
             tasks,
             arrays,
             queues,
+            reusable,
             reviews: ChunkedSortedSet::default(),
             digests,
             non_empty,
@@ -264,6 +271,9 @@ impl Records {
         };
         if summary.is_in_queue() {
             self.queues.insert(&record);
+        }
+        if summary.is_reusable() {
+            self.reusable.extend(record.cache_key().map(|key| (key, id)));
         }
         let body = if is_small {
             Body::Unpacked(record)
@@ -425,6 +435,11 @@ impl Records {
         if entry.summary.is_in_queue() {
             self.queues.remove(&entry.body.record(job));
         }
+        if entry.summary.is_reusable()
+            && let Some(key) = entry.body.record(job).cache_key()
+        {
+            self.reusable.remove(&(key, job));
+        }
         self.open.remove(&job);
         self.to_seal.remove(&job);
         let digest = self.digest_mut(job);
@@ -443,6 +458,12 @@ impl Records {
                 self.tasks.remove(&array);
             }
         }
+    }
+
+    /// Returns a recent job that has succeeded with this key, and whose blobs this node has.
+    pub fn reusable(&self, key: CacheKey) -> Option<Held<'_>> {
+        let equal = self.reusable.range((key, ObjectId(0))..=(key, ObjectId(u128::MAX))).take(MAX_EQUAL_RECORDS);
+        equal.filter_map(|(_, job)| self.get(*job)).filter(|held| !held.lacks_blobs).max_by_key(|held| held.known_since)
     }
 
     /// The jobs in queues.

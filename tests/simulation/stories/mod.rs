@@ -3,6 +3,7 @@
 //! Each test ends with [`World::assert_recovers`], in which all checkers check the whole world.
 
 mod arrays;
+mod cache;
 mod checkers;
 mod copies;
 mod deaths;

@@ -116,7 +116,8 @@ impl Job {
     /// pod outlives its node.
     pub fn overlaps(&self) -> Vec<Overlap> {
         let mut ran: Vec<(Dot, &Attempt)> = Vec::new();
-        ran.extend(self.attempts.iter().filter(|(_, attempt)| attempt.may_have_run()).map(|(dot, it)| (*dot, &**it)));
+        let own = self.attempts.iter().filter(|(dot, _)| self.reuse_of(**dot).is_none());
+        ran.extend(own.filter(|(_, attempt)| attempt.may_have_run()).map(|(dot, it)| (*dot, &**it)));
         ran.sort_unstable_by_key(|(dot, attempt)| (attempt.claim.number, *dot));
         let mut overlaps = Vec::new();
         // The writes that reported the ends of all earlier attempts. An owner that knew all of them at its claim

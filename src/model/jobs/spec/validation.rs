@@ -171,6 +171,9 @@ impl Spec {
         if let Some(queue) = &self.queue {
             queue.validate()?;
         }
+        if self.cache && (self.schedule.is_some() || !self.serve.is_empty()) {
+            return wrong("cache", "must be absent in a schedule or a service, because they must run each time");
+        }
         self.validate_resources()?;
         self.validate_files()?;
         if self.after.len() > MAX_DEPENDENCIES {

@@ -90,7 +90,9 @@ impl Peer {
                 let record = records.get(job).map(|held| held.record());
                 let attempts = record.iter().flat_map(|record| record.attempts.values());
                 let executors = attempts.map(|attempt| attempt.claim.executor.node);
-                let nodes = ring.all_replicas(records.partition_of(job)).chain(executors);
+                let source = record.as_ref().and_then(|record| Some(record.reused.as_ref()?.source));
+                let jobs = [job].into_iter().chain(source);
+                let nodes = jobs.flat_map(|job| ring.all_replicas(records.partition_of(job))).chain(executors);
                 nodes.filter(|node| *node != me && membership.is_live(*node)).collect()
             };
             let Some((from, blob)) = self.blobs.poll_fetch(now.moment, candidates, &mut nowhere) else { break };

@@ -1,6 +1,7 @@
 //! `Peer` handles the records that are more than one command, and the jobs that wait for others.
 
 mod arrays;
+mod cached_jobs;
 mod dependencies;
 pub(super) mod files;
 mod flows;

@@ -31,6 +31,7 @@ impl Peer {
             | Request::Submit { .. }
             | Request::List { .. }
             | Request::Queues { .. }
+            | Request::EqualJobs { .. }
             | Request::Copy(_)
             | Request::NodeImpact(_)
             | Request::Events { .. } => return None,
