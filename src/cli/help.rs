@@ -191,7 +191,16 @@ the node that ran the job is gone.
 Examples:
   flockwork fetch last                   # all files, into the current directory
   flockwork fetch last 'plots/*.png' --to results
-  flockwork fetch last --to results      # of an array: the files of all tasks";
+  flockwork fetch last --to results      # of an array: the files of all tasks
+
+If tasks have files with the same name, each task gets a directory with its number.";
+
+pub(crate) const RESULTS: &str = "\
+Examples:
+  id=$(flockwork submit --array 1-3 --wait -- true) && flockwork results $id
+  flockwork results -o json $(flockwork submit --array 1-3 -- true)
+
+Each task has a row with its input, state and time, and with the fields of its result. Without a result, the one JSON file that it has left (--out) counts. The row of a retried task comes from its retry.";
 
 pub(crate) const WAIT: &str = "\
 Examples:

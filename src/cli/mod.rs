@@ -39,7 +39,7 @@ use futures_util::future::LocalBoxFuture;
 use self::access::{invites, login, secrets};
 use self::cluster::{autoscale, cut, merges, nodes, status};
 use self::compat::{hints, parallel, slurm};
-use self::jobs::{backup, cancel_and_retry, events, fetch, logs, queue, services, traces, trigger};
+use self::jobs::{backup, cancel_and_retry, events, fetch, logs, queue, results, services, traces, trigger};
 use self::local::{background_cluster, demo, up};
 use self::node::{options, serve, show_config};
 use self::output::error::{Failure, Kind, Outcome, exit, print_failure};
@@ -139,6 +139,9 @@ enum ClusterCommand {
     /// Copy the files that a job has left into a local directory
     #[command(after_help = help::FETCH)]
     Fetch(fetch::FetchArgs),
+    /// Print the inputs and results of an array's tasks as CSV
+    #[command(after_help = help::RESULTS)]
+    Results(results::ResultsArgs),
     /// Wait until jobs have ended
     #[command(after_help = help::WAIT)]
     Wait(jobs::WaitArgs),
@@ -440,6 +443,7 @@ fn perform<'a>(
         ClusterCommand::Inspect(args) => jobs::inspect(session, args).boxed_local(),
         ClusterCommand::Logs(args) => logs::logs(session, args).boxed_local(),
         ClusterCommand::Fetch(args) => until_ctrl_c(fetch::fetch(session, args).boxed_local()).boxed_local(),
+        ClusterCommand::Results(args) => until_ctrl_c(results::results(session, args).boxed_local()).boxed_local(),
         ClusterCommand::Wait(args) => until_ctrl_c(jobs::wait(session, args).boxed_local()).boxed_local(),
         ClusterCommand::Cancel(args) => cancel_and_retry::cancel(session, args).boxed_local(),
         ClusterCommand::Pause(args) => jobs::pause(session, args, true).boxed_local(),

@@ -1,1 +1,146 @@
-//! Tables of tasks, and their results.
+//! Tests sweeps as a user runs them: a table of tasks, the cache, and the collected results and files.
+
+use std::os::unix::fs::symlink;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::cluster::Cluster;
+use crate::program::{CommandResult, Running, program_at};
+
+/// A cluster, and a directory in which a user runs commands.
+struct Desk {
+    cluster: Cluster,
+    home: TempDir,
+}
+
+impl Desk {
+    async fn new(nodes: usize) -> Self {
+        let home = TempDir::new().unwrap();
+        std::fs::create_dir(home.path().join("work")).unwrap();
+        symlink(env!("CARGO_BIN_EXE_flockwork"), home.path().join("flockwork")).unwrap();
+        Self { cluster: Cluster::of(nodes).await, home }
+    }
+
+    /// Runs a script in which `f` is the program. Tasks note their runs in the file `$RUNS`.
+    async fn run(&self, script: &str) -> CommandResult {
+        let mut shell = program_at("sh".as_ref(), self.home.path());
+        shell.env("FLOCKWORK_ADDR", self.cluster.node(0).http_addr()).env("RUNS", self.home.path().join("runs"));
+        shell.current_dir(self.home.path().join("work"));
+        Running::start(shell, ["-ec", &format!("f() {{ \"$HOME/flockwork\" \"$@\"; }}\n{script}")]).finish().await
+    }
+
+    async fn output(&self, script: &str) -> String {
+        self.run(script).await.success()
+    }
+
+    /// The runs since the last call, sorted.
+    async fn runs(&self) -> String {
+        self.output("touch $RUNS; sort $RUNS | xargs; rm $RUNS").await.trim_end().to_owned()
+    }
+
+    /// Some columns of the rows that `results` prints.
+    async fn results(&self, array: &str, columns: &[&str]) -> Value {
+        let rows: Vec<Value> = serde_json::from_str(&self.output(&format!("f results -o json {array}")).await).unwrap();
+        rows.iter().map(|row| columns.iter().map(|column| row[column].clone()).collect::<Value>()).collect()
+    }
+}
+
+#[tokio::test]
+async fn repeated_sweep_runs_only_new_rows_and_has_all_outputs() {
+    let desk = Desk::new(4).await;
+    let submit = r#"f submit --table ../params.csv --own-dir -e RUNS -e 'NOTE={the note}' --out result.json --cache --wait -- \
+        sh -c 'echo {lr} >>$RUNS; seq 300000; echo "{\"loss\": {lr}, \"said\": \"$NOTE\"}" >result.json'"#;
+    desk.output(&format!(
+        r"printf '\357\273\277Sweep;\r\nlr;the note\r\n2;=a b\r\n;\r\n3;c\r\n' >../params.csv; {submit}"
+    ))
+    .await;
+    assert_eq!(desk.runs().await, "2 3");
+    let again = desk.run(&format!(r"printf 'lr,the note\n1,d\n2,=a b\n3,c\n' >../params.csv; {submit}")).await;
+    assert!(again.err.contains("3 of 3 tasks succeeded; 2 reused"), "{again:?}");
+    assert_eq!(desk.runs().await, "1");
+    assert_eq!(
+        desk.output("f results last | cut -d, -f1-5,7-").await,
+        "task,lr,the note,state,reused,loss,said\n1,1,d,succeeded,false,1,d\n\
+         2,2,'=a b,succeeded,true,2,'=a b\n3,3,c,succeeded,true,3,c\n"
+    );
+    let listed = desk.output("f ps last | tail -1; f job last.3").await;
+    assert!(["(reused)", "lr=3 the note=c", "reused from"].iter().all(|text| listed.contains(text)), "{listed}");
+    let outputs = "f logs last.3 | wc -l; f fetch last; f run --files-from a=last.3 -- cat a/result.json";
+    let expected = "300000\n1/result.json\n2/result.json\n3/result.json\n{\"loss\": 3, \"said\": \"c\"}\n";
+    assert_eq!(desk.output(outputs).await, expected);
+}
+
+#[tokio::test]
+async fn cache_follows_the_file_of_each_task_and_the_secrets() {
+    let desk = Desk::new(1).await;
+    let submit =
+        "f submit --table t.csv --in 'in/{name}' --secret KEY -e RUNS --cache --wait -- sh -c 'cat in/* >>$RUNS'";
+    for (change, runs) in [
+        (r"mkdir in; echo a >in/a; echo b >in/b; printf 'name\na\nb\n' >t.csv; echo 1 | f secret set KEY", "a b"),
+        ("echo c >in/c; echo c >>t.csv; echo new >in/b", "c new"),
+        ("echo 2 | f secret set KEY", "a c new"),
+    ] {
+        desk.output(&format!("{change}; {submit}")).await;
+        assert_eq!(desk.runs().await, runs, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn step_runs_again_only_if_the_files_of_earlier_steps_differ() {
+    let desk = Desk::new(1).await;
+    let flow = |script: &str| {
+        format!(
+            "cat >flow.toml <<'END'\nsteps.a = {{ run = 'echo a >>$RUNS; {script}', files_out = ['x'] }}\n\
+             steps.b = {{ run = 'cat a/x >>$RUNS', files_from = ['a'] }}\nEND\nf submit -f flow.toml -e RUNS --cache --wait"
+        )
+    };
+    for (script, runs) in [("echo 1 >x", "1 a"), ("echo 1 >x", ""), ("echo  1 >x", "a"), ("echo 2 >x", "2 a")] {
+        desk.output(&flow(script)).await;
+        assert_eq!(desk.runs().await, runs, "{script}");
+    }
+}
+
+#[tokio::test]
+async fn results_have_the_rows_of_retries() {
+    let desk = Desk::new(1).await;
+    let task = "test {} = a -o -e $RUNS.{} && echo {#}0 >$FLOCKWORK_RESULT_FILE";
+    let submit = format!(r"printf 'a\nb\nc\n' | f submit -a - -e RUNS --wait -- sh -c '{task}' || true");
+    let first = desk.output(&submit).await.trim().to_owned();
+    let columns = ["input", "state", "result"];
+    desk.output(&format!("touch $RUNS.b; f wait $(f retry {first}.2)")).await;
+    let rows = |last: Value| json!([["a", "succeeded", 10], ["b", "succeeded", 20], last]);
+    assert_eq!(desk.results(&first, &columns).await, rows(json!(["c", "failed", null])));
+    desk.output(&format!("touch $RUNS.c; f wait $(f retry {first})")).await;
+    for array in [&first, "last"] {
+        assert_eq!(desk.results(array, &columns).await, rows(json!(["c", "succeeded", 30])));
+    }
+}
+
+#[tokio::test]
+async fn fetch_separates_tasks_only_if_their_files_collide() {
+    let desk = Desk::new(1).await;
+    let fetch = |name: &str| {
+        format!("f fetch $(f submit --array 7-8 --own-dir --out 'x*' --wait -- sh -c 'echo {{}} >{name}')")
+    };
+    assert_eq!(desk.output(&fetch("x{}")).await, "x7\nx8\n");
+    assert_eq!(desk.output(&format!("{}; cat 8/x", fetch("x"))).await, "7/x\n8/x\n8\n");
+}
+
+#[tokio::test]
+async fn mistakes_are_refused_with_their_cause() {
+    let desk = Desk::new(1).await;
+    desk.output(r#"printf 'lr,seed\n1,2\n' >t.csv; echo 'steps.a = { run = "true" }' >flow.toml"#).await;
+    for (command, cause) in [
+        ("f submit --table t.csv -- echo {rate}", "its columns are: lr, seed"),
+        ("f submit --table t.csv --out result.json -- echo {lr}", "would get each other's files"),
+        ("f submit --table t.csv --every 1h -- echo {lr}", "--every"),
+        ("f submit --cache --every 1h -- true", "--cache"),
+        ("f submit --cache --every 1h -f flow.toml", "cache"),
+        ("f results $(f submit --cron '0 0 1 1 *' -- true)", "is a schedule"),
+        ("f submit -f flow.toml; f results last", "is a flow"),
+    ] {
+        let ended = desk.run(command).await;
+        assert!(ended.code != Some(0) && ended.err.contains(cause), "{command}: {ended:?}");
+    }
+}

@@ -48,6 +48,9 @@ pub(crate) struct Job {
     pub(crate) timed_out: bool,
     #[serde(default)]
     pub(crate) retry_of: Option<String>,
+    /// The equal job that ran in place of this one.
+    #[serde(default)]
+    pub(crate) reused_from: Option<String>,
     #[serde(default)]
     pub(crate) reason: Option<String>,
     /// The kind of obstacle of a pending job, such as `resources`.
@@ -230,6 +233,11 @@ pub(crate) struct ListedJob {
     pub(crate) number: Option<u32>,
     #[serde(default)]
     pub(crate) paused: bool,
+    /// The line or the row of a task.
+    #[serde(default)]
+    pub(crate) input: Option<String>,
+    #[serde(default)]
+    pub(crate) reused_from: Option<String>,
     #[serde(default)]
     pub(crate) next_run: Option<Timestamp>,
     pub(crate) submitted_at: Option<Timestamp>,
@@ -265,6 +273,8 @@ impl From<Job> for ListedJob {
             attempt: attempt.map(|attempt| attempt.number),
             next_run: job.next_runs.first().copied(),
             silent_node: job.silent_node,
+            input: None,
+            reused_from: job.reused_from,
             id: job.id,
             state: job.state,
             tasks: job.tasks,

@@ -1,19 +1,22 @@
 //! `flockwork fetch` copies the files that jobs have left into a local directory.
+//!
+//! The files of an array's tasks come into one directory. If their names can be equal, each task gets a directory in it.
 
 mod destination;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use destination::Destination;
+use flockwork::model::array::{Row, differs_between_tasks};
 use flockwork::model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{GlobBuilder, GlobMatcher};
-use indicatif::ProgressBar;
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 
@@ -22,15 +25,15 @@ use crate::cli::client::jobs::for_each_job;
 use crate::cli::client::{Client, Request};
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
 use crate::cli::output::json_array::JsonArrayOption;
-use crate::cli::output::render::{note, printable};
+use crate::cli::output::render::{add_bar, note, printable};
 use crate::cli::session::Session;
-use crate::cli::submit::input_files::{progress_bar, reference_of};
+use crate::cli::submit::input_files::{Written, progress_bar, reference_of};
 
 /// The number of tasks whose notes are shown.
 const MAX_SHOWN_NOTES: usize = 5;
 
 /// The number of files, or of lists of files, that are read at the same time.
-const MAX_PARALLEL_READS: usize = 8;
+pub(super) const MAX_PARALLEL_READS: usize = 8;
 
 /// The arguments of `flockwork fetch`.
 #[derive(Debug, Args)]
@@ -65,8 +68,8 @@ struct File {
 /// A job whose files are fetched.
 struct Source {
     id: String,
-    /// The id for messages.
-    shown_id: String,
+    /// The name of its own directory: the number of a task.
+    directory: String,
     /// The note of its node, which names the files that were not kept.
     note: Option<String>,
 }
@@ -76,7 +79,7 @@ impl Source {
         let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
         Self {
             id: job.id.clone(),
-            shown_id: job.shown_id(),
+            directory: job.number.unwrap_or_default().to_string(),
             note: remark.map(|remark| format!("warning: {}: {remark}", job.short_id())),
         }
     }
@@ -91,18 +94,26 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     for source in &sources {
         listing.push(files_of(&client, &source.id));
     }
-    let mut trees: Vec<Tree> = stream::iter(listing).buffered(MAX_PARALLEL_READS).try_collect().await?;
-    let directory_modes = trees.iter().flat_map(|tree| tree.attributes.directories.clone()).collect();
+    let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
+    let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
+    let mut trees: Vec<Tree> = listing.try_collect().await?;
+    bar.finish_and_clear();
+    let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
     select(&args.paths, &mut trees)?;
+    let is_apart = job.tasks.is_some() && (is_table_with_common_names(&job) || have_equal_names(&trees));
+    let directory_of = |source: &Source| if is_apart { format!("{}/", source.directory) } else { String::new() };
+    let directory_modes =
+        sources.iter().zip(modes).flat_map(|(source, modes)| below(&directory_of(source), modes)).collect();
     let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
-    for (Source { id, shown_id, .. }, tree) in sources.iter().zip(&trees) {
-        files.extend(tree.files.keys().filter(|path| !all.files.contains_key(*path)).map(|path| (id, path)));
-        all.merge(tree, &mut contested).map_err(|path| {
-            let other = sources.iter().zip(&trees).find(|(_, tree)| tree.select(&path).is_some());
-            let other = other.map_or(shown_id, |(source, _)| &source.shown_id);
-            Failure::new(Kind::Failed, format!("jobs {other} and {shown_id} have different files `{path}`"))
-                .with_hint("fetch the tasks one by one, with --to DIR")
-        })?;
+    for (source, tree) in sources.iter().zip(trees) {
+        let (dir, Attributes { directories, links, modes }) = (directory_of(source), tree.attributes);
+        let route = |path: &String| format!("/v1/jobs/{}/files/{}", source.id, encoded(path));
+        let copies = tree.files.keys().map(|path| (route(path), format!("{dir}{path}")));
+        files.extend(copies.filter(|(_, path)| !all.files.contains_key(path)));
+        let attributes =
+            Attributes { directories: below(&dir, directories), links: below(&dir, links), modes: below(&dir, modes) };
+        all.merge(&Tree { files: below(&dir, tree.files), attributes }, &mut contested)
+            .map_err(|path| Failure::internal(format!("two tasks have different files `{path}`")))?;
     }
     if let Some(links) = listed(contested.iter().cloned(), contested.len()) {
         note(&format!("warning: left out links that differ between tasks; fetch one task for them: {links}"));
@@ -114,15 +125,16 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     }
     let to = &args.to;
     // `--in` sends the targets of links, and `--out` may bring them back unchanged.
-    files.retain(|(_, path)| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[*path]));
+    files.retain(|(_, path)| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[path]));
     all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
     let is_there = |path: &str, target: &str| to.join(path).read_link().is_ok_and(|found| found == Path::new(target));
+    let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));
     let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
     let bar = progress_bar(all.files.values().map(|file| file.size).sum());
     // The files of one job follow each other, because a node remembers only the last lists.
     let mut copying = Vec::with_capacity(files.len());
-    for (job, path) in files {
-        copying.push(copy(&client, job, path, &all, &destination, to, &bar));
+    for (route, path) in &files {
+        copying.push(copy(&client, route, path, &all, &destination, to, &bar));
     }
     stream::iter(copying).buffer_unordered(MAX_PARALLEL_READS).try_collect::<()>().await?;
     bar.finish_and_clear();
@@ -145,6 +157,31 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         }
     }
     Ok(exit::SUCCESS)
+}
+
+/// Whether the tasks are rows of a table, and may leave files with one name. Their contents then decide nothing.
+fn is_table_with_common_names(array: &Job) -> bool {
+    let mut patterns = array.spec["files_out"].as_array().into_iter().flatten().filter_map(|pattern| pattern.as_str());
+    array.spec["array"]["lines"][0].as_str().and_then(Row::parse).is_some()
+        && patterns.any(|pattern| !differs_between_tasks(pattern))
+}
+
+/// Whether two of the trees have different files with one name.
+fn have_equal_names(trees: &[Tree]) -> bool {
+    let mut known = BTreeMap::new();
+    trees.iter().flat_map(|tree| &tree.files).any(|(path, file)| *known.entry(path).or_insert(file.id) != file.id)
+}
+
+/// Puts `dir` before each path.
+fn below<T>(dir: &str, entries: BTreeMap<String, T>) -> BTreeMap<String, T> {
+    entries.into_iter().map(|(path, entry)| (format!("{dir}{path}"), entry)).collect()
+}
+
+/// Shows of how many tasks something was read.
+pub(super) fn tasks_bar(tasks: usize) -> ProgressBar {
+    let style =
+        ProgressStyle::with_template("{wide_bar} {pos} of {len} tasks read").expect("the template is a valid constant");
+    add_bar(ProgressBar::new(tasks as u64).with_style(style))
 }
 
 /// Whether `path`, or a directory above it, is a link in `dir`.
@@ -292,7 +329,7 @@ fn has_hidden_part(path: &Path) -> bool {
 /// Copies one file. It appears under its name only when it is complete.
 async fn copy(
     client: &Client,
-    job: &str,
+    route: &str,
     path: &str,
     all: &Tree,
     destination: &Destination<'_>,
@@ -305,7 +342,7 @@ async fn copy(
     let mut received = 0;
     // If a node stops answering, another one continues.
     while received < file.size || file.size == 0 {
-        let request = Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path))).starting_at(received);
+        let request = Request::get(route).starting_at(received);
         let mut content = client.open(&request).await?;
         let broken = loop {
             match content.next().await {

@@ -143,7 +143,9 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
         }
         let page: JobsPage<serde_json::Value> = client.read(&request).await?;
         for task in page.jobs {
-            let input = task["spec"]["env"]["FLOCKWORK_INPUT"].as_str().map(|input| printable(input).into_owned());
+            let input = task["spec"]["env"]["FLOCKWORK_INPUT"]
+                .as_str()
+                .map(|input| printable(&flockwork::model::array::Row::shown(input)).into_owned());
             let task = Job::deserialize(&task)?;
             if task.state != JobState::Cancelled || !task.attempts.is_empty() {
                 page_of_newest.clone_from(&cursor);

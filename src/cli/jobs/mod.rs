@@ -9,6 +9,7 @@ pub(super) mod fetch;
 pub(super) mod flow_steps;
 pub(super) mod logs;
 pub(super) mod queue;
+pub(super) mod results;
 pub(super) mod services;
 pub(super) mod traces;
 pub(super) mod trigger;
@@ -16,6 +17,7 @@ pub(super) mod trigger;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use flockwork::model::array::Row;
 use flockwork::model::job::JobState;
 use flockwork::model::time::{Timestamp, duration};
 use serde::Deserialize;
@@ -160,8 +162,11 @@ async fn list(
     };
     missing.sort();
     missing.dedup();
-    let header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME", "JOB"];
-    Ok((List { header, texts: &["NODE", "JOB"], entries }, missing))
+    let mut header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME", "JOB"];
+    if entries.iter().any(|entry| entry.row.split('\t').count() > header.len()) {
+        header.push("INPUT");
+    }
+    Ok((List { header, texts: &["NODE", "JOB", "INPUT"], entries }, missing))
 }
 
 /// Reads up to `wanted` tasks that match the options, from one array or schedule after the other, the newest first.
@@ -282,6 +287,7 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
     let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
         _ if job.paused => "paused".to_owned(),
+        _ if job.reused_from.is_some() => "(reused)".to_owned(),
         (_, _, Some(next)) => format!("next in {}", span(next.since(now))),
         (Some(tasks), _, _) if tasks.failed > 0 => {
             format!("{}/{} {what}, {} failed", tasks.ended(), tasks.total(), tasks.failed)
@@ -300,15 +306,18 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
     let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
     let state =
         state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run, job.silent_node.is_some()));
-    let row = [
+    let shown =
+        |text: &str| if printer.form == OutputForm::Wide { printable(text).into_owned() } else { shortened(text, 48) };
+    let mut row = vec![
         job.short_id(),
         printer.paint(job.state.as_str(), Tone::of_job(job.state)),
         place,
         job.attempt.map(|number| number.to_string()).unwrap_or_default(),
         job.submitted_at.map(|at| span(now.since(at))).unwrap_or_default(),
         span_between(job.started_at, ran_until),
-        if printer.form == OutputForm::Wide { printable(&job.title).into_owned() } else { shortened(&job.title, 48) },
+        shown(&job.title),
     ];
+    row.extend(job.input.as_deref().map(shown));
     Entry { id: job.id, raw, row: row.join("\t"), state }
 }
 
@@ -392,10 +401,12 @@ fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
     // The attempt is shown only if the result is not that of the representative attempt.
     let representative = job.representative_attempt().map(|attempt| attempt.number);
     let result_of = job.result_attempt.filter(|number| Some(*number) != representative);
+    let input = job.spec["env"]["FLOCKWORK_INPUT"].as_str().filter(|input| input.parse().ok() != job.number);
     let pairs = [
         ("id", job.shown_id()),
         ("tasks", tasks.unwrap_or_default().to_owned()),
         ("job", printable(&job.title()).into_owned()),
+        ("input", input.map(|input| shortened(&Row::shown(input), MAX_RESULT_CHARS)).unwrap_or_default()),
         ("state", state),
         ("reason", printable(job.reason.as_deref().unwrap_or_default()).into_owned()),
         ("flow", job.flow.clone().unwrap_or_default()),

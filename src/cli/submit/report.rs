@@ -3,9 +3,10 @@
 use flockwork::model::job::JobState;
 
 use super::failure_summary::Failures;
-use crate::cli::client::Client;
-use crate::cli::client::answers::Job;
+use crate::cli::client::answers::{Job, ListedJob};
+use crate::cli::client::jobs::for_each_job;
 use crate::cli::client::waiting::{EndedJobs, Wanted, wait_for_all, wait_for_array};
+use crate::cli::client::{Client, Request};
 use crate::cli::jobs::fetch::show_notes_of_tasks;
 use crate::cli::jobs::flow_steps::is_skipped_within;
 use crate::cli::output::error::{Outcome, exit};
@@ -22,6 +23,8 @@ pub(super) fn report_end(job: &Job) -> u8 {
             _ if reason.starts_with(state) => format!("{} {reason}", job.id),
             _ => format!("{} {state}: {reason}", job.id),
         });
+    } else if job.reused_from.is_some() {
+        note(&format!("{} did not run: {}", job.short_id(), job.reason.as_deref().unwrap_or_default()));
     } else if let Some(remark) = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()) {
         note(&format!("{} {}, but {remark}", job.id, job.state.as_str()));
     }
@@ -34,7 +37,10 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[String], code: u8) 
     let mut first_failure = None;
     for id in arrays {
         let (job, _) = wait_for_array(client, id, None).await?;
-        note(&format!("{} {}: {}", short_id(id), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
+        let (state, reason) = (job.state.as_str(), job.reason.as_deref().unwrap_or_default());
+        let reused = if job.spec["cache"] == true { count_reused(client, id).await } else { None };
+        let reused = reused.map(|count| format!("; {count} reused")).unwrap_or_default();
+        note(&format!("{} {state}: {reason}{reused}", short_id(id)));
         if job.state == JobState::Succeeded && job.spec.get("files_out").is_some() {
             show_notes_of_tasks(client, id).await;
         }
@@ -44,6 +50,13 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[String], code: u8) 
         }
     }
     Ok(first_failure.unwrap_or(code))
+}
+
+/// Returns how many tasks of an array did not run because of `--cache`. `None` if the tasks cannot be listed.
+async fn count_reused(client: &Client, array: &str) -> Option<usize> {
+    let (list, mut reused) = (Request::get("/v1/jobs").query("array", array).query("fields", "row"), 0);
+    for_each_job(client, list, |task: ListedJob| reused += usize::from(task.reused_from.is_some())).await.ok()?;
+    Some(reused)
 }
 
 /// Waits until many jobs have ended, and reports how. `selection` selects them in `ps`. `submitted` is their number, with

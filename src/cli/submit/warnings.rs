@@ -31,6 +31,9 @@ pub(super) fn of_spec(spec: &Spec) {
     ] {
         time.into_iter().for_each(|time| of_duration(name, time));
     }
+    if spec.cache && spec.cwd.is_some() && spec.image.is_none() {
+        warn("--cache sees no change of the files in this directory; send them with --project or --in".to_owned());
+    }
     let Some(array) = &spec.array else { return };
     let parts = array.range.iter().flat_map(|range| range.split(','));
     if let Some((first, step)) = parts.filter(|part| !part.contains('-')).find_map(|part| part.split_once(':')) {

@@ -23,7 +23,7 @@ pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> R
         return Err(Failure::usage(format!("--table {name}: a workbook is no text")).with_hint("save the sheet as CSV"));
     }
     let mut texts: Vec<&mut String> = args.command.iter_mut().chain(args.options.texts_mut()).collect();
-    let wanted = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name.to_owned())).collect();
+    let wanted = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name.to_lowercase())).collect();
     let table = Table::parse(&text::read(file, text::LIST)?.text()?, &wanted);
     let table = table.map_err(|why| Failure::usage(format!("--table {name}: {why}")))?;
     for text in &mut texts {
@@ -36,7 +36,7 @@ pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> R
     if let Some(line) = table.header_below_title {
         note(&format!("{name}: the header is in line {line}, and the text above it is left out"));
     }
-    warn_of_empty_cells(name, &table, &wanted);
+    warn_of_cells(name, &table, &wanted);
     let uses_row = |text: &&mut String| differs_between_tasks(text) || text.contains("FLOCKWORK_INPUT");
     if let Some(column) = table.columns.first().filter(|_| !texts.iter().any(uses_row)) {
         let column = printable(column);
@@ -45,8 +45,13 @@ pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> R
     Ok(table.lines())
 }
 
-fn warn_of_empty_cells(file: &str, table: &Table, wanted: &BTreeSet<String>) {
-    for (at, column) in table.columns.iter().enumerate().filter(|(_, column)| wanted.contains(*column)) {
+/// Warns of cells that the command probably cannot use: empty ones, and numbers with a decimal comma.
+fn warn_of_cells(file: &str, table: &Table, wanted: &BTreeSet<String>) {
+    for (at, column) in table.columns.iter().enumerate().filter(|(_, column)| wanted.contains(&column.to_lowercase())) {
+        let has_comma = |cell: &str| cell.contains(',') && cell.replace(',', ".").parse::<f64>().is_ok();
+        if let Some(row) = table.rows.iter().find(|row| has_comma(&row.cells[at])) {
+            note(&format!("warning: {file}, line {}: the command gets `{}` with its comma", row.line, row.cells[at]));
+        }
         let mut empty = table.rows.iter().filter(|row| row.cells[at].is_empty());
         let Some(first) = empty.next() else { continue };
         let more = Some(empty.count()).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
@@ -70,9 +75,10 @@ fn names_in(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
 fn with_placeholders(text: &str, columns: &[String]) -> Result<String, String> {
     let (mut rewritten, mut done) = (String::new(), 0);
     for (place, name) in names_in(text) {
-        if columns.iter().any(|column| column == name) {
+        let in_other_case = || columns.iter().find(|column| column.to_lowercase() == name.to_lowercase());
+        if let Some(column) = columns.iter().find(|column| *column == name).or_else(in_other_case) {
             rewritten += &text[done..place.start];
-            rewritten += &column_placeholder(name);
+            rewritten += &column_placeholder(column);
             done = place.end;
             continue;
         }
@@ -80,7 +86,7 @@ fn with_placeholders(text: &str, columns: &[String]) -> Result<String, String> {
             && name.chars().all(|char| char.is_alphanumeric() || "_-".contains(char));
         // As in `%{http_code}` of curl, `@{u}` of Git and `{{end}}` of templates.
         let is_of_program = text[..place.start].ends_with(['%', '@', '{']);
-        if is_word && !is_of_program || columns.iter().any(|column| column.eq_ignore_ascii_case(name)) {
+        if is_word && !is_of_program {
             return Err(name.to_owned());
         }
     }
@@ -103,6 +109,6 @@ mod tests {
         assert_eq!(filled(r#"{"n":{batch size}} {lr}{#} {braces}"#).unwrap(), r#"{"n":8} {#}3 {}"#);
         let others = "${lr} ${HOME} {print $1} { x } a{3} {a,b} {a..z} %{http_code} {{end}} {lr";
         assert_eq!(filled(others).unwrap(), others);
-        assert_eq!([filled("{rate}"), filled("{Batch Size}")], [Err("rate".into()), Err("Batch Size".into())]);
+        assert_eq!([filled("{rate}"), filled("{Batch Size}")], [Err("rate".into()), Ok("8".into())]);
     }
 }

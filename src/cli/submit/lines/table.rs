@@ -53,7 +53,8 @@ impl Reading {
     fn of(text: &str, separator: u8, wanted: &BTreeSet<String>) -> Option<Self> {
         let records = records_of(text, separator);
         let top = &records[..records.len().min(MAX_TITLE_ROWS)];
-        let matches_in = |record: &Record| record.cells.iter().filter(|cell| wanted.contains(cell.trim())).count();
+        let matches_in =
+            |record: &Record| record.cells.iter().filter(|cell| wanted.contains(&cell.trim().to_lowercase())).count();
         let rank = |(at, record): (usize, &Record)| (matches_in(record), record.filled() > 1, Reverse(at));
         // A later row with several cells is no header for a single named column: its values have commas.
         let (matches, _, Reverse(header)) = top.iter().enumerate().map(rank).max()?;
@@ -82,7 +83,7 @@ fn records_of(text: &str, separator: u8) -> Vec<Record> {
 }
 
 impl Table {
-    /// Reads a table. `wanted` are the names that the command uses as columns.
+    /// Reads a table. `wanted` are the names that the command uses as columns, in lower case.
     ///
     /// # Errors
     /// The text says what is wrong, and in which line.

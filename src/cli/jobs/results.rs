@@ -1,0 +1,166 @@
+//! `flockwork results` prints one table for an array: the input, the state and the JSON result of each task.
+//!
+//! The table has a row for each task, also for one that has not ended. The row of a retried task comes from its retry.
+
+mod sheet;
+mod tasks;
+
+use std::io::{IsTerminal, Write};
+
+use clap::Args;
+use flockwork::model::array::TaskCounts;
+use flockwork::model::file::listed;
+use flockwork::model::job::JobState;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Deserialize;
+
+use self::sheet::{Sheet, read_json};
+use self::tasks::{Task, tasks_of};
+use super::fetch::{MAX_PARALLEL_READS, encoded, tasks_bar};
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Client, Request};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{OutputForm, note, printable};
+use crate::cli::session::Session;
+use crate::cli::submit::input_files::Written;
+
+/// A larger result is no row of a table.
+const MAX_RESULT_BYTES: u64 = 1 << 20;
+
+/// The arguments of `flockwork results`.
+#[derive(Debug, Args)]
+pub(crate) struct ResultsArgs {
+    /// ID of the array, its beginning, or `last`
+    #[arg(value_name = "ID")]
+    array: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct Files {
+    files: Vec<File>,
+}
+
+#[derive(Debug, Deserialize)]
+struct File {
+    path: String,
+    size: u64,
+}
+
+/// What a task has left for the table.
+#[derive(Debug, PartialEq, Eq)]
+enum Found {
+    /// JSON, or the text of a result that is no JSON.
+    Text(String),
+    /// The reason why there is nothing, as it follows the word "tasks".
+    Nothing(&'static str),
+}
+
+const NO_RESULT: Found = Found::Nothing("without a result or a JSON file of --out");
+const TOO_LARGE: Found = Found::Nothing("with a result of more than 1 MiB");
+
+pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
+    let _written = Written::to_stdout();
+    let client = session.client()?.persistent();
+    let mut tasks = Vec::new();
+    for name in session.with_whole_list(std::slice::from_ref(&args.array))? {
+        let array = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&name)?))).await?;
+        tasks.extend(tasks_of(&client, array).await?);
+    }
+    if session.printer.form == OutputForm::Id {
+        tasks.iter().try_for_each(|task| session.printer.line(&task.id))?;
+        return Ok(exit::SUCCESS);
+    }
+    let bar = tasks_bar(tasks.len());
+    let reading = stream::iter(&tasks).map(|task| result_of(&client, task.job.as_ref())).buffered(MAX_PARALLEL_READS);
+    let found: Vec<Found> = reading.inspect(|_| bar.inc(1)).try_collect().await?;
+    bar.finish_and_clear();
+    let mut sheet = Sheet::default();
+    for (task, found) in tasks.iter().zip(&found) {
+        sheet.add(task, if let Found::Text(text) = found { Some(text) } else { None });
+    }
+    match session.printer.form {
+        OutputForm::Json => session.printer.line(&format!("[\n  {}\n]", sheet.json_rows().join(",\n  ")))?,
+        OutputForm::Jsonl => session.printer.line(&sheet.json_rows().join("\n"))?,
+        OutputForm::Table | OutputForm::Wide | OutputForm::Id => {
+            let mut out = std::io::stdout().lock();
+            out.write_all(&sheet.csv(out.is_terminal())?)?;
+            out.flush()?;
+        }
+    }
+    note_gaps(&tasks, &found);
+    Ok(exit::SUCCESS)
+}
+
+/// Says which rows lack their results, and which come from retries.
+fn note_gaps(tasks: &[Task], found: &[Found]) {
+    let mut counts = TaskCounts::default();
+    tasks.iter().for_each(|task| *counts.of(task.state) += 1);
+    if counts.succeeded < counts.total() {
+        note(&counts.text("tasks"));
+    }
+    let numbers = |tasks: Vec<&Task>| listed(tasks.iter().map(|task| task.number.to_string()), tasks.len());
+    if let Some(numbers) = numbers(tasks.iter().filter(|task| task.is_retry).collect()) {
+        note(&format!("the rows of these tasks come from retries: {numbers}"));
+    }
+    let succeeded = || tasks.iter().zip(found).filter(|(task, _)| task.state == JobState::Succeeded);
+    let mut reasons = Vec::new();
+    for (_, found) in succeeded() {
+        if let Found::Nothing(why) = found
+            && !reasons.contains(why)
+        {
+            reasons.push(why);
+            let lacking = succeeded().filter(|(_, other)| *other == found).map(|(task, _)| task);
+            note(&printable(&format!("warning: tasks {why}: {}", numbers(lacking.collect()).unwrap_or_default())));
+        }
+    }
+}
+
+/// Reads the result of a task, or else its one JSON file.
+async fn result_of(client: &Client, job: Option<&Job>) -> Result<Found, Failure> {
+    let Some(job) = job.filter(|job| job.state.is_terminal()) else { return Ok(Found::Nothing("that have expired")) };
+    let result = format!("/v1/jobs/{}/result", job.id);
+    if job.result_bytes.is_some() || job.spec.get("files_out").is_none() {
+        return read_text(client, result).await;
+    }
+    let Files { mut files } = client.read(&Request::get(format!("/v1/jobs/{}/files", job.id))).await?;
+    files.retain(|file| file.path.to_lowercase().ends_with(".json"));
+    Ok(match files.as_slice() {
+        // A list of jobs does not show a large result.
+        [] => read_text(client, result).await?,
+        [file] if file.size > MAX_RESULT_BYTES => TOO_LARGE,
+        [file] => match read_text(client, format!("/v1/jobs/{}/files/{}", job.id, encoded(&file.path))).await? {
+            Found::Text(text) if read_json(&text).is_none() => Found::Nothing("with a JSON file that is invalid"),
+            found => found,
+        },
+        _ => Found::Nothing("with several JSON files, of which none counts"),
+    })
+}
+
+async fn read_text(client: &Client, path: String) -> Result<Found, Failure> {
+    let request = Request::get(path);
+    let (mut content, mut bytes) = (client.open(&request).await, Vec::new());
+    loop {
+        let mut open = match content {
+            Err(failure) if failure.kind == Kind::NotFound => return Ok(NO_RESULT),
+            content => content?,
+        };
+        content = match open.next().await {
+            Ok(Some(part)) if (bytes.len() + part.len()) as u64 > MAX_RESULT_BYTES => return Ok(TOO_LARGE),
+            Ok(Some(part)) => {
+                bytes.extend_from_slice(&part);
+                Ok(open)
+            }
+            Ok(None) => {
+                return Ok(
+                    String::from_utf8(bytes).map_or(Found::Nothing("with a result that is no text"), Found::Text)
+                );
+            }
+            // If a node stops answering, another one begins again.
+            Err(why) => {
+                drop(open.give_up(&why));
+                bytes.clear();
+                client.open(&request).await
+            }
+        };
+    }
+}

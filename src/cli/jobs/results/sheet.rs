@@ -1,0 +1,198 @@
+//! `Sheet` arranges the inputs, states and results of tasks in columns, and writes them as CSV or JSON.
+//!
+//! - Columns keep the order in which they first occur, and numbers keep their digits.
+//! - The fields of an inner object get names such as `test.loss`.
+//! - If two columns would have one name, that of the input or the result begins with `input.` or `result.`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use flockwork::model::array::Row;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::tasks::Task;
+use crate::cli::output::render::printable;
+
+/// The columns that every table has. The inputs follow the first one.
+const OWN_COLUMNS: [&str; 4] = ["task", "state", "reused", "seconds"];
+
+/// Deeper objects stay JSON in their cells.
+const MAX_DEPTH: usize = 8;
+
+/// The values of one row by their columns, as JSON.
+type Cells = BTreeMap<String, String>;
+
+/// A group of columns.
+#[derive(Debug, Default)]
+struct Columns {
+    names: Vec<String>,
+    known: BTreeSet<String>,
+    rows: Vec<Cells>,
+}
+
+impl Columns {
+    /// Adds a row with the fields of a JSON object. Another value gets the column `name`.
+    fn add(&mut self, name: &str, value: Option<&RawValue>) {
+        let mut cells = Cells::new();
+        match value.map(|value| (Row::parse(value.get()), value)) {
+            Some((Some(row), _)) => row.0.into_iter().for_each(|(name, value)| self.put(&mut cells, name, &value, 1)),
+            Some((None, value)) => self.put(&mut cells, name.to_owned(), value, 1),
+            None => {}
+        }
+        self.rows.push(cells);
+    }
+
+    fn put(&mut self, cells: &mut Cells, name: String, value: &RawValue, depth: usize) {
+        if let Some(Row(fields)) = Row::parse(value.get()).filter(|row| depth < MAX_DEPTH && !row.0.is_empty()) {
+            return fields
+                .iter()
+                .for_each(|(inner, value)| self.put(cells, format!("{name}.{inner}"), value, depth + 1));
+        }
+        if self.known.insert(name.clone()) {
+            self.names.push(name.clone());
+        }
+        // JSON has line ends only between its tokens.
+        cells.insert(name, value.get().lines().map(str::trim).collect());
+    }
+
+    /// Returns the names of the columns. None of them was in `taken`, and all are added to it.
+    fn unique_names(&self, prefix: &str, taken: &mut BTreeSet<String>) -> Vec<String> {
+        let unique = |name: &String| {
+            let mut name = name.clone();
+            while !taken.insert(name.clone()) {
+                name = format!("{prefix}.{name}");
+            }
+            name
+        };
+        self.names.iter().map(unique).collect()
+    }
+
+    fn cells(&self, row: usize) -> impl Iterator<Item = &str> {
+        self.names.iter().map(move |name| self.rows[row].get(name).map_or("null", String::as_str))
+    }
+}
+
+/// The table of an array.
+#[derive(Debug, Default)]
+pub(super) struct Sheet {
+    own: Vec<[String; 4]>,
+    inputs: Columns,
+    results: Columns,
+}
+
+impl Sheet {
+    pub(super) fn add(&mut self, task: &Task, result: Option<&str>) {
+        let attempt = task.job.as_ref().and_then(|job| job.representative_attempt());
+        let took = attempt.and_then(|attempt| Some(attempt.ended_at?.since(attempt.started_at?)));
+        self.own.push([
+            task.number.to_string(),
+            Value::from(task.state.as_str()).to_string(),
+            task.job.as_ref().is_some_and(|job| job.reused_from.is_some()).to_string(),
+            took.map_or_else(|| "null".to_owned(), |took| format!("{:.3}", took.as_secs_f64())),
+        ]);
+        let as_text = |text: &str| serde_json::value::to_raw_value(text).ok();
+        let as_row = |line: &str| Row::parse(line).and_then(|_| read_json(line));
+        let input = task.input.as_deref().and_then(|line| as_row(line).or_else(|| as_text(line)));
+        self.inputs.add("input", input.as_deref());
+        let result = result.and_then(|text| read_json(text).or_else(|| as_text(text.trim_end())));
+        self.results.add("result", result.as_deref());
+    }
+
+    fn header(&self) -> Vec<String> {
+        let [task, others @ ..] = OWN_COLUMNS.map(str::to_owned);
+        let mut taken = OWN_COLUMNS.map(str::to_owned).into();
+        let inputs = self.inputs.unique_names("input", &mut taken);
+        [task].into_iter().chain(inputs).chain(others).chain(self.results.unique_names("result", &mut taken)).collect()
+    }
+
+    fn rows(&self) -> impl Iterator<Item = impl Iterator<Item = &str>> {
+        self.own.iter().enumerate().map(|(at, [task, others @ ..])| {
+            let others = others.iter().map(String::as_str);
+            [task.as_str()].into_iter().chain(self.inputs.cells(at)).chain(others).chain(self.results.cells(at))
+        })
+    }
+
+    /// Returns a JSON object for each row.
+    pub(super) fn json_rows(&self) -> Vec<String> {
+        let names: Vec<Value> = self.header().into_iter().map(Value::from).collect();
+        let fields = self.rows().map(|row| names.iter().zip(row).map(|(name, cell)| format!("{name}: {cell}")));
+        fields.map(|fields| format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))).collect()
+    }
+
+    /// Returns the table as CSV. For a terminal, control characters are escaped.
+    pub(super) fn csv(&self, is_for_terminal: bool) -> io::Result<Vec<u8>> {
+        let safe = |text: String| without_formula(if is_for_terminal { printable(&text).into_owned() } else { text });
+        let text_of =
+            |json: &str| serde_json::from_str::<Option<String>>(json).map_or(json.into(), Option::unwrap_or_default);
+        let mut writer = csv::Writer::from_writer(Vec::new());
+        writer.write_record(self.header().into_iter().map(safe))?;
+        self.rows().try_for_each(|row| writer.write_record(row.map(text_of).map(safe)))?;
+        writer.into_inner().map_err(csv::IntoInnerError::into_error)
+    }
+}
+
+/// Puts `'` before a text that a spreadsheet would run as a formula. A number with a sign stays a number.
+fn without_formula(text: String) -> String {
+    let is_number = text.replace(',', ".").parse::<f64>().is_ok_and(f64::is_finite);
+    let is_formula = text.trim_start().starts_with(['=', '+', '-', '@']) || text.starts_with(['\t', '\r']);
+    if is_formula && !is_number { format!("'{text}") } else { text }
+}
+
+/// Reads JSON as programs write it. Python writes `NaN` and `Infinity` without quotes, and they become text.
+pub(super) fn read_json(text: &str) -> Option<Box<RawValue>> {
+    let (mut quoted, mut rest) = (String::with_capacity(text.len()), text.trim_start_matches('\u{feff}'));
+    let mut is_in_string = false;
+    while let Some(next) = rest.chars().next() {
+        if let Some(word) =
+            ["NaN", "Infinity", "-Infinity"].into_iter().find(|word| !is_in_string && rest.starts_with(word))
+        {
+            quoted.extend(["\"", word, "\""]);
+            rest = &rest[word.len()..];
+            continue;
+        }
+        is_in_string ^= next == '"';
+        let length = rest.chars().take(if next == '\\' { 2 } else { 1 }).map(char::len_utf8).sum();
+        quoted.push_str(&rest[..length]);
+        rest = &rest[length..];
+    }
+    serde_json::from_str(&quoted).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use flockwork::model::job::JobState;
+
+    use super::*;
+
+    fn sheet(rows: &[(&str, Option<&str>)]) -> Sheet {
+        let mut sheet = Sheet::default();
+        for (number, (input, result)) in (1..).zip(rows) {
+            let (id, input) = (String::new(), Some((*input).to_owned()));
+            sheet.add(&Task { number, id, input, state: JobState::Failed, job: None, is_retry: false }, *result);
+        }
+        sheet
+    }
+
+    fn csv(rows: &[(&str, Option<&str>)]) -> String {
+        String::from_utf8(sheet(rows).csv(false).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn each_field_gets_a_column_of_its_own() {
+        let row = r#"{"state":"TX","lr":"1"}"#;
+        let result = "{\"lr\": 1.50, \"test\": {\"loss\": NaN, \"all\": [1,\n 2]}, \"why\": \"NaN \\\"\"}";
+        let header = "task,input.state,lr,state,reused,seconds,result.lr,test.loss,test.all,why";
+        let rows = "1,TX,1,failed,false,,,,,\n2,TX,1,failed,false,,1.50,NaN,\"[1,2]\",\"NaN \"\"\"";
+        assert_eq!(csv(&[(row, None), (row, Some(result))]), format!("{header}\n{rows}\n"));
+        let json: Value = serde_json::from_str(&sheet(&[(row, Some(result))]).json_rows()[0]).unwrap();
+        assert_eq!((&json["result.lr"], &json["test.all"][1]), (&1.5.into(), &2.into()));
+    }
+
+    #[test]
+    fn formulas_stay_text_and_numbers_stay_numbers() {
+        let text = csv(&[("=1+1", Some(r#"{"@a": -0.5, "b": "-2+3", "c": " +cmd"}"#)), ("-1", Some("done\n"))]);
+        let rows = "1,'=1+1,failed,false,,-0.5,'-2+3,' +cmd,\n2,-1,failed,false,,,,,done\n";
+        assert_eq!(text, format!("task,input,state,reused,seconds,'@a,b,c,result\n{rows}"));
+    }
+}
