@@ -171,7 +171,7 @@ pub struct JobFilter {
 }
 
 /// The maximum number of keys in one [`Request::EqualJobs`].
-pub const MAX_CACHE_KEYS: usize = 64;
+pub const MAX_CACHE_KEYS: usize = 128;
 
 /// The maximum number of queues that one node lists.
 pub const MAX_QUEUES: usize = 10_000;

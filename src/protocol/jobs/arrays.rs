@@ -26,6 +26,8 @@ const TASKS_PER_SLOT: u32 = 2;
 /// The period over which the ended tasks are counted. The owner creates that many more tasks in advance, because short
 /// tasks end faster than new ones can be stored.
 const RATE_PERIOD: Duration = Duration::from_millis(100);
+/// At most so many more tasks are created in advance while tasks are reused. Each lookup then covers many of them.
+const MAX_TASKS_FOR_REUSE: u32 = 384;
 /// How often the counts of an array that runs are stored.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an array or a schedule checks whether its owner has memory and quota for more tasks again.
@@ -58,6 +60,8 @@ struct RunningArray {
     period: (Moment, u32),
     /// How many tasks ended in the last period.
     rate: u32,
+    /// How many more tasks are created in advance, because the last ones were reused.
+    for_reuse: u32,
 }
 
 /// The state of the cluster on which the number of tasks depends.
@@ -115,6 +119,7 @@ impl Arrays {
                 stored_at: None,
                 period: (now, 0),
                 rate: 0,
+                for_reuse: 0,
             }
         });
         array.stop = record.stop.as_ref().map(|stop| stop.kind);
@@ -154,6 +159,13 @@ impl Arrays {
             self.changed.insert(array);
         }
         is_running
+    }
+
+    /// Notes whether a task with `cache` has found an equal one.
+    pub fn handle_lookup(&mut self, array: ObjectId, is_reused: bool) {
+        if let Some(RunningArray { for_reuse, .. }) = self.running.get_mut(&array) {
+            *for_reuse = if is_reused { (*for_reuse + 4).min(MAX_TASKS_FOR_REUSE) } else { *for_reuse / 2 };
+        }
     }
 
     /// Returns the tasks that do not exist yet, and that could run at once if the cluster had more nodes. `tasks` returns
@@ -263,7 +275,7 @@ impl RunningArray {
             self.rate = tasks.ended().saturating_sub(ended);
             self.period = (now, tasks.ended());
         }
-        let wanted = context.slots.saturating_mul(TASKS_PER_SLOT).saturating_add(self.rate);
+        let wanted = context.slots.saturating_mul(TASKS_PER_SLOT).saturating_add(self.rate.max(self.for_reuse));
         let wanted = wanted.min(self.plan.submission.spec.parallel.unwrap_or(u32::MAX)).max(1);
         let mut created = Vec::new();
         // New tasks share commits and pushes if they are created only when half of the spare ones have started.

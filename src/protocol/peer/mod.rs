@@ -27,6 +27,7 @@
 //! | [`TaskRates`], [`EarlyClaims`] | how many short tasks are claimed early, and which wait for a slot of this node |
 //! | [`Pods`] | the attempts that run on this node |
 //! | [`Arrays`] | which tasks of an array exist, and how far it is |
+//! | [`CacheLookups`] | which due jobs reuse the attempt of an equal job |
 //! | [`ClientRequests`] | the requests of this node's clients |
 //! | [`StorageQueue`] | what must be on disk before an effect may leave |
 //!

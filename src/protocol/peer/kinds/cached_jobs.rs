@@ -55,6 +55,9 @@ impl Peer {
         }
         for (job, equal) in self.cache_lookups.handle_response(response) {
             self.jobs_to_reconcile.insert(job);
+            if let Some(array) = self.records.array_of_task(job) {
+                self.arrays.handle_lookup(array, equal.is_some());
+            }
             let Some(equal) = equal else { continue };
             self.count_work(job);
             self.write(now, job, |record, dot| {
