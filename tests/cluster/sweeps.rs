@@ -138,7 +138,7 @@ async fn mistakes_are_refused_with_their_cause() {
         ("f submit --cache --every 1h -- true", "--cache"),
         ("f submit --cache --every 1h -f flow.toml", "cache"),
         ("f results $(f submit --cron '0 0 1 1 *' -- true)", "is a schedule"),
-        ("f submit -f flow.toml; f results last", "is a flow"),
+        (r"f results $(f submit -f flow.toml 2>&1 | sed -n 's/.*flow is \([0-9a-f]*\).*/\1/p')", "is a flow"),
     ] {
         let ended = desk.run(command).await;
         assert!(ended.code != Some(0) && ended.err.contains(cause), "{command}: {ended:?}");
