@@ -157,6 +157,7 @@ fn pod(number: u128, spec: Spec) -> PodStart {
         fence: Fence::new(2, node),
         submission: Arc::new(submission),
         checkpoint: None,
+        stored_checkpoint: None,
         gpus: None,
     }
 }
@@ -257,7 +258,10 @@ async fn job_gets_a_defined_environment_and_an_empty_directory() {
     let lines: Vec<_> = out.lines().collect();
     let allowed = BTreeSet::from([
         "FLOCKWORK_ATTEMPT",
+        "FLOCKWORK_CACHE_DIR",
         "FLOCKWORK_CHECKPOINT_FILE",
+        "PIP_CACHE_DIR",
+        "UV_CACHE_DIR",
         "FLOCKWORK_FENCE",
         "FLOCKWORK_JOB_ID",
         "FLOCKWORK_JOB_NAME",

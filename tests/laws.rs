@@ -260,7 +260,10 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
             let node = attempt.claim.executor.node;
             let before = copy.checkpoint.clone();
             let (serial, blob) = (pick as u64 % 7, blob(pick % 5));
-            copy.save_checkpoint(dot, Checkpoint { chain, number, node, serial, claim, blob, saved_at: at });
+            copy.save_checkpoint(
+                dot,
+                Checkpoint { chain, number, node, serial, claim, blob, saved_at: at, stored: None },
+            );
             assert!(copy.checkpoint >= before, "checkpoints are never replaced by older ones");
         }
         (10, Some(claim)) => {
@@ -369,7 +372,7 @@ fn arbitrary_record() -> impl Strategy<Value = Job> {
                     (u32::from(flavour % 2), attempt.claim.number, NodeId(u32::from(flavour % 3)));
                 let (serial, claim, saved_at) = (u64::from(flavour % 4), *claim, Timestamp(u64::from(flavour % 7)));
                 let blob = blob(usize::from(flavour % 6));
-                let checkpoint = Checkpoint { chain, number, node, serial, claim, blob, saved_at };
+                let checkpoint = Checkpoint { chain, number, node, serial, claim, blob, saved_at, stored: None };
                 record.checkpoint = Some(Box::new(Extended::new(checkpoint, unknown(usize::from(flavour / 5)))));
             }
             if let Some(stop) = stop {
@@ -861,7 +864,10 @@ fn checkpoint_is_replaced_only_by_one_that_continues_more() {
         let attempt = &record.attempts[&claim].claim;
         let (chain, number, node) = (attempt.chain(), attempt.number, attempt.executor.node);
         let (dot, blob) = (Dot { actor: actor(node.0 as usize, 1), counter }, blob(counter as usize));
-        record.save_checkpoint(dot, Checkpoint { chain, number, node, serial, claim, blob, saved_at: Timestamp(1) })
+        record.save_checkpoint(
+            dot,
+            Checkpoint { chain, number, node, serial, claim, blob, saved_at: Timestamp(1), stored: None },
+        )
     };
     let first = claim_by(&mut record, 2, 1);
     assert!(save(&mut record, 1, first, 1) && save(&mut record, 2, first, 2));

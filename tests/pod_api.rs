@@ -95,6 +95,7 @@ impl TestExecutor {
             fence: Fence::new(2, node),
             submission: Arc::new(submission),
             checkpoint: checkpoint.map(Blob::reference),
+            stored_checkpoint: None,
             gpus: None,
         });
     }

@@ -22,7 +22,7 @@ def progress(fraction: float, message: str = "") -> None:
 
 
 def save_checkpoint(value: object) -> None:
-    """Saves a value of up to 16 MiB on several nodes. If the job must start again, `load_checkpoint` returns it."""
+    """Saves a value on several nodes. If the job must start again, `load_checkpoint` returns it."""
     _report("checkpoint", pickle.dumps((current_call, value)))
 
 

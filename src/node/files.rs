@@ -12,12 +12,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::Semaphore;
 
 use super::handle::Handle;
-use crate::io::executor::{FileReader, FileStore, JobInputs, cannot_write};
-use crate::io::machine::DiskSpace;
+use crate::io::executor::{FileReader, FileStore, InputFile, JobInputs, Parts};
 use crate::io::per_client::Semaphores;
 use crate::model::blob::Blob;
 use crate::model::file::{
@@ -27,6 +26,7 @@ use crate::model::file::{
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::{Job, JobState};
 use crate::model::member::MemberState;
+use crate::model::report::STORED_CHECKPOINTS_LEVEL;
 use crate::model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
 use crate::model::wire::MAX_LIST_RECORDS;
 
@@ -222,7 +222,7 @@ impl ClusterFiles {
         &self,
         file: FileRef,
         offset: u64,
-    ) -> Result<impl Stream<Item = Result<Bytes, RequestError>> + Send + 'static, RequestError> {
+    ) -> Result<impl Stream<Item = Result<Bytes, RequestError>> + Send + 'static + use<>, RequestError> {
         let (content, nodes) = self.content(file).await?;
         let (first, pieces) = match content {
             FileContent::Piece(blob) => (Some(self.handle.read_blob(blob, nodes).await?.bytes().clone()), Vec::new()),
@@ -261,29 +261,30 @@ impl ClusterFiles {
                 .map_err(|invalid| RequestError::new(ErrorCode::NotFound, invalid.to_string()))?;
         }
         let path = if own_path == TOP { dir.to_owned() } else { dir.join(own_path) };
+        let is_data = inputs.is_data(name);
         let Some(tree) = self.tree(file).await? else {
             inputs.add([own_path])?;
-            return self.write_file(file, &dir.join(name), usual_mode(file), inputs).await;
+            let input = InputFile { file, path: dir.join(name), mode: usual_mode(file) };
+            return inputs.write_files(vec![input], is_data, &|file| self.download(file)).await;
         };
         if name.ends_with('/') {
             inputs.add([own_path])?;
-            return self.write_tree(&tree, &path, inputs).await;
+            return self.write_tree(&tree, &path, is_data, inputs).await;
         }
         let own = tree
             .select(name)
             .ok_or_else(|| RequestError::new(ErrorCode::NotFound, "the stored directory has no file with this path"))?;
-        self.write_tree(&own, dir, inputs).await
+        self.write_tree(&own, dir, is_data, inputs).await
     }
 
     /// Writes a directory. Leaves out the large result and the output of a job: they have absolute names, which must not
     /// leave the directory.
-    async fn write_tree(&self, tree: &Tree, dir: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
+    async fn write_tree(&self, tree: &Tree, dir: &Path, is_data: bool, inputs: &JobInputs) -> Result<(), RequestError> {
         inputs.add_tree(tree, dir)?;
         let files = tree.files.iter().filter(|(name, _)| !name.starts_with('/'));
-        let files: Vec<_> = files.map(|(name, file)| (*file, dir.join(name), tree.mode_of(name, *file))).collect();
-        let writing = stream::iter(files)
-            .map(|(file, path, mode)| async move { self.write_file(file, &path, mode, inputs).await });
-        writing.buffer_unordered(MAX_PARALLEL_FILES).try_collect().await
+        let files =
+            files.map(|(name, file)| InputFile { file: *file, path: dir.join(name), mode: tree.mode_of(name, *file) });
+        inputs.write_files(files.collect(), is_data, &|file| self.download(file)).await
     }
 
     /// Writes the files that a job, or all tasks of an array, left into `dir`.
@@ -321,7 +322,7 @@ impl ClusterFiles {
             }
             tracing::warn!(%job, ?link, count = contested.len(), "left out links that differ between tasks");
         }
-        self.write_tree(&all, dir, inputs).await
+        self.write_tree(&all, dir, false, inputs).await
     }
 
     /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
@@ -368,19 +369,9 @@ impl ClusterFiles {
         }
     }
 
-    async fn write_file(&self, file: FileRef, path: &Path, mode: u32, inputs: &JobInputs) -> Result<(), RequestError> {
-        let cannot_write = |error: io::Error| cannot_write(path, &error);
-        let mut written = tokio::fs::File::from_std(inputs.create_file(path, mode).await.map_err(cannot_write)?);
-        let mut parts = std::pin::pin!(self.read(file, 0).await?);
-        while let Some(part) = parts.next().await {
-            let part = part?;
-            // The job could fill the disk with its own rights, but not the part that is reserved for root.
-            if !DiskSpace::at(path.parent().unwrap_or(path)).has_space_for_files(part.len() as u64) {
-                return Err(cannot_write(io::ErrorKind::StorageFull.into()));
-            }
-            written.write_all(&part).await.map_err(cannot_write)?;
-        }
-        written.flush().await.map_err(cannot_write)
+    fn download(&self, file: FileRef) -> Parts {
+        let this = self.clone();
+        stream::once(async move { this.read(file, 0).await }).try_flatten().boxed()
     }
 }
 
@@ -407,6 +398,18 @@ impl FileStore for ClusterFiles {
         inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move { self.for_job(inputs).write_left(job, &dir, inputs).await })
+    }
+
+    fn check_stored_checkpoints(&self) -> Result<(), RequestError> {
+        let snapshot = self.handle.snapshot();
+        // A member that is down may return, and get the next attempt.
+        let mut members = snapshot.view.values().filter(|member| member.state != MemberState::Left);
+        let Some(old) = members.find(|member| member.info.feature_level < STORED_CHECKPOINTS_LEVEL) else {
+            return Ok(());
+        };
+        let (name, version) = (&old.info.name, &old.info.version);
+        let message = format!("node {name} runs {version}, which does not support large checkpoints: upgrade it first");
+        Err(RequestError::new(ErrorCode::Conflict, message))
     }
 
     fn store(&self, content: FileReader) -> BoxFuture<'_, Result<FileRef, RequestError>> {

@@ -252,6 +252,7 @@ impl Node {
         let blob_reader = store.blob_reader(damaged_to);
         let executor_config = ExecutorConfig {
             log_limit_bytes: options.log_limit_bytes,
+            cache_limit_bytes: options.cache_limit_bytes,
             slots: options.config.capacity.slots,
             handlers,
             guard,

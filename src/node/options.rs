@@ -8,6 +8,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use crate::io::executor::DEFAULT_CACHE_LIMIT_BYTES;
 use crate::io::faults::Faults;
 use crate::model::config::Config;
 use crate::model::invite::Invite;
@@ -50,6 +51,8 @@ pub struct NodeOptions {
     pub insecure: bool,
     /// The maximum size of the stored log, in bytes, for each of an attempt's two outputs.
     pub log_limit_bytes: u64,
+    /// The maximum size of the cached input files, and of the cache directory of each person, in bytes.
+    pub cache_limit_bytes: u64,
     /// The socket of this machine's Docker daemon. The node accepts jobs with the driver `container` while a daemon
     /// answers there. Without a socket it accepts none.
     pub docker: Option<PathBuf>,
@@ -72,6 +75,7 @@ impl NodeOptions {
             config,
             insecure: false,
             log_limit_bytes: DEFAULT_LOG_LIMIT_BYTES,
+            cache_limit_bytes: DEFAULT_CACHE_LIMIT_BYTES,
             docker: None,
             faults: Faults::disarmed(),
         }

@@ -18,7 +18,7 @@ use crate::model::file::FileRef;
 use crate::model::id::{AttemptKey, Fence, NodeId, ObjectId};
 use crate::model::job::{Job, Submission};
 use crate::model::member::NodeInfo;
-use crate::model::report::{LogTail, LogTails, Progress, TailOrder};
+use crate::model::report::{LogTail, LogTails, Progress, StoredCheckpoint, TailOrder};
 use crate::model::request::{Event, Receipt, Response};
 use crate::model::service::ServiceInstance;
 use crate::model::time::Timestamp;
@@ -119,6 +119,8 @@ pub struct PodStart {
     pub submission: Arc<Submission>,
     /// The checkpoint from which the attempt continues. It is on this node's disk.
     pub checkpoint: Option<BlobRef>,
+    /// The stored file or directory for which `checkpoint` stands. The executor fetches it.
+    pub stored_checkpoint: Option<StoredCheckpoint>,
     /// The GPUs of the attempt, as `CUDA_VISIBLE_DEVICES` names them. `None` if the node does not assign GPUs.
     pub gpus: Option<Vec<String>>,
 }
@@ -160,6 +162,14 @@ pub enum PodReport {
         /// When the pod uploaded the checkpoint.
         at: Timestamp,
         blob: Blob,
+    },
+    /// A checkpoint whose content is stored in the cluster. The fields and the answer are those of
+    /// [`Checkpoint`](Self::Checkpoint).
+    StoredCheckpoint {
+        answer: u64,
+        serial: u64,
+        at: Timestamp,
+        stored: StoredCheckpoint,
     },
     /// The result of the attempt so far. The `Peer` always answers it with an [`Effect::AnswerPod`].
     Result {

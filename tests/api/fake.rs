@@ -175,7 +175,10 @@ impl World {
             let (number, node, serial) = (1, claim.actor.node, progress.serial);
             let blob = saved.reference();
             record.report_progress(dot, claim, progress);
-            record.save_checkpoint(dot, Checkpoint { chain: 0, number, node, serial, claim, blob, saved_at: at });
+            record.save_checkpoint(
+                dot,
+                Checkpoint { chain: 0, number, node, serial, claim, blob, saved_at: at, stored: None },
+            );
             record.save_result_and_tails(dot, claim, Some(ResultRef::left(result.reference())), LogTails::default());
         });
     }

@@ -212,3 +212,65 @@ async fn large_checkpoint_is_available_on_another_node() {
     );
     assert_eq!(cluster.output(via, &id).await, first, "{ended}");
 }
+
+#[tokio::test]
+async fn large_file_and_directory_reach_the_next_attempts_after_the_loss_of_a_disk() {
+    const SCRIPT: &str = r#"
+        saved=$FLOCKWORK_CHECKPOINT_FILE
+        seq 2400000 > model
+        if [ -d "$saved" ]; then
+            cd "$saved"; cmp latest "$OLDPWD/model"; echo more >> a/step
+            echo $(cat a/step; readlink latest; stat -c %a a/step; ls -d empty)
+        elif [ -e "$saved" ]; then
+            cmp "$saved" model
+            mkdir -p all/a all/empty; mv model all/a; ln -s a/model all/latest
+            echo 2 > all/a/step; chmod 600 all/a/step
+            flockwork pod checkpoint all; flockwork pod requeue; sleep 600
+        else
+            flockwork pod checkpoint model; flockwork pod progress 0.5; sleep 600
+        fi
+    "#;
+    let mut cluster = Cluster::of(3).await;
+    let id = cluster.submit(0, json!({"command": ["sh", "-ec", SCRIPT], "lost_limit": 20})).await;
+    let job = cluster.job_where(0, &id, |job| job["progress"]["fraction"] == 0.5).await;
+    assert_eq!(job["checkpoint"]["size"], 18_088_896);
+    let place = cluster.place_of(&last_attempt(&job)["node_name"]);
+    cluster.kill(place).await;
+    cluster.delete_data(place);
+    let via = (place + 1) % 3;
+    let job = cluster.ended(via, &id).await;
+    assert_eq!(job["state"], "succeeded", "{job}");
+    assert_eq!(cluster.output(via, &id).await, "2 more a/model 600 empty\n");
+}
+
+#[tokio::test]
+async fn directory_that_cannot_be_saved_leaves_the_earlier_checkpoint() {
+    let cluster = Cluster::of(1).await;
+    let script = "echo 1 | flockwork pod checkpoint -; mkdir d; ln -s /etc d/away; flockwork pod checkpoint d 2>&1";
+    let id = cluster.shell(0, script).await;
+    let job = cluster.ended(0, &id).await;
+    assert_eq!((&job["exit_code"], &job["checkpoint"]["size"]), (&json!(4), &json!(2)), "{job}");
+    assert!(cluster.output(0, &id).await.contains("cannot save d/away: a link must be relative"));
+}
+
+#[tokio::test]
+async fn attempt_starts_from_the_beginning_if_a_file_of_its_checkpoint_is_missing() {
+    const SCRIPT: &str = r#"
+import json, os, time, urllib.request
+def post(kind, body):
+    headers = {"Authorization": "Bearer " + os.environ["FLOCKWORK_POD_TOKEN"]}
+    request = urllib.request.Request(os.environ["FLOCKWORK_POD_URL"] + "?kind=" + kind, body, headers)
+    return json.load(urllib.request.urlopen(request))
+if os.environ["FLOCKWORK_ATTEMPT"] == "1":
+    files = {"a": post("checkpoint-file", b"work")["file"], "b": {"id": "1" * 32, "size": 1}}
+    post("checkpoint-directory", json.dumps({"files": files}).encode())
+    post("requeue", b"")
+    time.sleep(600)
+print(os.path.exists(os.environ["FLOCKWORK_CHECKPOINT_FILE"]))
+"#;
+    let cluster = Cluster::of(1).await;
+    let id = cluster.submit(0, json!({"command": ["python3", "-c", SCRIPT]})).await;
+    let job = cluster.ended(0, &id).await;
+    assert!(last_attempt(&job)["reason"].as_str().unwrap().contains("started from the beginning"), "{job}");
+    assert_eq!(cluster.output(0, &id).await, "False\n");
+}

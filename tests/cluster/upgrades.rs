@@ -265,6 +265,23 @@ async fn command_works_with_nodes_of_the_previous_release() {
     assert_eq!(printed.replace('\n', " "), expected);
 }
 
+#[tokio::test]
+async fn large_checkpoint_is_refused_while_a_node_of_the_previous_release_is_a_member() {
+    let mut cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 8").await;
+    cluster.leave(0).await;
+    cluster.use_program(0, None);
+    cluster.add_settings(0, &["--label", "new=yes"]);
+    cluster.restart(&[0]).await;
+    cluster.agree().await;
+    let script =
+        "mkdir d; flockwork pod checkpoint d 2>&1; head -c 99000000 /dev/zero | flockwork pod checkpoint - 2>&1
+                  echo small | flockwork pod checkpoint -";
+    let id = cluster.submit(0, json!({"command": ["sh", "-c", script], "require": {"new": "yes"}})).await;
+    assert_eq!(cluster.ended(0, &id).await["checkpoint"]["size"], 6);
+    let output = cluster.output(0, &id).await;
+    assert_eq!(output.matches("node-1 runs 0.2.0, which does not support large checkpoints").count(), 2, "{output}");
+}
+
 /// Version 0.1.0 knows no encryption.
 const INSECURE: &str = "--slots 8 --insecure";
 

@@ -601,7 +601,7 @@ impl JobView {
             silent_node: SilentNodeView::of(record, snapshot),
             progress: ProgressView::of(record),
             checkpoint: record.checkpoint.as_ref().map(|checkpoint| CheckpointView {
-                size: checkpoint.blob.size,
+                size: checkpoint.size(),
                 attempt: checkpoint.number,
                 saved_at: checkpoint.saved_at,
             }),

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use clap::builder::FalseyValueParser;
 use clap::{ArgMatches, Args};
+use flockwork::io::executor::DEFAULT_CACHE_LIMIT_BYTES;
 use flockwork::io::gpus::GpuList;
 use flockwork::io::telemetry::LogFormat;
 use flockwork::model::config::{Config, DEFAULT_RETENTION, Profile};
@@ -117,6 +118,9 @@ pub(crate) struct NodeFlags {
     /// How much of each output stream of an attempt is kept [default: 64MiB]
     #[arg(long, value_name = "SIZE", env = "FLOCKWORK_LOG_LIMIT")]
     log_limit: Option<Memory>,
+    /// Disk space for cached input files, and for the cache directory of each person [default: 20GiB]
+    #[arg(long, value_name = "SIZE", env = "FLOCKWORK_CACHE_LIMIT")]
+    cache_limit: Option<Memory>,
     /// Docker socket of this machine, for jobs in containers: unix:///PATH, or off
     /// [default: DOCKER_HOST, or unix:///var/run/docker.sock]
     #[arg(long, value_name = "WHERE", env = "FLOCKWORK_DOCKER")]
@@ -155,6 +159,7 @@ pub(crate) struct NodePlan {
     pub(crate) forget_after: Setting<Duration>,
     pub(crate) retention: Setting<Duration>,
     pub(crate) log_limit: Setting<Memory>,
+    pub(crate) cache_limit: Setting<Memory>,
     pub(crate) docker: Setting<String>,
     pub(crate) allow_hosts: Setting<Vec<String>>,
     pub(crate) insecure: Setting<bool>,
@@ -231,6 +236,12 @@ impl NodePlan {
                 file.log_limit,
                 Memory { bytes: DEFAULT_LOG_LIMIT_BYTES },
             ),
+            cache_limit: sources.settle(
+                "cache_limit",
+                flags.cache_limit,
+                file.cache_limit,
+                Memory { bytes: DEFAULT_CACHE_LIMIT_BYTES },
+            ),
             docker: sources.settle("docker", flags.docker, file.docker, default_docker()),
             allow_hosts: sources.settle("allow_hosts", flags.allow_hosts, file.allow_hosts, Vec::new()),
             insecure: sources.settle("insecure", insecure.filter(|_| was_typed), file.insecure, false),
@@ -238,6 +249,7 @@ impl NodePlan {
         plan.check()?;
         crate::cli::submit::warnings::of_memory("memory", plan.memory.value.unwrap_or_default());
         crate::cli::submit::warnings::of_memory("log_limit", plan.log_limit.value);
+        crate::cli::submit::warnings::of_memory("cache_limit", plan.cache_limit.value);
         crate::cli::submit::warnings::of_duration("retention", plan.retention.value);
         crate::cli::submit::warnings::of_duration("forget_after", plan.forget_after.value);
         Ok(plan)
@@ -323,6 +335,7 @@ impl NodePlan {
             },
             insecure: self.insecure.value,
             log_limit_bytes: self.log_limit.value.bytes,
+            cache_limit_bytes: self.cache_limit.value.bytes,
             docker: docker_socket(&self.docker)?,
             faults: flockwork::io::faults::Faults::disarmed(),
         })
@@ -359,6 +372,7 @@ impl NodePlan {
             entry("retention", &self.retention.clone().map(|time| time_text(&time))),
             entry("forget_after", &self.forget_after.clone().map(|time| time_text(&time))),
             entry("log_limit", &self.log_limit),
+            entry("cache_limit", &self.cache_limit),
             entry("docker", &self.docker),
             entry("allow_hosts", &self.allow_hosts),
             entry("insecure", &self.insecure),

@@ -3,6 +3,7 @@
 //! The node sets the address and the token for reports in the environment of the job. This command reads neither a
 //! settings file nor `--addr`. Outside a job, it fails with a usage error.
 
+mod checkpoint;
 mod job_tasks;
 
 use std::io::Read;
@@ -11,7 +12,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use flockwork::io::executor::TASKS_ARGUMENT;
-use flockwork::model::blob::{MAX_CHECKPOINT_BYTES, MAX_RESULT_BYTES};
+use flockwork::model::blob::MAX_RESULT_BYTES;
+use flockwork::model::file::FileRef;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -38,7 +40,7 @@ pub(crate) enum PodCommand {
     },
     /// Save work for the next attempt, which finds it in $FLOCKWORK_CHECKPOINT_FILE on any node
     Checkpoint {
-        /// File to save, up to 16 MiB; - for standard input
+        /// File or directory to save; - for standard input
         #[arg(value_name = "FILE|-")]
         file: String,
     },
@@ -83,20 +85,25 @@ impl PodApi {
     /// # Errors
     /// The node does not answer, or refuses the report.
     pub(super) async fn send(&self, kind: &str, body: Vec<u8>) -> Result<Answer, Failure> {
-        let unreachable = |error: reqwest::Error| {
-            Failure::new(Kind::Unreachable, format!("the node that runs this job does not answer: {error}"))
-        };
+        self.answer_to(self.request(kind)?.timeout(ANSWER_TIMEOUT).body(body)).await
+    }
+
+    /// Begins a request. It has no time limit, because a checkpoint can have any size.
+    fn request(&self, kind: &str) -> Result<reqwest::RequestBuilder, Failure> {
         let client = match self.client.get() {
             Some(client) => client,
             None => {
                 // The node is on this machine, so the proxy settings of the environment must not apply. It
                 // speaks plain HTTP, so the client loads no certificates, which a small image lacks.
-                let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(ANSWER_TIMEOUT).build();
+                let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build();
                 let client = client.map_err(unreachable)?;
                 self.client.get_or_init(|| client)
             }
         };
-        let request = client.post(format!("{}?kind={kind}", self.url)).bearer_auth(&self.token).body(body);
+        Ok(client.post(format!("{}?kind={kind}", self.url)).bearer_auth(&self.token))
+    }
+
+    async fn answer_to(&self, request: reqwest::RequestBuilder) -> Result<Answer, Failure> {
         let response = request.send().await.map_err(unreachable)?;
         let status = response.status();
         let text = response.text().await.map_err(unreachable)?;
@@ -117,12 +124,17 @@ impl PodApi {
     }
 }
 
+fn unreachable(error: reqwest::Error) -> Failure {
+    Failure::new(Kind::Unreachable, format!("the node that runs this job does not answer: {error}"))
+}
+
 /// The used fields of the node's answer.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Answer {
     stored: Option<u32>,
     wanted: Option<u32>,
+    file: Option<FileRef>,
     error: Option<ErrorMessage>,
 }
 
@@ -141,14 +153,19 @@ pub(crate) fn pod(command: PodCommand) -> Outcome {
         PodCommand::Progress { fraction, message } => {
             ("progress", json!({"fraction": fraction, "message": message}).to_string().into_bytes())
         }
-        PodCommand::Checkpoint { file } => ("checkpoint", read(&file, MAX_CHECKPOINT_BYTES)?),
+        PodCommand::Checkpoint { file } => {
+            return runtime()?.block_on(checkpoint::save(&api, &file)).map(|answer| exit_code(&answer));
+        }
         PodCommand::Result { file } => ("result", read(&file, MAX_RESULT_BYTES)?),
         PodCommand::Requeue => ("requeue", Vec::new()),
         PodCommand::RunTasks => return job_tasks::run(api),
     };
+    runtime()?.block_on(post(&api, kind, body))
+}
+
+fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::internal(format!("cannot start the runtime: {error}")))?;
-    runtime.block_on(post(&api, kind, body))
+    runtime.map_err(|error| Failure::internal(format!("cannot start the runtime: {error}")))
 }
 
 /// Ends this attempt and begins the job again.
@@ -179,14 +196,17 @@ fn read(file: &str, limit_bytes: u64) -> Result<Vec<u8>, Failure> {
     Ok(content)
 }
 
-/// Sends a report, and says if too few nodes have stored it.
 async fn post(api: &PodApi, kind: &str, body: Vec<u8>) -> Outcome {
-    let answer = api.send(kind, body).await?;
+    Ok(exit_code(&api.send(kind, body).await?))
+}
+
+/// Says if too few nodes have stored a report.
+fn exit_code(answer: &Answer) -> u8 {
     if let (Some(stored), Some(wanted)) = (answer.stored, answer.wanted)
         && stored < wanted
     {
         note(&format!("saved on {stored} of {wanted} nodes: the others did not answer in time"));
-        return Ok(exit::LESS_DURABLE);
+        return exit::LESS_DURABLE;
     }
-    Ok(exit::SUCCESS)
+    exit::SUCCESS
 }

@@ -75,6 +75,7 @@ pub(crate) struct NodeSettings {
     #[serde(with = "duration::option")]
     pub(crate) retention: Option<Duration>,
     pub(crate) log_limit: Option<Memory>,
+    pub(crate) cache_limit: Option<Memory>,
     pub(crate) docker: Option<String>,
     pub(crate) allow_hosts: Option<Vec<String>>,
     pub(crate) insecure: Option<bool>,

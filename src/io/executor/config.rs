@@ -11,6 +11,9 @@ use crate::io::credentials::Credentials;
 use crate::io::store::BlobReader;
 use crate::model::id::Generation;
 
+/// The default of [`ExecutorConfig::cache_limit_bytes`]: 20 GiB.
+pub const DEFAULT_CACHE_LIMIT_BYTES: u64 = 20 << 30;
+
 /// Settings of an executor.
 #[derive(Debug, Clone)]
 pub struct ExecutorConfig {
@@ -26,6 +29,9 @@ pub struct ExecutorConfig {
     /// half of the limit, at most all of it. A higher value costs disk space for every attempt until its job is
     /// removed.
     pub log_limit_bytes: u64,
+    /// Limit in bytes for the cached input files, and for the cache directory of each person. With a lower value, jobs fetch
+    /// more files again. 0 keeps nothing between jobs.
+    pub cache_limit_bytes: u64,
     /// Time between SIGTERM and SIGKILL for pods that are stopped or have reached their time limit. A higher value
     /// gives jobs more time to save their work. It also delays a drain, a shutdown and the next attempt.
     pub stop_grace: Duration,
@@ -55,6 +61,7 @@ impl ExecutorConfig {
             client_addr: None,
             generation: Generation(0),
             log_limit_bytes: 64 << 20,
+            cache_limit_bytes: DEFAULT_CACHE_LIMIT_BYTES,
             stop_grace: Duration::from_secs(5),
             slots: 1,
             handlers: Handlers::new(),

@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::caches::Caches;
 use super::cgroups::node_cgroup::{self, NodeCgroup};
 use super::cgroups::pod_cgroups::PodCgroups;
 use super::config::ExecutorConfig;
@@ -57,6 +58,7 @@ pub(super) struct Core {
     pub(super) pod_api: PodApi,
     pub(super) docker: Docker,
     pub(super) work_dirs: Arc<WorkDirPools>,
+    pub(super) caches: Caches,
     /// Set when the node can reach others.
     pub(super) files: OnceLock<Arc<dyn FileStore>>,
     pub(super) launching: Launching,
@@ -184,6 +186,7 @@ impl Core {
                 permits: Semaphore::new(MAX_PARALLEL_SPAWNS),
             },
             work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),
+            caches: Caches::open(&config, &layout, origin.start),
             files: OnceLock::new(),
             registry: Registry::new(events),
             tasks: Tasks { tracker, runtime, closing: closing.clone() },
@@ -216,9 +219,10 @@ impl Core {
         Ok(core)
     }
 
-    /// Removes the spare work directories and the control groups, after the last pod has ended. Blocks.
+    /// Removes the spare work directories, the cached files and the control groups, after the last pod has ended. Blocks.
     pub(super) fn remove_own_files(&self) {
         self.work_dirs.remove_spare();
+        self.caches.files.clear();
         self.reaping.guard_reports.end();
         if let Some(node_cgroup) = &self.cgroups.of_node {
             node_cgroup.leave_and_remove();

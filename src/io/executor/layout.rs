@@ -25,6 +25,16 @@ impl Layout {
         self.dir.join("earlier-tmp")
     }
 
+    /// Holds the cached input files, in one directory for each start.
+    pub(super) fn cached_files(&self) -> PathBuf {
+        self.dir.join("cached-files")
+    }
+
+    /// Holds the cache directories of people.
+    pub(super) fn cache_dirs(&self) -> PathBuf {
+        self.dir.join("caches")
+    }
+
     pub(super) fn job(&self, job: ObjectId) -> PathBuf {
         self.dir.join(job.to_string())
     }

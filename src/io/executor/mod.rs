@@ -28,11 +28,13 @@
 //! - `<job>/<claim>/`: the logs of an attempt.
 //! - `tmp/<n>/`: the work directory of a running attempt. It holds the job's own files and the files for its checkpoint
 //!   and result.
+//! - `cached-files/`, `caches/`: input files, and the directories of people, which stay between jobs.
 //! - `ended/`: when the guard ended pods, one file for each start of the node.
 //!
 //! The executor does not know why a pod is started or stopped, what its exit means for the job, or that other nodes
 //! exist.
 
+mod caches;
 mod cgroups;
 mod config;
 mod context;
@@ -56,11 +58,12 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 pub use super::pod_api::ReportError;
-pub use config::ExecutorConfig;
+pub use config::{DEFAULT_CACHE_LIMIT_BYTES, ExecutorConfig};
 pub(crate) use drivers::docker::remove_containers_of;
 pub use drivers::handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};
 pub use drivers::job_tasks::TASKS_ARGUMENT;
-pub(crate) use files::cannot_write;
+pub(crate) use files::download::Parts;
+pub(crate) use files::placing::InputFile;
 pub use files::{FileReader, FileStore, JobInputs};
 pub(crate) use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
@@ -107,6 +110,7 @@ impl Executor {
         let core = Arc::new(Core::start(config, events, tracker)?);
         core.tasks.spawn(cleanup::watch_for_escaped_processes(Arc::clone(&core)));
         core.tasks.spawn(cleanup::watch_for_leftover_containers(Arc::clone(&core)));
+        core.tasks.spawn(core.caches.clone().keep_trimming(core.tasks.closing.clone()));
         Ok(Self { core })
     }
 
@@ -205,6 +209,7 @@ impl Executor {
     /// Sets the store for the input and output files of jobs. Call this once, before the first pod starts.
     pub fn set_files(&self, files: Arc<dyn FileStore>) {
         // A second call has no effect.
+        self.core.pod_api.set_files(Arc::clone(&files));
         let _ = self.core.files.set(files);
     }
 

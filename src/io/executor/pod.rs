@@ -8,6 +8,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::caches::files::CachedFile;
+use super::caches::people::CacheDir;
 use super::cgroups::node_cgroup::Tick;
 use super::files::work_dirs::WorkDir;
 use super::launch::pod_access::ApiToken;
@@ -37,6 +39,10 @@ pub(super) struct Pod {
     pub(super) sandbox: Sandbox,
     /// The pod's access to the HTTP interface.
     pub(super) api_token: OnceLock<ApiToken>,
+    /// The cache directory of the pod's person. It stays as long as the pod.
+    pub(super) cache_dir: OnceLock<Arc<CacheDir>>,
+    /// The cached files to which the pod has hard links. They stay until the pod has ended.
+    pub(super) linked_files: Mutex<Vec<Arc<CachedFile>>>,
     /// The pod's work directory, while it runs.
     work_dir: Mutex<Option<WorkDir>>,
 }
@@ -54,6 +60,8 @@ pub(super) struct PodFacts {
     pub(super) displaced: OnceLock<String>,
     /// The number of files and links that the pod got as inputs.
     pub(super) input_files: OnceLock<u64>,
+    /// Why the pod did not get the checkpoint of an earlier attempt.
+    pub(super) lost_checkpoint: OnceLock<String>,
     /// CPU time and peak memory, if a control group counted them.
     pub(super) usage: OnceLock<Usage>,
     /// When the pod ended, if the node noticed that only later.
@@ -73,6 +81,8 @@ impl Pod {
             swept: AtomicBool::new(false),
             sandbox: Sandbox::new(spec),
             api_token: OnceLock::new(),
+            cache_dir: OnceLock::new(),
+            linked_files: Mutex::default(),
             work_dir: Mutex::default(),
         }
     }

@@ -363,6 +363,12 @@ impl DiskSpace {
         self.free_bytes > 0 && self.free_bytes >= bytes.saturating_mul(3).saturating_add(self.kept_bytes())
     }
 
+    /// The bytes that must be freed before a cache may take `bytes` more. Caches leave twice as much free as stored files do,
+    /// so they give way first.
+    pub(crate) fn bytes_missing_for_cache(self, bytes: u64) -> u64 {
+        bytes.saturating_add(2 * self.kept_bytes()).saturating_sub(self.free_bytes)
+    }
+
     /// The free bytes that the jobs of people with the role `submit` can take in the database.
     pub fn free_bytes_for_people(self) -> u64 {
         self.free_bytes.saturating_sub(self.kept_bytes() / 4)

@@ -5,7 +5,9 @@
 //! ```text
 //! POST $FLOCKWORK_POD_URL?kind=heartbeat
 //! POST $FLOCKWORK_POD_URL?kind=progress      {"fraction": 0.4, "message": "second pass"}
-//! POST $FLOCKWORK_POD_URL?kind=checkpoint    the bytes, up to 16 MiB
+//! POST $FLOCKWORK_POD_URL?kind=checkpoint    the bytes, up to 64 GiB
+//! POST $FLOCKWORK_POD_URL?kind=checkpoint-file         the bytes of one file of a directory
+//! POST $FLOCKWORK_POD_URL?kind=checkpoint-directory    {"files": {"a/b": FILE}}; saves these files as the checkpoint
 //! POST $FLOCKWORK_POD_URL?kind=result        the bytes, up to 64 KiB
 //! POST $FLOCKWORK_POD_URL?kind=requeue       ends the attempt; the job begins again
 //! Authorization: Bearer $FLOCKWORK_POD_TOKEN
@@ -24,6 +26,7 @@
 //! The server is separate from the node's API, with its own connections, memory and timeouts, so that pods cannot block
 //! the node's clients. Handlers run inside the node and use the same functions without the server.
 
+mod stored_checkpoints;
 mod token;
 
 use std::collections::BTreeMap;
@@ -55,7 +58,9 @@ use crate::model::request::Receipt;
 use crate::model::time::Timestamp;
 use crate::protocol::effect::{PodEvent, PodReport, Rejected};
 
+use self::stored_checkpoints::{StreamedBody, Uploads};
 use self::token::TokenKey;
+use super::executor::FileStore;
 use super::http_connection::{self, HeaderLimits};
 use super::isolated_users::{JobConnections, is_isolated_user};
 use super::per_client::Semaphores;
@@ -169,6 +174,7 @@ struct Shared {
     /// The connections that OS users can still open, except root and the user of the node.
     users: Semaphores<u32>,
     owners: JobConnections,
+    uploads: Uploads,
     tracker: TaskTracker,
     runtime: Handle,
     closing: CancellationToken,
@@ -206,12 +212,18 @@ impl PodApi {
             shares: Semaphores::default(),
             users: Semaphores::default(),
             owners: JobConnections::new(MAX_CONNECTIONS_OF_PERSON, MAX_CONNECTIONS_OF_USER),
+            uploads: Uploads::new(),
             tracker: tracker.clone(),
             runtime: runtime.clone(),
             closing,
         });
         tracker.spawn_on(accept(Arc::clone(&shared), listener), &runtime);
         Ok(Self { shared })
+    }
+
+    /// Sets the store for large checkpoints. Only the first call has an effect.
+    pub(crate) fn set_files(&self, files: Arc<dyn FileStore>) {
+        let _ = self.shared.uploads.files.set(files);
     }
 
     /// The URL to which pods send their reports.
@@ -226,6 +238,7 @@ impl PodApi {
         let session = Arc::new(PodSession {
             key,
             shared: Arc::clone(&self.shared),
+            person: submitted_by.map(str::to_owned),
             memory_share: submitted_by.map(|name| self.shared.shares.get(name.to_owned(), MAX_BODY_KIB_OF_PERSON)),
             upload_slot: Arc::new(Semaphore::new(1)),
             revoked: CancellationToken::new(),
@@ -262,6 +275,8 @@ impl PodApi {
 pub(crate) struct PodSession {
     key: AttemptKey,
     shared: Arc<Shared>,
+    /// The name of the token with which the job was submitted.
+    person: Option<String>,
     /// The memory for bodies that the jobs of the same person can still use. `None` if the job was submitted without a
     /// token.
     memory_share: Option<Arc<Semaphore>>,
@@ -646,17 +661,29 @@ enum Kind {
     Heartbeat,
     Progress,
     Checkpoint,
+    CheckpointFile,
+    CheckpointDirectory,
     Result,
     Requeue,
 }
 
 impl Kind {
-    const ALL: [Self; 5] = [Self::Heartbeat, Self::Progress, Self::Checkpoint, Self::Result, Self::Requeue];
+    const ALL: [Self; 7] = [
+        Self::Heartbeat,
+        Self::Progress,
+        Self::Checkpoint,
+        Self::CheckpointFile,
+        Self::CheckpointDirectory,
+        Self::Result,
+        Self::Requeue,
+    ];
 
+    /// The size of a body that the node reads into memory. It streams a larger checkpoint, and all files.
     fn limit_bytes(self) -> u64 {
         match self {
             Self::Heartbeat | Self::Progress | Self::Requeue => MAX_SMALL_BODY_BYTES,
-            Self::Checkpoint => MAX_CHECKPOINT_BYTES,
+            Self::Checkpoint | Self::CheckpointDirectory => MAX_CHECKPOINT_BYTES,
+            Self::CheckpointFile => 0,
             Self::Result => MAX_RESULT_BYTES,
         }
     }
@@ -666,6 +693,8 @@ impl Kind {
             Self::Heartbeat => "heartbeat",
             Self::Progress => "progress",
             Self::Checkpoint => "checkpoint",
+            Self::CheckpointFile => "checkpoint-file",
+            Self::CheckpointDirectory => "checkpoint-directory",
             Self::Result => "result",
             Self::Requeue => "requeue",
         }
@@ -698,14 +727,15 @@ async fn handle_request(shared: &Shared, request: Request) -> Result<Response, E
             execute(&session, kind, read_body(&session, kind, request).await?).await
         }
         // If the pod closes its connection, the node still stores the bytes. So the upload must keep its slot and memory.
-        Kind::Checkpoint | Kind::Result => {
+        Kind::Checkpoint | Kind::CheckpointFile | Kind::CheckpointDirectory | Kind::Result => {
             tokio::spawn(handle_upload(session, kind, request)).await.map_err(|_| ReportError::Unavailable)?
         }
     }
 }
 
 async fn handle_upload(session: Arc<PodSession>, kind: Kind, request: Request) -> Result<Response, ErrorResponse> {
-    let _turn = session.acquire_upload_slot()?;
+    // The files of a directory may arrive together.
+    let _turn = (kind != Kind::CheckpointFile).then(|| session.acquire_upload_slot()).transpose()?;
     // The body may have to wait for memory that other pods use.
     let _waiting = session.begin_wait()?;
     let reading = session.revoked.run_until_cancelled(read_body(&session, kind, request));
@@ -714,7 +744,14 @@ async fn handle_upload(session: Arc<PodSession>, kind: Kind, request: Request) -
 }
 
 /// Executes a request after its body was read.
-async fn execute(session: &Arc<PodSession>, kind: Kind, body: UploadedBody) -> Result<Response, ErrorResponse> {
+async fn execute(session: &Arc<PodSession>, kind: Kind, body: ReceivedBody) -> Result<Response, ErrorResponse> {
+    let body = match body {
+        ReceivedBody::Complete(body) => body,
+        ReceivedBody::Streamed(body) if kind == Kind::Checkpoint => return Ok(stored(session.save_file(body).await?)),
+        ReceivedBody::Streamed(body) => {
+            return Ok(axum::Json(json!({"file": session.store_file(body).await?})).into_response());
+        }
+    };
     match kind {
         Kind::Heartbeat => session.heartbeat()?,
         Kind::Requeue => session.requeue()?,
@@ -727,6 +764,8 @@ async fn execute(session: &Arc<PodSession>, kind: Kind, body: UploadedBody) -> R
         }
         Kind::Result => return Ok(stored(session.result(body.bytes).await?)),
         Kind::Checkpoint => return Ok(stored(session.checkpoint(body.bytes).await?)),
+        Kind::CheckpointDirectory => return Ok(stored(session.save_directory(body.bytes).await?)),
+        Kind::CheckpointFile => unreachable!("`read_body` streams all files"),
     }
     Ok(axum::Json(json!({})).into_response())
 }
@@ -771,7 +810,7 @@ fn kind_of(request: &Request) -> Result<Kind, ErrorResponse> {
         }
         let found = Kind::ALL.into_iter().find(|kind| kind.as_str() == value);
         let found = found.ok_or_else(|| {
-            wrong(format!("`{value}` is not allowed: use heartbeat, progress, checkpoint, result or requeue"))
+            wrong(format!("`{value}` is not allowed: use {}", Kind::ALL.map(Kind::as_str).join(", ")))
         })?;
         if kind.replace(found).is_some() {
             return Err(wrong("`kind` is given more than once".to_owned()));
@@ -788,38 +827,54 @@ struct UploadedBody {
     _memory: Vec<OwnedSemaphorePermit>,
 }
 
-async fn read_body(session: &PodSession, kind: Kind, request: Request) -> Result<UploadedBody, ErrorResponse> {
+enum ReceivedBody {
+    Complete(UploadedBody),
+    Streamed(StreamedBody),
+}
+
+async fn read_body(session: &PodSession, kind: Kind, request: Request) -> Result<ReceivedBody, ErrorResponse> {
     let limit = kind.limit_bytes();
     let too_large = || ErrorResponse::from(ReportError::TooLarge { what: kind.as_str(), limit_bytes: limit });
     let body = request.into_body();
     // Without the header Content-Length, the length is not known yet.
-    let max_bytes = body.size_hint().upper().unwrap_or(limit);
+    let length = body.size_hint().upper();
+    let max_bytes = length.unwrap_or(limit);
+    if kind == Kind::CheckpointFile || kind == Kind::Checkpoint && max_bytes > limit {
+        return Ok(ReceivedBody::Streamed(StreamedBody { head: None, rest: body.into_data_stream(), bytes: length }));
+    }
     if max_bytes > limit {
         discard(body).await;
         return Err(too_large());
     }
     let memory = match kind {
-        Kind::Checkpoint | Kind::Result => session.reserve_memory(max_bytes).await?,
-        Kind::Heartbeat | Kind::Progress | Kind::Requeue => Vec::new(),
+        Kind::Checkpoint | Kind::CheckpointDirectory | Kind::Result => session.reserve_memory(max_bytes).await?,
+        Kind::Heartbeat | Kind::Progress | Kind::Requeue | Kind::CheckpointFile => Vec::new(),
     };
+    let mut stream = body.into_data_stream();
     let reading = async {
-        let mut stream = body.into_data_stream();
         let mut bytes = Vec::new();
         while let Some(chunk) = stream.next().await {
             let chunk = chunk.map_err(|error| {
                 ErrorResponse::new(StatusCode::BAD_REQUEST, "malformed", format!("the body ended early: {error}"))
             })?;
-            if bytes.len() as u64 + chunk.len() as u64 > limit {
-                return Err(too_large());
-            }
             bytes.extend_from_slice(&chunk);
+            if bytes.len() as u64 > limit {
+                break;
+            }
         }
-        Ok(bytes)
+        Ok::<_, ErrorResponse>(bytes)
     };
     let bytes = timeout(BODY_TIMEOUT, reading).await.map_err(|_| {
         ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, "timeout", "the body was not received in time")
     })??;
-    Ok(UploadedBody { bytes: bytes.into(), _memory: memory })
+    let head = UploadedBody { bytes: bytes.into(), _memory: memory };
+    if head.bytes.len() as u64 <= limit {
+        Ok(ReceivedBody::Complete(head))
+    } else if kind == Kind::Checkpoint {
+        Ok(ReceivedBody::Streamed(StreamedBody { head: Some(head), rest: stream, bytes: None }))
+    } else {
+        Err(too_large())
+    }
 }
 
 /// Reads and drops a body that is too large, because a client that is still sending may not read the error. Limited in

@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::blob::{BlobId, BlobRef, MAX_CHECKPOINT_BYTES};
+use crate::model::file::FileRef;
 use crate::model::id::{Dot, NodeId};
 use crate::model::invalid_field::InvalidField;
 use crate::model::stream::Stream;
@@ -68,10 +69,30 @@ pub struct Checkpoint {
     pub serial: u64,
     /// The write id of the attempt's claim.
     pub claim: Dot,
-    /// The saved bytes.
+    /// The saved bytes. With `stored`, they are [`StoredCheckpoint::STAND_IN`].
     pub blob: BlobRef,
     /// The time of the save, by the node's clock.
     pub saved_at: Timestamp,
+    /// The saved work, if it is a directory or too large for a blob.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<StoredCheckpoint>,
+}
+
+/// The lowest feature level of nodes that continue a job from a [`StoredCheckpoint`].
+pub const STORED_CHECKPOINTS_LEVEL: u16 = 2;
+
+/// Saved work that is a stored file or directory. It is stored completely before a checkpoint refers to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StoredCheckpoint {
+    /// The file or directory.
+    pub content: FileRef,
+    /// Whether it is a directory.
+    pub is_directory: bool,
+}
+
+impl StoredCheckpoint {
+    /// The blob of such a checkpoint. A job gets it only on an older node that has joined the cluster after the save.
+    pub const STAND_IN: &str = "This checkpoint is too large for this node, which needs flockwork 0.3.0.\n";
 }
 
 impl Extensible for Checkpoint {
@@ -79,6 +100,11 @@ impl Extensible for Checkpoint {
 }
 
 impl Checkpoint {
+    /// The size of the saved work, in bytes.
+    pub fn size(&self) -> u64 {
+        self.stored.map_or(self.blob.size, |stored| stored.content.size)
+    }
+
     /// Checks a checkpoint that another node or a disk supplied.
     ///
     /// # Errors

@@ -185,7 +185,7 @@ impl Peer {
             return None;
         }
         let saved = record.checkpoint();
-        let has_content = saved.is_some_and(|saved| !self.blobs.is_missing(saved.blob.id))
+        let has_content = saved.is_some_and(|saved| saved.stored.is_some() || !self.blobs.is_missing(saved.blob.id))
             && !self.sabotage.has(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
         Some(PodStart {
@@ -194,6 +194,7 @@ impl Peer {
             fence: attempt.claim.queue_fence.map_or_else(|| attempt.fence(), Fence::of_queue),
             submission: Arc::clone(&record.submission),
             checkpoint: saved.filter(|_| has_content).map(|checkpoint| checkpoint.blob),
+            stored_checkpoint: saved.and_then(|checkpoint| checkpoint.stored),
             gpus: self.gpus_of(claim),
         })
     }

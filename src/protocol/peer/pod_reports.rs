@@ -11,7 +11,7 @@ use crate::model::blob::Blob;
 use crate::model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
 use crate::model::id::{AttemptKey, NodeId, ObjectId};
 use crate::model::member::MemberState;
-use crate::model::report::{Checkpoint, LogTails, ResultRef};
+use crate::model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
 use crate::model::request::Receipt;
 use crate::model::time::{Now, Timestamp};
 
@@ -22,6 +22,14 @@ use super::{CopyWaiter, Peer};
 
 /// Factor by which the wait for copies of a report exceeds `acknowledge_within`, because a checkpoint can be large.
 const ACKNOWLEDGE_TIMEOUT_FACTOR: u32 = 4;
+
+/// A checkpoint as its pod has reported it.
+struct SavedWork {
+    serial: u64,
+    at: Timestamp,
+    blob: Blob,
+    stored: Option<StoredCheckpoint>,
+}
 
 impl Peer {
     pub(super) fn handle_report(&mut self, now: Now, key: AttemptKey, report: PodReport) {
@@ -37,11 +45,11 @@ impl Peer {
                 }
             }
             PodReport::Checkpoint { answer, serial, at, blob } => {
-                if self.is_stale(key) {
-                    self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
-                } else {
-                    self.save_checkpoint(now, key, answer, serial, at, blob);
-                }
+                self.save_checkpoint(now, key, answer, SavedWork { serial, at, blob, stored: None });
+            }
+            PodReport::StoredCheckpoint { answer, serial, at, stored } => {
+                let blob = Blob::new(StoredCheckpoint::STAND_IN);
+                self.save_checkpoint(now, key, answer, SavedWork { serial, at, blob, stored: Some(stored) });
             }
             PodReport::Result { answer, serial, blob } => {
                 if self.is_over(key) {
@@ -78,7 +86,11 @@ impl Peer {
         self.answer_when_copied(now, key.job, answer);
     }
 
-    fn save_checkpoint(&mut self, now: Now, key: AttemptKey, answer: u64, serial: u64, at: Timestamp, blob: Blob) {
+    fn save_checkpoint(&mut self, now: Now, key: AttemptKey, answer: u64, work: SavedWork) {
+        if self.is_stale(key) {
+            return self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+        }
+        let SavedWork { serial, at, blob, stored } = work;
         let resumed = self.pods.get(key.claim).and_then(|pod| pod.resumed);
         let record = self.records.unpack_cached(key.job).map(|held| held.record());
         let Some(claim) = record.as_ref().and_then(|record| record.attempts.get(&key.claim)) else {
@@ -100,6 +112,7 @@ impl Peer {
             claim: key.claim,
             blob: blob.reference(),
             saved_at: at,
+            stored,
         };
         self.keep_own_blobs(now, [blob]);
         let mut is_newest = false;

@@ -157,7 +157,8 @@ impl Container<'_> {
         if self.has_gpus && docker::is_podman(&self.client).await.map_err(|error| self.failure(&error))? {
             return Err(node_cannot_start("this node has Podman, which would ignore `gpus`: use a node with Docker"));
         }
-        let work_dir = files::fetch_inputs(&self.core.work_dirs, &self.core.files, pod, spec).await?;
+        let core = self.core;
+        let work_dir = files::fetch_inputs(&core.work_dirs, &core.files, &core.caches.files, pod, start).await?;
         let saved = read_checkpoint(self.core, start).await?;
         tokio::select! {
             biased;
@@ -485,6 +486,15 @@ fn prepare_directories(
         target: Some(format!("{MOUNT_DIR}/{name}")),
         ..Mount::default()
     });
+    let [(own, _), _] = &dirs;
+    let data = files::data_paths(spec, own).into_iter().map(|path| Mount {
+        typ: Some(MountType::BIND),
+        target: Some(format!("{MOUNT_DIR}/tmp/{}", path.strip_prefix(own).unwrap_or(&path).display())),
+        source: Some(path.to_string_lossy().into_owned()),
+        read_only: Some(true),
+        ..Mount::default()
+    });
+    let mounts = mounts.chain(data);
     let places = AttemptPaths {
         checkpoint: format!("{MOUNT_DIR}/exchange/checkpoint").into(),
         result: format!("{MOUNT_DIR}/exchange/result").into(),

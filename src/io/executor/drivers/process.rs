@@ -162,7 +162,7 @@ fn poll_input(file: &OwnedFd, timeout: Duration) -> Option<PollFlags> {
 
 /// Runs the pod until its end.
 pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> PodEnd {
-    let work_dir = match files::fetch_inputs(&core.work_dirs, &core.files, pod, &start.submission.spec).await {
+    let work_dir = match files::fetch_inputs(&core.work_dirs, &core.files, &core.caches.files, pod, start).await {
         Ok(work_dir) => work_dir,
         Err(end) => return end,
     };
@@ -361,9 +361,9 @@ async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<ExitStatu
     Ok(ExitStatus::from_raw(Signal::KILL.as_raw()))
 }
 
-/// Reads the checkpoint from which the pod continues.
+/// Reads the checkpoint from which the pod continues, unless it is a stored file.
 pub(crate) async fn read_checkpoint(core: &Core, start: &PodStart) -> Result<Option<Blob>, PodEnd> {
-    let Some(checkpoint) = start.checkpoint else { return Ok(None) };
+    let Some(checkpoint) = start.checkpoint.filter(|_| start.stored_checkpoint.is_none()) else { return Ok(None) };
     let Some(blobs) = &core.config.blobs else {
         return Err(node_cannot_start("this node has no storage for checkpoints"));
     };

@@ -3,16 +3,18 @@
 //! The node writes with its own rights. No link exists while it writes files or creates directories, so a link cannot lead
 //! it to another place.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
+use crate::io::executor::caches::files::{CachedFile, FileCache};
 use crate::model::file::{Attributes, DIRECTORY_MODE, MAX_INPUT_FILES, TOP, Tree, count_with_directories};
 use crate::model::request::{ErrorCode, RequestError};
 use crate::model::spec::{Driver, Spec};
@@ -24,6 +26,14 @@ pub struct JobInputs {
     pub(crate) submitted_by: Option<String>,
     /// Only Docker knows the user of a container, so every user gets access to its inputs.
     is_container: bool,
+    /// The names of the inputs that the job only reads.
+    data: BTreeSet<String>,
+    /// Whether the job gets hard links to these, instead of copies.
+    pub(super) may_link: bool,
+    /// `None` if the files are written without a cache.
+    pub(super) cache: Option<Arc<FileCache>>,
+    /// The cached files to which the job has hard links.
+    pub(super) linked: Mutex<Vec<Arc<CachedFile>>>,
     files: AtomicUsize,
     /// The number of files and links, without directories.
     written: AtomicUsize,
@@ -41,6 +51,16 @@ impl JobInputs {
             is_container: spec.driver == Driver::Container,
             ..Self::default()
         }
+    }
+
+    /// Takes the files from a cache, and shares those of [`Spec::data`] if `may_link` is true.
+    pub(super) fn with_cache(spec: &Spec, cache: Arc<FileCache>, may_link: bool) -> Self {
+        Self { data: data_names(spec).map(str::to_owned).collect(), may_link, cache: Some(cache), ..Self::of(spec) }
+    }
+
+    /// Whether the job only reads the entry of `files_in` with this name.
+    pub(crate) fn is_data(&self, name: &str) -> bool {
+        self.data.contains(name.strip_suffix('/').unwrap_or(name))
     }
 
     /// Runs `create`, which blocks and uses paths in the work directory. It continues if the caller stops waiting, so the node
@@ -76,24 +96,24 @@ impl JobInputs {
     pub(crate) fn add_tree(&self, tree: &Tree, dir: &Path) -> Result<(), RequestError> {
         let Attributes { directories, links, .. } = &tree.attributes;
         self.add(tree.paths())?;
-        self.written.fetch_add(links.len(), Ordering::Relaxed);
+        self.count_written(links.len());
         let later = Attributes { directories: directories.clone(), links: links.clone(), ..Attributes::default() };
         self.postponed.lock().push((dir.to_owned(), later));
         Ok(())
     }
 
-    /// Creates a file, and the directories above it.
-    pub(crate) async fn create_file(&self, path: &Path, mode: u32) -> io::Result<fs::File> {
-        self.written.fetch_add(1, Ordering::Relaxed);
-        let mode = if self.is_container { mode | 0o444 | ((mode & 0o100) / 0o100 * 0o111) } else { mode };
-        let path = path.to_owned();
-        self.create(move || {
-            path.parent().map(create_directories).transpose()?;
-            let file = fs::File::options().create_new(true).write(true).open(path)?;
-            // The umask of the node must not change the mode.
-            file.set_permissions(fs::Permissions::from_mode(mode)).map(|()| file)
-        })
-        .await
+    /// The mode that a file gets if it was stored with `mode`.
+    pub(super) fn mode_for(&self, mode: u32, is_data: bool) -> u32 {
+        let for_all = 0o444 | ((mode & 0o100) / 0o100 * 0o111);
+        match (is_data, self.is_container) {
+            (true, _) => for_all,
+            (false, true) => mode | for_all,
+            (false, false) => mode,
+        }
+    }
+
+    pub(super) fn count_written(&self, files: usize) {
+        self.written.fetch_add(files, Ordering::Relaxed);
     }
 
     /// The number of files and links that the job got.
@@ -131,6 +151,30 @@ impl JobInputs {
             })
         };
         self.create(move || Ok(create())).await.map_err(|error| (own, error))?
+    }
+}
+
+/// The paths of [`Spec::data`]. The working directory itself must stay writable, also if the line of a task names it.
+pub(super) fn data_names(spec: &Spec) -> impl Iterator<Item = &str> {
+    let names = spec.data.iter().filter(|name| spec.files_in.contains_key(*name));
+    names.map(|name| name.strip_suffix('/').unwrap_or(name)).filter(|name| *name != TOP)
+}
+
+/// Creates a file, and the directories above it. Blocks.
+pub(super) fn create_file(path: &Path, mode: u32) -> io::Result<fs::File> {
+    let file = with_directories(path, || fs::File::options().create_new(true).write(true).open(path))?;
+    // The umask of the node must not change the mode.
+    file.set_permissions(fs::Permissions::from_mode(mode)).map(|()| file)
+}
+
+/// Runs `create`. If the directories above `path` are missing, creates them and runs it again. Blocks.
+pub(super) fn with_directories<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match create() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            path.parent().map(create_directories).transpose()?;
+            create()
+        }
+        created => created,
     }
 }
 

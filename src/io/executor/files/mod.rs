@@ -3,13 +3,15 @@
 //! - The files are stored before the end is reported. So a job that has succeeded has its files on other nodes.
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
+pub(super) mod download;
 mod inputs;
+pub(super) mod placing;
 pub(super) mod pools;
 pub(super) mod removal;
 mod search;
 pub(super) mod work_dirs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::fs::File;
 use std::io;
@@ -30,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::pools::WorkDirPools;
 use self::work_dirs::WorkDir;
+use super::caches::files::FileCache;
 use super::launch::account::{Identity, Rights};
 use super::launch::failure::{could_not_start, node_cannot_start};
 use super::output::log::AttemptLog;
@@ -43,10 +46,11 @@ use crate::model::file::{
     ATTRIBUTES_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree, listed, output_file,
 };
 use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
+use crate::model::report::StoredCheckpoint;
 use crate::model::request::{ErrorCode, RequestError};
 use crate::model::spec::Spec;
 use crate::model::wire::{LogRequest, Stream};
-use crate::protocol::effect::PodEnd;
+use crate::protocol::effect::{PodEnd, PodStart};
 
 pub use inputs::JobInputs;
 use search::{Links, Outputs, find_outputs};
@@ -89,6 +93,14 @@ pub trait FileStore: Debug + Send + Sync {
     /// Stores a directory of stored files.
     fn store_directory(&self, files: BTreeMap<String, FileRef>) -> BoxFuture<'_, Result<FileRef, RequestError>>;
 
+    /// Checks that all members can continue a job from a [`StoredCheckpoint`].
+    ///
+    /// # Errors
+    /// A member is too old. The message names it.
+    fn check_stored_checkpoints(&self) -> Result<(), RequestError> {
+        Ok(())
+    }
+
     /// Stores a directory of stored files, with its links, empty directories and modes. The error has the code `Conflict`
     /// if a member is too old for these.
     fn store_tree<'a>(&'a self, tree: &'a Tree) -> BoxFuture<'a, Result<FileRef, RequestError>> {
@@ -103,22 +115,45 @@ pub trait FileStore: Debug + Send + Sync {
     }
 }
 
-/// Creates the work directory of a job with input files, and writes the files into it. Returns `None` for other jobs.
+/// Creates the work directory of a job with input files or a stored checkpoint, and writes these into it. Returns `None` for
+/// other jobs.
 pub(super) async fn fetch_inputs(
     pools: &Arc<WorkDirPools>,
     store: &OnceLock<Arc<dyn FileStore>>,
+    cache: &Arc<FileCache>,
     pod: &Pod,
-    spec: &Spec,
+    start: &PodStart,
 ) -> Result<Option<WorkDir>, PodEnd> {
-    if !spec.has_input_files() {
+    let spec = &start.submission.spec;
+    if !spec.has_input_files() && start.stored_checkpoint.is_none() {
         return Ok(None);
     }
-    let (taking, of) = (Arc::clone(pools), spec.clone());
-    let taken = tokio::task::spawn_blocking(move || taking.take(&of)).await;
-    let work_dir = taken.map_err(|_| node_cannot_start("this node is shutting down"))??;
     let files = store.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
-    let dir = work_dir.own();
-    let inputs = JobInputs::of(spec);
+    let (taking, of) = (Arc::clone(pools), Arc::clone(&start.submission));
+    let take = move || (taking.take(&of.spec), !of.spec.data.is_empty() && placing::may_link(&of.spec));
+    let taken = tokio::task::spawn_blocking(take).await;
+    let (work_dir, may_link) = taken.map_err(|_| node_cannot_start("this node is shutting down"))?;
+    let work_dir = work_dir?;
+    let inputs = JobInputs::with_cache(spec, Arc::clone(cache), may_link);
+    let mut fetched = write_inputs(&**files, pod, spec, inputs, work_dir.own()).await;
+    if let (Ok(()), Some(checkpoint)) = (&fetched, start.stored_checkpoint) {
+        fetched = write_checkpoint(&**files, pod, spec, checkpoint, work_dir.exchange()).await;
+    }
+    if let Err(end) = fetched {
+        pod.keep_work_dir(work_dir);
+        return Err(end);
+    }
+    Ok(Some(work_dir))
+}
+
+/// Writes `files_in` and `files_from` into `dir`.
+async fn write_inputs(
+    files: &dyn FileStore,
+    pod: &Pod,
+    spec: &Spec,
+    inputs: JobInputs,
+    dir: PathBuf,
+) -> Result<(), PodEnd> {
     let stored =
         spec.files_in.iter().map(|(path, file)| (path, files.fetch(*file, dir.clone(), path.clone(), &inputs)));
     let left = spec.files_from.iter().map(|(path, job)| (path, files.fetch_left(*job, dir.join(path), &inputs)));
@@ -126,31 +161,93 @@ pub(super) async fn fetch_inputs(
     for (path, fetching) in stored.chain(left) {
         all.push(async move { fetching.await.map_err(|error| (path.clone(), error)) });
     }
-    let fetching = async {
-        stream::iter(all).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>().await?;
-        inputs.complete(dir.clone()).await.map_err(|(path, error)| {
-            (path.strip_prefix(&dir).unwrap_or(&path).display().to_string(), cannot_write(&path, &error))
+    let fetching = stream::iter(all).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>();
+    let Err((path, error)) = finish_inputs(pod, &inputs, &dir, Box::pin(fetching)).await? else {
+        // `input_files` is set only here.
+        let _ = pod.facts.input_files.set(inputs.written());
+        pod.linked_files.lock().append(&mut inputs.linked.lock());
+        return Ok(());
+    };
+    let reason = format!("the input `{path}` cannot be read: {error}");
+    Err(if is_lasting(&error) { could_not_start(126, reason) } else { node_cannot_start(&reason) })
+}
+
+/// Writes a checkpoint into `exchange`. If no node has all of it, the attempt starts from the beginning.
+async fn write_checkpoint(
+    files: &dyn FileStore,
+    pod: &Pod,
+    spec: &Spec,
+    checkpoint: StoredCheckpoint,
+    exchange: PathBuf,
+) -> Result<(), PodEnd> {
+    let name = format!("{}{}", work_dirs::CHECKPOINT_NAME, if checkpoint.is_directory { "/" } else { "" });
+    let inputs = JobInputs::of(spec);
+    let fetching = files.fetch(checkpoint.content, exchange.clone(), name.clone(), &inputs);
+    let fetching = Box::pin(async { fetching.await.map_err(|error| (name, error)) });
+    let Err((_, error)) = finish_inputs(pod, &inputs, &exchange, fetching).await? else { return Ok(()) };
+    let cannot_read = || node_cannot_start(&format!("the checkpoint cannot be read: {error}"));
+    if !is_lasting(&error) {
+        return Err(cannot_read());
+    }
+    // `lost_checkpoint` is set only here.
+    let _ = pod.facts.lost_checkpoint.set(error.to_string());
+    let emptied = tokio::task::spawn_blocking(move || removal::Removal::unlimited().empty(&exchange).is_ok()).await;
+    if emptied.unwrap_or(false) { Ok(()) } else { Err(cannot_read()) }
+}
+
+/// The result of writing inputs. The error has the path of the input.
+type Written = Result<(), (String, RequestError)>;
+
+/// Awaits `fetching`, and then creates the links and directories in `dir`.
+///
+/// # Errors
+/// The pod was stopped.
+async fn finish_inputs(
+    pod: &Pod,
+    inputs: &JobInputs,
+    dir: &Path,
+    fetching: BoxFuture<'_, Written>,
+) -> Result<Written, PodEnd> {
+    let completing = async {
+        fetching.await?;
+        inputs.complete(dir.to_owned()).await.map_err(|(path, error)| {
+            (path.strip_prefix(dir).unwrap_or(&path).display().to_string(), cannot_write(&path, &error))
         })
     };
-    let fetched = pod.stop.run_until_cancelled(fetching).await;
+    let written = pod.stop.run_until_cancelled(completing).await;
     // These threads have the rights of the node. The next job in this directory could lead them anywhere with a link.
     inputs.threads.close();
     inputs.threads.wait().await;
-    if matches!(fetched, Some(Ok(()))) {
-        // `input_files` is set only here.
-        let _ = pod.facts.input_files.set(inputs.written());
-        return Ok(Some(work_dir));
-    }
-    pod.keep_work_dir(work_dir);
-    let Some(Err((path, error))) = fetched else { return Err(Cause::Stopped.before_start()) };
-    let reason = format!("the input `{path}` cannot be read: {error}");
-    // On another node, the same input would be missing, have the same path as another one, or be too large.
-    let is_lasting = matches!(error.code, ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::TooLarge);
-    Err(if is_lasting { could_not_start(126, reason) } else { node_cannot_start(&reason) })
+    written.ok_or_else(|| Cause::Stopped.before_start())
+}
+
+/// Whether the same input would be missing on another node, have the same path as another one, or be too large.
+fn is_lasting(error: &RequestError) -> bool {
+    matches!(error.code, ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::TooLarge)
+}
+
+/// The paths of the shared data in the job's directory `own`, outer ones first. Blocks.
+///
+/// A link is left out, because a mount would follow it. No file was written through a link.
+pub(super) fn data_paths(spec: &Spec, own: &Path) -> Vec<PathBuf> {
+    let is_link = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_symlink());
+    let paths: BTreeSet<PathBuf> = inputs::data_names(spec).map(|name| own.join(name)).collect();
+    paths.into_iter().filter(|path| !path.ancestors().take_while(|path| *path != own).any(is_link)).collect()
+}
+
+/// Whether an input may be a hard link to a cached file. Blocks.
+pub(super) fn is_shared(path: &Path) -> bool {
+    path.symlink_metadata().map_or(true, |found| found.is_file() && found.nlink() > 1)
+}
+
+/// Lets the cache remove the shared data of a pod that has ended. Returns whether a process has written to that data. Blocks if
+/// there is any.
+pub(super) fn release_data(pod: &Pod) -> bool {
+    std::mem::take(&mut *pod.linked_files.lock()).iter().any(|file| file.was_written())
 }
 
 /// Returns the error for an input that cannot be written to `path`.
-pub(crate) fn cannot_write(path: &Path, error: &io::Error) -> RequestError {
+pub(super) fn cannot_write(path: &Path, error: &io::Error) -> RequestError {
     use io::ErrorKind::{AlreadyExists, InvalidFilename, IsADirectory, NotADirectory, StorageFull};
     let code = if error.kind() == StorageFull {
         ErrorCode::Full

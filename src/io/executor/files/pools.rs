@@ -23,6 +23,11 @@ impl WorkDirPools {
         }
     }
 
+    /// Whether the jobs of other users can pass through the directory of the executor.
+    pub(crate) fn is_data_dir_reachable(&self) -> bool {
+        self.public.is_none()
+    }
+
     pub(crate) fn pool_for(&self, spec: &Spec) -> &WorkDirPool {
         self.public.as_ref().filter(|_| spec.user.is_some()).unwrap_or(&self.private)
     }

@@ -37,6 +37,9 @@ use crate::io::executor::launch::account::Identity;
 /// Mode of the directories: only the node's user can read them.
 const MODE: u32 = 0o700;
 
+/// The name of the checkpoint in the directory `exchange`.
+pub(super) const CHECKPOINT_NAME: &str = "checkpoint";
+
 /// How long the end of an attempt waits for the removal of its files. A job can leave millions, so the removal then continues
 /// alone.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -156,7 +159,7 @@ impl WorkDir {
     }
 
     pub(crate) fn checkpoint_file(&self) -> PathBuf {
-        self.exchange().join("checkpoint")
+        self.exchange().join(CHECKPOINT_NAME)
     }
 
     pub(crate) fn result_file(&self) -> PathBuf {

@@ -91,6 +91,7 @@ mod tests {
             fence: Fence::of_queue(1),
             submission: Arc::new(Submission::new(spec, Timestamp(1), NodeId(1), Vec::new())),
             checkpoint: None,
+            stored_checkpoint: None,
             gpus: gpus.map(|gpus| gpus.iter().map(|gpu| (*gpu).to_owned()).collect()),
         }
     }

@@ -6,6 +6,7 @@
 //!   standard library can use `posix_spawn`, whose cost does not depend on the memory of the node.
 
 pub(super) mod account;
+mod cache_access;
 pub(super) mod environment;
 pub(super) mod failure;
 pub(super) mod gpu_access;
@@ -29,6 +30,7 @@ use rustix::io::Errno;
 use rustix::process::Pid;
 
 use self::account::{Account, AccountError, Identity};
+use self::cache_access::CacheAccess;
 use self::failure::{could_not_start, node_cannot_start};
 use self::gpu_access::GpuVariables;
 use self::start_dir::{HIDDEN_PATH_REASON, MAX_PATH_DIRS, StartDir};
@@ -39,15 +41,17 @@ use super::context::Core;
 use super::drivers::job_tasks;
 use super::drivers::process::{Spawned, kill};
 use super::files::work_dirs::{WorkDir, paths_below};
+use super::files::{data_paths, is_shared};
 use super::output::streams;
 use super::output::streams::ThreadCount;
 use super::pod::Pod;
 use super::reaping::guard::GuardProgram;
 use super::reaping::pod_marker::PodMarker;
+use super::sandbox::data_mounts::DataMounts;
 use super::sandbox::isolation::Isolation;
 use super::sandbox::planted_paths::OtherUsers;
 use super::sandbox::private_mounts::PrivateMounts;
-use super::sandbox::steps::{self, StartSteps};
+use super::sandbox::steps::{self, Mounts, StartSteps};
 use super::sandbox::user_locks;
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::private;
@@ -82,11 +86,14 @@ pub(super) fn spawn(
     let work_dir = work_dir.map_or_else(|| core.work_dirs.take(spec), Ok)?;
     let places =
         AttemptPaths { checkpoint: work_dir.checkpoint_file(), result: work_dir.result_file(), tmp: work_dir.own() };
-    let (own, variables) = (work_dir.own(), job_variables(core, pod, start, places));
+    let (own, mut variables) = (work_dir.own(), job_variables(core, pod, start, places));
     let account = account_of(core, pod, spec, &work_dir);
     let (mut owned, checkpoint_file) = (vec![work_dir.own(), work_dir.exchange()], work_dir.checkpoint_file());
     let above = [core.work_dirs.pool_for(spec).dir().to_owned(), work_dir.path().to_owned()];
     pod.keep_work_dir(work_dir);
+    if start.stored_checkpoint.is_some() {
+        owned.extend(checkpoint_file.parent().into_iter().flat_map(paths_below));
+    }
     if let Some(saved) = saved {
         private::write(&checkpoint_file, saved.bytes())
             .map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
@@ -98,7 +105,8 @@ pub(super) fn spawn(
     if let Some(account) = &account {
         pod.sandbox.set_user(account.rights.clone());
         if spec.has_input_files() {
-            owned.extend(paths_below(&own));
+            // The owner of shared data could change it for all jobs.
+            owned.extend(paths_below(&own).into_iter().filter(|path| spec.data.is_empty() || !is_shared(path)));
         }
         let reachable = || allow_traversal(&above);
         if let Err(error) = account.rights.identity.owns(&owned).and_then(|()| reachable()) {
@@ -110,6 +118,12 @@ pub(super) fn spawn(
                 .map_err(|error| node_cannot_start(&format!("cannot create the job's own /tmp: {error}")))?;
         }
     }
+    let cache = CacheAccess::prepare(core, pod, spec, &above[1], mounts.as_mut())
+        .map_err(|error| node_cannot_start(&format!("cannot create the job's cache directory: {error}")))?;
+    variables.push(("FLOCKWORK_CACHE_DIR", cache.dir.clone().into()));
+    let data = DataMounts::prepare(&data_paths(spec, &own))
+        .map_err(|error| could_not_start(126, format!("the data of the job cannot be mounted: {error}")))?;
+    let mounts = Mounts { private: mounts, data };
     let node = &core.config.node_name;
     let uid =
         account.as_ref().map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.rights.identity.uid);
@@ -117,7 +131,7 @@ pub(super) fn spawn(
     let others = tokens.and_then(|tokens| OtherUsers::new(uid, tokens, &core.launching.names));
     let choose = || {
         let others = others.as_ref();
-        let start_dir = StartDir::choose(spec, &own, node, others, mounts.is_some());
+        let start_dir = StartDir::choose(spec, &own, node, others, mounts.private.is_some());
         (start_dir, others.map(|others| others.safe_search_paths(spec)).unwrap_or_default())
     };
     let (chosen, safe_paths) = match &account {
@@ -129,7 +143,8 @@ pub(super) fn spawn(
     };
     let mut start_dir = chosen.map_err(|why| could_not_start(126, why))?;
     let path = search_path(core, spec, &safe_paths);
-    let launch = Launch { core, pod, start, account, variables, access, path, safe_paths, others, mounts, own: &own };
+    let launch =
+        Launch { core, pod, start, account, variables, access, path, safe_paths, others, mounts, cache, own: &own };
     let mut launched = launch.start_in(&start_dir.path);
     if let (Err(NotStarted::NoEntry(user)), Some(cwd)) = (&launched, &spec.cwd)
         && spec.cwd_optional
@@ -205,7 +220,8 @@ struct Launch<'a> {
     /// The values that replace search paths of the job, because the jobs of `others` may control some entries.
     safe_paths: BTreeMap<&'static str, String>,
     others: Option<OtherUsers<'a>>,
-    mounts: Option<PrivateMounts>,
+    mounts: Mounts,
+    cache: CacheAccess,
     /// The job's directory within the attempt's work directory.
     own: &'a Path,
 }
@@ -294,7 +310,7 @@ impl Launch<'_> {
                     Some(user) if error.kind() == ErrorKind::PermissionDenied => {
                         could_not_start(126, format!("`{user}` may not execute {}: {error}", program.display()))
                     }
-                    _ if self.mounts.is_some() && PrivateMounts::hides_path(&program) => {
+                    _ if self.mounts.private.is_some() && PrivateMounts::hides_path(&program) => {
                         could_not_start(127, format!("{} {HIDDEN_PATH_REASON}: send it with --in", program.display()))
                     }
                     _ => spawn_failure(&error, name, &program),
@@ -369,6 +385,7 @@ impl Launch<'_> {
         if let Some(addr) = self.core.config.client_addr.filter(|_| self.account.is_none()) {
             command.env("FLOCKWORK_ADDR", addr.to_string());
         }
+        self.cache.set_tool_variables(command);
         command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(&spec.submitter_env);
         let gpus = GpuVariables::of_process(self.start);
         command.envs(gpus.defaults).envs(&spec.env).envs(gpus.fixed);

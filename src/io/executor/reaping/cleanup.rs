@@ -175,8 +175,8 @@ impl Core {
     }
 }
 
-/// Ends the isolated jobs of the executor that has used `dir`, and removes all its work directories. No executor may run
-/// there. Blocks until the space is free.
+/// Ends the isolated jobs of the executor that has used `dir`, and removes all its work directories and caches. No executor
+/// may run there. Blocks until the space is free.
 pub(crate) fn remove_work_dirs_of(dir: &Path) {
     let layout = Layout { dir: dir.to_owned() };
     let public = directory_id(&layout).map(work_dirs::earlier_public_dirs).unwrap_or_default();
@@ -184,6 +184,8 @@ pub(crate) fn remove_work_dirs_of(dir: &Path) {
         work_dirs::owners_in(&dir).into_iter().for_each(by_user::kill_all_processes);
         remove_or_warn(&dir);
     }
+    remove_or_warn(&layout.cached_files());
+    remove_or_warn(&layout.cache_dirs());
 }
 
 fn remove_or_warn(dir: &Path) {

@@ -1,8 +1,10 @@
 //! Keeps the jobs of different people apart from each other and from the node.
 
+pub(super) mod data_mounts;
 pub(super) mod isolation;
 pub(super) mod job_monitor;
 pub(super) mod leftovers;
+pub(super) mod mapped_mount;
 pub(super) mod planted_paths;
 pub(super) mod private_mounts;
 pub(super) mod private_processes;

@@ -10,25 +10,31 @@
 //! systemd does the same with `ProtectProc=`, `PrivateTmp=` and `PrivateIPC=`. A node in a container usually may not create
 //! namespaces. Then only `planted_paths` and `leftovers` protect other jobs.
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, OsStr};
 use std::fs::DirBuilder;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use rustix::fs::Mode;
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind, mount_change};
+use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, mount, mount_bind, mount_change, move_mount};
 use rustix::thread::UnshareFlags;
 
 use super::isolation::Isolation;
+use super::mapped_mount::MappedMount;
 use crate::io::executor::launch::account::Identity;
 
 /// The directories that are replaced, with the names of their replacements in the work directory.
-const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", "tmp"), (c"/var/tmp", "var-tmp"), (c"/run/lock", "lock")];
+const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", "tmp"), (c"/var/tmp", VAR_TMP), (c"/run/lock", "lock")];
+
+const VAR_TMP: &str = "var-tmp";
+
+/// The cache directory of the job's person. All jobs find it at the same path, because tools store absolute paths there.
+const CACHE_DIR: &CStr = c"/var/tmp/.cache";
 
 const SHARED_MEMORY_DIR: &CStr = c"/dev/shm";
 
@@ -48,6 +54,11 @@ static CAN_CREATE_NAMESPACES: LazyLock<bool> = LazyLock::new(|| {
     trying.map_or(true, |thread| thread.join().is_ok_and(|entered| entered.is_ok()))
 });
 
+/// Whether this node can give a process mounts of its own. Blocks.
+pub(crate) fn may_mount() -> bool {
+    rustix::process::geteuid().is_root() && *CAN_CREATE_NAMESPACES
+}
+
 /// The mounts of one job.
 #[derive(Debug, Clone)]
 pub(crate) struct PrivateMounts {
@@ -56,6 +67,7 @@ pub(crate) struct PrivateMounts {
     work_dir: CString,
     /// The directory with the work directories of all jobs.
     work_dirs: CString,
+    cache: Option<MappedMount>,
 }
 
 impl PrivateMounts {
@@ -75,7 +87,22 @@ impl PrivateMounts {
             temporary.push(c_string(&dir)?);
         }
         let work_dirs = c_string(work_dir.parent().unwrap_or(work_dir))?;
-        Ok(Some(Self { temporary, work_dir: c_string(work_dir)?, work_dirs }))
+        Ok(Some(Self { temporary, work_dir: c_string(work_dir)?, work_dirs, cache: None }))
+    }
+
+    /// Adds the cache directory of the job's person, and returns the path at which the job finds it. Blocks.
+    ///
+    /// # Errors
+    /// The machine has no `/var/tmp`, or the place for the mount cannot be created.
+    pub(crate) fn add_cache(&mut self, cache: MappedMount, user: Identity) -> io::Result<PathBuf> {
+        let path_of = |path: &CStr| PathBuf::from(OsStr::from_bytes(path.to_bytes()));
+        let shown = path_of(CACHE_DIR);
+        shown.parent().map(std::fs::metadata).transpose()?;
+        let place = path_of(&self.work_dir).join(VAR_TMP).join(shown.file_name().unwrap_or_default());
+        DirBuilder::new().mode(0o700).create(&place)?;
+        user.owns(&[place])?;
+        self.cache = Some(cache);
+        Ok(shown)
     }
 
     /// Whether a job with this isolation has these mounts, if it runs as another user.
@@ -111,10 +138,16 @@ impl PrivateMounts {
     /// Gives the new process these mounts. It must still have the user of the node. Async-signal-safe.
     pub(super) fn enter(&self) -> io::Result<()> {
         enter_mount_namespace()?;
+        // The next steps can cover the directory.
+        let cache = self.cache.as_ref().map(MappedMount::open).transpose()?;
         ignore_unsupported(hide_other_processes())?;
         ignore_unsupported(self.hide_other_work_dirs())?;
         for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
             ignore_unsupported(mount_bind(own.as_c_str(), shared))?;
+        }
+        if let Some(cache) = cache {
+            let from_file = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+            ignore_unsupported(move_mount(cache, c"", rustix::fs::CWD, CACHE_DIR, from_file))?;
         }
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
         ignore_unsupported(mount(c"tmpfs", SHARED_MEMORY_DIR, c"tmpfs", flags, None))?;
@@ -123,7 +156,7 @@ impl PrivateMounts {
     }
 }
 
-fn c_string(path: &Path) -> io::Result<CString> {
+pub(super) fn c_string(path: &Path) -> io::Result<CString> {
     Ok(CString::new(path.as_os_str().as_bytes())?)
 }
 
@@ -133,7 +166,7 @@ fn ignore_unsupported(result: Result<(), Errno>) -> io::Result<()> {
 }
 
 /// Moves this thread into a namespace that gets later mounts of the machine, and passes on none of its own.
-fn enter_mount_namespace() -> io::Result<()> {
+pub(super) fn enter_mount_namespace() -> io::Result<()> {
     unshare(UnshareFlags::NEWNS)?;
     Ok(mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
 }

@@ -23,6 +23,7 @@ use rustix::net::sockopt::socket_type;
 use rustix::process::{DumpableBehavior, Resource, Rlimit};
 
 use super::Sandbox;
+use super::data_mounts::DataMounts;
 use super::isolation::Isolation;
 use super::private_mounts::PrivateMounts;
 use super::private_processes::LandlockDomain;
@@ -43,9 +44,18 @@ pub(crate) fn is_refused_entry(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(NO_ENTRY)
 }
 
+/// The mounts of a new process.
+#[derive(Debug, Clone)]
+pub(crate) struct Mounts {
+    /// Only the process of another user can have these.
+    pub(crate) private: Option<PrivateMounts>,
+    pub(crate) data: Option<DataMounts>,
+}
+
 /// The values for the steps of one start.
 pub(crate) struct StartSteps {
     cgroup: Option<CgroupJoin>,
+    mounts: Mounts,
     /// `None` if the process keeps the user of the node.
     other_user: Option<OtherUser>,
     isolation: Isolation,
@@ -58,7 +68,6 @@ pub(crate) struct StartSteps {
 struct OtherUser {
     rights: Rights,
     id_report: IdReport,
-    mounts: Option<PrivateMounts>,
     domain: Option<LandlockDomain>,
     /// Only confined jobs have a filter.
     filter: Option<SeccompFilter>,
@@ -77,9 +86,14 @@ impl StartSteps {
         }
         if let Some(user) = &self.other_user {
             user.id_report.send()?;
-            if let Some(mounts) = &user.mounts {
-                mounts.enter()?;
-            }
+        }
+        if let Some(private) = &self.mounts.private {
+            private.enter()?;
+        }
+        if let Some(data) = &self.mounts.data {
+            data.enter(self.mounts.private.is_some())?;
+        }
+        if let Some(user) = &self.other_user {
             // A domain forbids further mounts.
             if let Some(domain) = &user.domain {
                 domain.enter()?;
@@ -121,8 +135,9 @@ impl StartSteps {
 
     /// Whether [`run`](Self::run) would do nothing.
     fn is_empty(&self) -> bool {
-        let Self { cgroup, other_user, isolation, leaves_terminal, umask, limits } = self;
+        let Self { cgroup, mounts, other_user, isolation, leaves_terminal, umask, limits } = self;
         cgroup.is_none()
+            && mounts.data.is_none()
             && other_user.is_none()
             && *isolation == Isolation::Trusted
             && !leaves_terminal
@@ -140,7 +155,7 @@ impl StartSteps {
         sandbox: &Sandbox,
         shares: Shares,
         cgroup: Option<CgroupJoin>,
-        mounts: Option<PrivateMounts>,
+        mounts: Mounts,
         cwd: &Path,
     ) -> io::Result<()> {
         let isolation = sandbox.isolation();
@@ -149,7 +164,6 @@ impl StartSteps {
             Some(rights) => Some(OtherUser {
                 rights: rights.clone(),
                 id_report: sandbox.starting.watch()?,
-                mounts,
                 domain: if is_confined { LandlockDomain::prepare()? } else { None },
                 filter: is_confined.then(SeccompFilter::new),
                 random: rand::random(),
@@ -165,6 +179,7 @@ impl StartSteps {
         let processes = shares.process_limit(spec, isolation).map(|most| (Resource::Nproc, most));
         let steps = Self {
             cgroup,
+            mounts,
             leaves_terminal: *HAS_TERMINAL && other_user.is_none(),
             other_user,
             isolation,

@@ -3,6 +3,7 @@
 //! The note names everything that the job produced and that is lost:
 //!
 //! - If the job's result cannot be stored, the attempt has failed.
+//! - If the job's shared data was changed while it ran, the attempt has failed.
 //! - If files in the attempt's own directory were deleted, the note says how many, and how to keep them.
 //! - If a pattern of `files_out` matched nothing, the note names the files that existed.
 //! - If a failed job wrote a checkpoint to a file that is not saved, the note says how to save it.
@@ -31,12 +32,17 @@ pub(crate) struct Circumstances {
     pub(crate) deleted_files: u64,
     /// Whether the job failed after it wrote a checkpoint to `FLOCKWORK_CHECKPOINT_FILE`, which is only for reading.
     pub(crate) wrote_checkpoint: bool,
+    /// Whether a process wrote to the shared data of the job, so that its result may be wrong.
+    pub(crate) changed_data: bool,
+    /// Why the attempt did not get the checkpoint of an earlier one.
+    pub(crate) lost_checkpoint: Option<String>,
 }
 
 impl Circumstances {
     /// Returns how the attempt ended, and the note about its end.
     pub(crate) fn conclude(self, end: PodEnd) -> (PodEnd, String) {
-        let is_lost = end == PodEnd::Exited(Exit::Code(0)) && (self.lost_result.is_some() || self.lost_files.is_some());
+        let is_spoiled = self.lost_result.is_some() || self.lost_files.is_some() || self.changed_data;
+        let is_lost = end == PodEnd::Exited(Exit::Code(0)) && is_spoiled;
         let end = if is_lost { PodEnd::ResultLost } else { end };
         let has_failed = end != PodEnd::Exited(Exit::Code(0));
         let displaced = self.displaced.filter(|_| has_failed || self.deleted_files > 0);
@@ -48,6 +54,8 @@ impl Circumstances {
         }
         let unsaved =
             "the job wrote to FLOCKWORK_CHECKPOINT_FILE, which saves nothing: use `flockwork pod checkpoint FILE`";
+        let changed =
+            "a job on this node changed a file of --data while this one ran: use --in for files that jobs change";
         let deleted = match self.deleted_files {
             0 => None,
             1 => Some("1 file that it left in its own directory was deleted".to_owned()),
@@ -55,6 +63,8 @@ impl Circumstances {
         };
         let remarks = [
             self.remark,
+            self.changed_data.then(|| changed.to_owned()),
+            self.lost_checkpoint.map(|why| format!("started from the beginning: the checkpoint cannot be read: {why}")),
             self.read_only.filter(|_| has_failed).map(|dir| format!("the user of the job may not write to {dir}")),
             self.lost_output,
             self.lost_result.map(|why| format!("its result is lost: {why}")),

@@ -96,8 +96,11 @@ pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, beg
         end != PodEnd::Exited(Exit::Code(0)) && start.checkpoint.is_none() && !pod.session.has_sent_checkpoint();
     let clear = move || {
         let wrote_checkpoint = has_files && may_miss_checkpoint && ended.has_checkpoint_file();
+        let changed_data = files::release_data(&ended);
         let (left, mut known) = collect_artifacts(&clearing.work_dirs.private, &ended, key, has_files);
         known.wrote_checkpoint = wrote_checkpoint;
+        known.changed_data = changed_data;
+        known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
         let kills = ended.facts.memory_kills.get().copied();
         let seen = || by_itself.and_then(|exit| clearing.cgroups.oom_kills.remark(exit, kills));
         known.remark = ended.facts.remark.get().cloned().or_else(seen);

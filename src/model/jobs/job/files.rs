@@ -17,7 +17,12 @@ impl Job {
         let parts = self.submission.file.iter().flat_map(|content| content.parts());
         let specs = std::iter::once(self.spec()).chain(self.spec().steps.iter().map(|step| &step.spec));
         let inputs = specs.flat_map(|spec| spec.files_in.values().copied());
-        parts.chain(inputs).chain(self.attempts.values().filter_map(|attempt| attempt.files))
+        // No attempt follows a final record, and a checkpoint can be very large.
+        let checkpoint = self.checkpoint().filter(|_| !self.is_final()).and_then(|checkpoint| checkpoint.stored);
+        parts
+            .chain(inputs)
+            .chain(checkpoint.map(|stored| stored.content))
+            .chain(self.attempts.values().filter_map(|attempt| attempt.files))
     }
 
     /// The blobs to which the record refers. Each node that has the record keeps them too.
@@ -39,5 +44,32 @@ impl Job {
             Some(FileContent::Piece(blob)) => Some(*blob),
             Some(FileContent::Pieces(_) | FileContent::Directory(_)) | None => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::model::blob::Blob;
+    use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use crate::model::job::Submission;
+    use crate::model::report::{Checkpoint, StoredCheckpoint};
+    use crate::model::spec::Spec;
+    use crate::model::time::Timestamp;
+
+    #[test]
+    fn unfinished_job_keeps_its_stored_checkpoint() {
+        let (node, saved_at) = (NodeId(1), Timestamp(0));
+        let claim = Dot { actor: Actor { node, generation: Generation(1) }, counter: 1 };
+        let mut job =
+            Job::new(ObjectId(1), Arc::new(Submission::new(Spec::default(), saved_at, node, vec![node])), claim);
+        let blob = Blob::new(StoredCheckpoint::STAND_IN).reference();
+        let content = FileRef { id: ObjectId(2), size: 1 << 30, executable: false };
+        let stored = Some(StoredCheckpoint { content, is_directory: false });
+        let checkpoint = Checkpoint { chain: 0, number: 1, node, serial: 1, claim, blob, saved_at, stored };
+        job.checkpoint = Some(Box::new(checkpoint.into()));
+        assert_eq!(job.files().collect::<Vec<_>>(), [content]);
     }
 }
