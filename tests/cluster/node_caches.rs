@@ -72,6 +72,14 @@ async fn jobs_share_one_copy_of_their_data_and_have_their_own_copies_of_other_in
     assert_eq!(count_files(&cluster, "cached-files", "*"), 2);
 }
 
+#[tokio::test]
+async fn tasks_that_start_together_can_execute_their_inputs() {
+    let cluster = Cluster::of(1).await;
+    let script = "printf '#!/bin/sh\n' > task; chmod +x task
+                  flockwork submit --wait --array 1-64 --umask 022 --in task -- ./task";
+    Desk::at(&cluster).shell(script).await.success();
+}
+
 /// Tries the usual ways to change the data, and prints it.
 const CHANGE_DATA: &str = "for file in corpus set/a/part; do chmod u+w $file; echo more >> $file; rm -f $file; done
                            touch set/new; cat corpus set/a/part; ls set";

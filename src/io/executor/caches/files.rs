@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::{entries_of, remove_dir};
 use crate::io::executor::files::cannot_write;
-use crate::io::executor::files::download::{Download, write_parts};
+use crate::io::executor::files::download::{Download, close_written, write_parts};
 use crate::io::machine::DiskSpace;
 use crate::io::private::{self, Access};
 use crate::model::file::FileRef;
@@ -175,6 +175,7 @@ impl FileCache {
             written.set_permissions(fs::Permissions::from_mode(if is_executable { 0o555 } else { 0o444 }))?;
             written.set_modified(SystemTime::now() - BACKDATING)?;
             let original = written.metadata()?;
+            close_written(written, &place.path)?;
             // A client can state any size.
             place.resize(bytes_on_disk(original.len()));
             Ok(CachedFile { place, original, is_damaged: AtomicBool::new(false) })

@@ -1,8 +1,10 @@
 //! Writes the content of a stored file to the disk of the node, part by part.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -12,6 +14,9 @@ use super::cannot_write;
 use crate::io::machine::DiskSpace;
 use crate::model::file::FileRef;
 use crate::model::request::RequestError;
+
+/// How long the node waits for other starts to release a program that it has written.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The content of a stored file.
 pub(crate) type Parts = BoxStream<'static, Result<Bytes, RequestError>>;
@@ -34,6 +39,22 @@ pub(crate) async fn write_parts(mut parts: Parts, mut file: File, path: &Path) -
         file = written.map_err(|error| cannot_write(path, &error))?;
     }
     Ok(file)
+}
+
+/// Closes a file that the node has written. If it is a program, waits until it can be executed. Blocks.
+///
+/// The starting process of another pod has a copy of each descriptor of the node. Until it closes that copy, the kernel refuses
+/// the program with "Text file busy". A lock lasts exactly as long as these copies.
+pub(crate) fn close_written(file: File, path: &Path) -> io::Result<()> {
+    if file.metadata()?.mode() & 0o111 == 0 || file.try_lock().is_err() {
+        return Ok(());
+    }
+    drop(file);
+    let (Ok(reopened), begun) = (File::open(path), Instant::now()) else { return Ok(()) };
+    while matches!(reopened.try_lock_shared(), Err(TryLockError::WouldBlock)) && begun.elapsed() < RELEASE_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
 }
 
 /// Checks that the file at `path` may grow by `bytes`. The job could fill the disk with its own rights, but not the part that is

@@ -17,7 +17,7 @@ use std::sync::{Arc, Once};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio_util::task::TaskTracker;
 
-use super::download::{Download, check_space, write_parts};
+use super::download::{Download, check_space, close_written, write_parts};
 use super::inputs::{JobInputs, create_file, with_directories};
 use super::{MAX_PARALLEL_FILES, cannot_write};
 use crate::io::executor::caches::files::{CachedFile, FileCache, Use};
@@ -127,7 +127,9 @@ impl JobInputs {
             create_file(&path, mode)
         });
         let created = created.await.map_err(|error| cannot_write(&input.path, &error))?;
-        write_parts(download(file), created, &input.path).await.map(|_| None)
+        let (written, path) = (write_parts(download(file), created, &input.path).await?, input.path.clone());
+        self.create(move || close_written(written, &path)).await.map_err(|error| cannot_write(&input.path, &error))?;
+        Ok(None)
     }
 }
 
@@ -184,5 +186,6 @@ fn copy(cached: &CachedFile, input: &InputFile, threads: &TaskTracker) -> io::Re
         io::copy(&mut (&source).take(step), &mut target)?;
         rest -= step;
     }
+    close_written(target, &input.path)?;
     if cached.check() { Ok(true) } else { fs::remove_file(&input.path).map(|()| false) }
 }
