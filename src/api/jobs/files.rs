@@ -23,6 +23,9 @@ use crate::model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESUL
 use crate::model::job::Job;
 use crate::model::request::{ErrorCode, RequestError};
 
+/// A smaller upload counts with this size against the share of its token, in bytes.
+const MIN_UPLOAD_BYTES: u64 = 256 << 10;
+
 /// A directory that a client stores.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -72,7 +75,8 @@ pub(crate) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Res
     let _slot = app.long_slot()?;
     // The node holds a piece of the file in memory, and client and disk can be slow.
     let share = app.token_share();
-    let of_token = share.as_ref().map(|share| Arc::clone(&share.body_bytes).try_acquire_many_owned(PIECE_BYTES as u32));
+    let bytes = body.size_hint().exact().unwrap_or(u64::MAX).clamp(MIN_UPLOAD_BYTES, PIECE_BYTES as u64) as u32;
+    let of_token = share.as_ref().map(|share| Arc::clone(&share.body_bytes).try_acquire_many_owned(bytes));
     let _counted = of_token.transpose().map_err(|_| input::too_many_bodies())?;
     let part_timeout = app.config().body_timeout;
     let parts = stream::unfold(body.into_data_stream(), move |mut parts| async move {

@@ -28,10 +28,10 @@ use crate::model::request::JobSnapshot;
 const MIN_TIME_LEFT: Duration = Duration::from_secs(12 * 3_600);
 
 /// How long the node searches. A piece about which it has no answer by then counts as missing.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The number of pieces that one request looks up at the same time.
-const MAX_LOOKUPS: usize = 32;
+/// The number of pieces that one request looks up at the same time. Each answer waits for the disk of its node.
+const MAX_LOOKUPS: usize = 256;
 
 /// The bytes that one request reads at the same time.
 const MAX_READ_BYTES: usize = 4 * PIECE_BYTES;

@@ -4,8 +4,8 @@
 //! 2. A node says which of these pieces are missing.
 //! 3. Each missing piece is sent once, and the pieces of a large file are joined.
 //!
-//! A file is sent as a whole if it is a pipe, changes meanwhile, or goes to a node of version 0.2.0. At most
-//! [`MAX_PARALLEL_UPLOADS`] pieces are in memory.
+//! A file is sent as a whole if it is a pipe, changes meanwhile, or goes to a node of version 0.2.0. The client's
+//! memory holds the bytes of at most [`MAX_PARALLEL_UPLOADS`] whole pieces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -20,6 +20,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Deserialize;
 use serde_json::json;
+use tokio::sync::Semaphore;
 
 use super::scan::unreadable;
 use crate::cli::client::{Client, Request, RetrySafety};
@@ -29,8 +30,14 @@ use crate::cli::output::render::add_bar;
 /// The number of pieces or files that are sent at the same time.
 const MAX_PARALLEL_UPLOADS: usize = 8;
 
+/// The number of small pieces that are sent at the same time. Each waits for the disks of the nodes.
+const MAX_SMALL_UPLOADS: usize = 32;
+
 /// The size of the pieces about which one request asks, in bytes. The node reads them all.
 const MAX_ASKED_BYTES: u64 = 64 << 20;
+
+/// The number of pieces in the first request. A node of version 0.2.0 refuses it unread, which can break a large request.
+const FIRST_ASKED_PIECES: usize = 100;
 
 /// How long a node may take for a question about pieces.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -103,9 +110,10 @@ async fn missing_pieces(
     }
     let bar = bar_of("comparing", pieces.clone().map(|piece| piece.size).sum());
     let (mut pieces, mut missing) = (pieces.peekable(), BTreeSet::new());
+    let mut most = FIRST_ASKED_PIECES;
     while pieces.peek().is_some() {
         let (mut ids, mut bytes) = (Vec::new(), 0);
-        while let Some(piece) = pieces.next_if(|_| ids.len() < MAX_ASKED_PIECES && bytes < MAX_ASKED_BYTES) {
+        while let Some(piece) = pieces.next_if(|_| ids.len() < most && bytes < MAX_ASKED_BYTES) {
             ids.push(piece.id);
             bytes += piece.size;
         }
@@ -116,6 +124,7 @@ async fn missing_pieces(
             Err(failure) => return Err(failure),
         }
         bar.inc(bytes);
+        most = MAX_ASKED_PIECES;
     }
     Ok(Some(missing))
 }
@@ -129,15 +138,16 @@ async fn send_pieces(
     let bar = &bar_of("sending", sources.keys().map(|piece| piece.size).sum());
     // In this order, a disk reads each file from its beginning to its end.
     let in_order: BTreeMap<Source, FileRef> = sources.into_iter().map(|(piece, source)| (source, piece)).collect();
+    let free_bytes = Semaphore::new(MAX_PARALLEL_UPLOADS * PIECE_BYTES);
     let sending = in_order.into_iter().map(async |((at, offset), piece)| {
-        let path = files[at].0;
+        let (path, _counted) = (files[at].0, free_bytes.acquire_many(piece.size as u32).await);
         let bytes = read_at(path, offset, piece.size).map_err(|error| unreadable(path, &error))?;
         let request = Request::post("/v1/files", RetrySafety::Freely).bytes(bytes).answer_within(PIECE_TIMEOUT);
         let stored: FileRef = client.read(&request).await?;
         bar.inc(piece.size);
         Ok::<_, Failure>((stored != piece).then_some(piece))
     });
-    let changed: Vec<_> = stream::iter(sending).buffer_unordered(MAX_PARALLEL_UPLOADS).try_collect().await?;
+    let changed: Vec<_> = stream::iter(sending).buffer_unordered(MAX_SMALL_UPLOADS).try_collect().await?;
     Ok(changed.into_iter().flatten().collect())
 }
 
