@@ -178,3 +178,28 @@ async fn retry_sends_todays_files_only_if_asked() {
     let job: Value = serde_json::from_str(&desk.shell("flockwork job last -o json").await.success()).unwrap();
     assert_eq!((&job["spec"]["data"], &job["spec"]["array"]["range"]), (&json!(["big"]), &json!("2")), "{job}");
 }
+
+#[tokio::test]
+async fn collected_results_do_not_change_the_project() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    write(&desk, &[("job.sh", "mkdir out; echo [$1] > out/a.json"), ("params.csv", "n\n1\n2\n")]);
+    let submit = "flockwork submit --project --table params.csv --out out --out job.sh";
+    let project = async || {
+        let spec = desk.shell(&format!("{submit} --dry-run -- sh job.sh {{n}}")).await.success();
+        serde_json::from_str::<Value>(&spec).unwrap()["files_in"]["./"]["id"].as_str().unwrap().to_owned()
+    };
+    let before = project().await;
+    let collect = "flockwork results last > results.csv; flockwork fetch last; echo 3 >> params.csv";
+    for _ in 0..2 {
+        desk.shell(&format!("{submit} --wait -- sh job.sh {{n}}; {collect}")).await.success();
+        assert_eq!(project().await, before);
+    }
+    // A file that `fetch` has replaced, or that the user has changed, belongs to the user.
+    desk.shell("flockwork run --project --out job.sh -- sh -c 'echo >> job.sh'; flockwork fetch last").await.success();
+    desk.shell("echo mine >> results.csv").await.success();
+    assert_eq!(
+        desk.shell(&format!("flockwork run --project -- {LIST}")).await.success(),
+        "./job.sh ./params.csv ./results.csv\n"
+    );
+}

@@ -32,7 +32,7 @@ const ID: &str = "3f2a9c0417be5d6880aa10c2fe49b7d1";
 const NOT_FOUND: i32 = 3;
 
 /// Files that the commands read.
-const FILES: [&str; 5] = ["a.txt", "b.txt", "urls.txt", "specs.ndjson", "data.csv"];
+const FILES: [&str; 6] = ["a.txt", "b.txt", "corpus.txt", "urls.txt", "specs.ndjson", "data.csv"];
 
 /// A Markdown file. The path is relative to the root of the repository.
 struct Page {
@@ -325,6 +325,7 @@ fn program_understands_every_command() {
         fs::write(home.path().join(name), "{\"command\":[\"true\"]}\n").unwrap();
     }
     fs::write(home.path().join("flow.toml"), "[steps.only]\nrun = \"true\"\n").unwrap();
+    fs::write(home.path().join("params.csv"), "lr,seed\n0.1,1\n").unwrap();
     let server = start_empty_server();
     let (mut count, mut errors) = (0, Vec::new());
     let mut check = |page: &Page, arguments: &[&str], expected: i32| {
