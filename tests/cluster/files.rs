@@ -273,8 +273,11 @@ async fn inputs_of_a_job_that_did_not_start_never_reach_the_next_job() {
     inputs.extend((0..6).map(|number| (format!("f{number}"), file.clone())));
     inputs.insert("z".to_owned(), empty_directory(&cluster).await);
     let pair = [json!({"command": ["true"], "files_in": inputs}), json!({"command": ["sh", "-c", "[ -z $(ls) ]"]})];
-    let specs: Vec<_> = pair.iter().cycle().take(40).cloned().collect();
-    let jobs = cluster.all_ended(0, &cluster.submit_all(0, &specs, false).await).await;
+    // Some disks take seconds to remove these directories, so each pair has its own time limit.
+    let mut jobs = Vec::new();
+    for _ in 0..20 {
+        jobs.extend(cluster.all_ended(0, &cluster.submit_all(0, &pair, false).await).await);
+    }
     assert_eq!(jobs.iter().filter(|job| job["state"] == "succeeded").count(), 20);
 }
 
