@@ -33,6 +33,8 @@ pub(super) struct CacheAccess {
     /// The path as the job sees it.
     pub(super) dir: PathBuf,
     is_lasting: bool,
+    /// Whether the directory is a mount of its own, from which no hard link leads to the working directory.
+    is_mounted: bool,
 }
 
 impl CacheAccess {
@@ -48,23 +50,28 @@ impl CacheAccess {
         mounts: Option<&mut PrivateMounts>,
     ) -> io::Result<Self> {
         static WARNING: Once = Once::new();
+        let is_mounted = mounts.is_some();
         let lasting = lasting_dir(core, pod, spec, mounts).unwrap_or_else(|error| {
             WARNING.call_once(|| tracing::warn!(%error, "FLOCKWORK_CACHE_DIR of some jobs ends with their attempt"));
             None
         });
         if let Some(dir) = lasting {
-            return Ok(Self { dir, is_lasting: true });
+            return Ok(Self { dir, is_lasting: true, is_mounted });
         }
         let dir = work_dir.join("cache");
         DirBuilder::new().mode(0o700).create(&dir)?;
         pod.sandbox.user().map(|user| user.owns(std::slice::from_ref(&dir))).transpose()?;
-        Ok(Self { dir, is_lasting: false })
+        Ok(Self { dir, is_lasting: false, is_mounted: false })
     }
 
     /// Moves the caches of tools into the directory. A temporary directory would be worse than their usual places.
     pub(super) fn set_tool_variables(&self, command: &mut Command) {
         if self.is_lasting {
             command.envs(TOOL_CACHES.map(|(variable, name)| (variable, self.dir.join(name))));
+        }
+        if self.is_mounted {
+            // Otherwise uv warns in each job before it copies.
+            command.env("UV_LINK_MODE", "copy");
         }
     }
 }
