@@ -47,6 +47,33 @@ async fn project_arrives_without_ignored_and_local_files() {
 }
 
 #[tokio::test]
+async fn credentials_stay_at_home_also_behind_links() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let secret = ".envrc prod.env .pypirc .npmrc .git-credentials id_rsa a/id_ed25519 .kube/config .docker/config.json";
+    secret.split(' ').for_each(|name| write(&desk, &[(&format!("p/{name}"), "")]));
+    write(&desk, &[("p/main.py", ""), ("outside/.ssh/work", ""), ("outside/.cache/set", "")]);
+    let links = "ln -s ../outside/.ssh keys; ln -s ../outside/.ssh/work key; ln -s ../outside/.cache data";
+    let run = desk.shell(&format!("cd p; {links}; flockwork run --project -- {LIST}")).await;
+    assert_eq!(run.success(), "./data/set ./main.py\n");
+}
+
+#[tokio::test]
+async fn fetched_file_can_be_brought_back() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    write(&desk, &[(".flockworkignore", "")]);
+    let train = "flockwork run --project --out model.txt --out runs -- sh -c 'mkdir runs; touch model.txt runs/a'";
+    desk.shell(&format!("{train}; flockwork fetch last")).await.success();
+    let list = format!("flockwork run --project -- {LIST}");
+    let run = desk.shell(&list).await;
+    assert!(run.err.contains("wrote them: model.txt, runs/a; `!NAME` in .flockworkignore"), "{run:?}");
+    assert_eq!(run.success(), "./.flockworkignore\n");
+    write(&desk, &[(".flockworkignore", "!model.txt\n!runs/")]);
+    assert_eq!(desk.shell(&list).await.success(), "./.flockworkignore ./model.txt ./runs/a\n");
+}
+
+#[tokio::test]
 async fn only_changed_pieces_are_sent_again() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);

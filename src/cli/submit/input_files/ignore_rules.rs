@@ -2,7 +2,8 @@
 //!
 //! - `.gitignore` counts as in Git, and also outside of a repository. In a repository, those of the directories above
 //!   count too, and so does `.git/info/exclude`.
-//! - `.flockworkignore` has the same syntax. It overrides `.gitignore` and [`USUALLY_LOCAL`].
+//! - `.flockworkignore` has the same syntax. It overrides `.gitignore`, [`CREDENTIALS`] and [`USUALLY_LOCAL`], and
+//!   brings back collected results.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,13 +14,19 @@ use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::scan::unreadable;
+use super::written::real_path;
 use crate::cli::output::error::Failure;
 use crate::cli::output::render::note;
 
-/// Version control, credentials, installed packages, caches, and the lock files of editors.
+/// Files and directories that usually have secrets. Links to them, or into them, are left out too.
+const CREDENTIALS: &str = "\
+    .env .env.* *.env .envrc .git-credentials .netrc .npmrc .pgpass .pypirc \
+    id_dsa* id_ecdsa* id_ed25519* id_rsa* *.ppk \
+    .aws/ .azure/ .docker/ .gnupg/ .kube/ .ssh/";
+
+/// Version control, installed packages, caches, and the lock files of editors.
 const USUALLY_LOCAL: &str = "\
     .git .hg .jj .svn \
-    .env .env.* .aws/ .gnupg/ .netrc .ssh/ \
     node_modules/ .nox/ .pixi/ .tox/ .venv/ \
     .cache/ __pycache__/ .ipynb_checkpoints/ .mypy_cache/ .pytest_cache/ .ruff_cache/ \
     .DS_Store .*.swp .~lock.*# ~$*";
@@ -32,15 +39,19 @@ const MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
 pub(super) struct IgnoreRules {
     /// The absolute path of the project.
     root: PathBuf,
+    credentials: Gitignore,
     usually_local: Gitignore,
     of_git: Vec<Gitignore>,
     of_flockwork: Vec<Gitignore>,
     /// Paths in the project that are left out whatever the rules say.
     always: BTreeSet<String>,
+    /// The files that `fetch` and `results` have written.
+    collected: BTreeSet<String>,
 }
 
 impl IgnoreRules {
-    pub(super) fn new(root: &Path, always: BTreeSet<String>) -> Result<Self, Failure> {
+    pub(super) fn new(root: &Path, always: BTreeSet<String>, collected: BTreeSet<String>) -> Result<Self, Failure> {
+        let credentials = rules_of(root, root, CREDENTIALS.split(' '))?;
         let usually_local = rules_of(root, root, USUALLY_LOCAL.split(' '))?;
         let mut of_git = Vec::new();
         if let Some(depth) = root.ancestors().position(|dir| dir.join(".git").exists()) {
@@ -54,7 +65,15 @@ impl IgnoreRules {
                 of_git.clear();
             }
         }
-        Ok(Self { root: root.to_owned(), usually_local, of_git, of_flockwork: Vec::new(), always })
+        Ok(Self {
+            root: root.to_owned(),
+            credentials,
+            usually_local,
+            of_git,
+            of_flockwork: Vec::new(),
+            always,
+            collected,
+        })
     }
 
     /// Adds the rules of the directory `name`, until [`leave`](Self::leave).
@@ -74,11 +93,33 @@ impl IgnoreRules {
         let path = self.root.join(name);
         let is_local = || {
             self.usually_local.matched(&path, is_dir).is_ignore()
+                || self.credentials.matched(&path, is_dir).is_ignore()
+                || self.is_link_to_credentials(&path, is_dir)
+                || self.is_collected(name)
                 || is_dir && MARKERS.iter().any(|marker| path.join(marker).exists())
         };
         self.always.contains(name)
             || verdict(&self.of_flockwork, &path, is_dir)
                 .unwrap_or_else(|| verdict(&self.of_git, &path, is_dir) == Some(true) || is_local())
+    }
+
+    /// Whether flockwork has written the file, and `.flockworkignore` names neither it nor a directory above it.
+    pub(super) fn is_collected(&self, name: &str) -> bool {
+        let is_named =
+            |part: &Path| verdict(&self.of_flockwork, &self.root.join(part), part != Path::new(name)).is_some();
+        self.collected.contains(name)
+            && !Path::new(name).ancestors().filter(|part| !part.as_os_str().is_empty()).any(is_named)
+    }
+
+    /// The directories above the project do not count, whatever their names are.
+    fn is_link_to_credentials(&self, path: &Path, is_dir: bool) -> bool {
+        let (Ok(target), Some(dir)) = (fs::read_link(path), path.parent()) else { return false };
+        [real_path(&dir.join(target)), fs::canonicalize(path).ok()].iter().flatten().any(|target| {
+            target.ancestors().take_while(|part| !self.root.starts_with(part)).any(|part| {
+                let name = self.root.join(part.file_name().unwrap_or_default());
+                self.credentials.matched(name, is_dir || part != target.as_path()).is_ignore()
+            })
+        })
     }
 }
 

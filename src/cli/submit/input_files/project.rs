@@ -81,8 +81,10 @@ impl Project {
         // The state directory has the user's token.
         let own = [redirected_to(1), redirected_to(2), state_dir()];
         let mut always: BTreeSet<String> = own.iter().flatten().filter_map(name_of).collect();
-        always.extend(notes.iter().flat_map(|notes| notes.written().into_keys()).chain(taken_out.clone()));
-        let mut listing = Listing::of_project(IgnoreRules::new(root, always)?);
+        always.extend(taken_out.clone());
+        let written = notes.iter().flat_map(|notes| notes.written().into_keys());
+        let collected = written.filter(|name| !always.contains(name)).collect();
+        let mut listing = Listing::of_project(IgnoreRules::new(root, always, collected)?);
         listing.skipped.clone_from(&options.inputs);
         listing.add(TOP, Path::new(TOP))?;
         listing.drop_empty_directories();
@@ -151,6 +153,12 @@ impl Project {
         if !names.is_empty() {
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
             note(&format!("left out of the project: {}{more}", names.join(", ")));
+        }
+        let collected = &self.listing.collected;
+        if let Some(names) = listed(collected.iter().cloned(), collected.len()) {
+            note(&format!(
+                "left out because `fetch` or `results` wrote them: {names}; `!NAME` in .flockworkignore sends one"
+            ));
         }
     }
 }

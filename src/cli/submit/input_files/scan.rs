@@ -50,6 +50,8 @@ pub(super) struct Listing {
     rules: Option<IgnoreRules>,
     /// The paths that a project leaves out. Those of directories end with `/`.
     pub(super) ignored: Vec<String>,
+    /// The files that a project leaves out because flockwork has written them.
+    pub(super) collected: BTreeSet<String>,
 }
 
 impl Listing {
@@ -128,6 +130,7 @@ impl Listing {
         let is_dir = path.is_dir();
         let is_ignored = rules.excludes(name, is_dir);
         self.ignored.extend(is_ignored.then(|| format!("{name}{}", if is_dir { "/" } else { "" })));
+        self.collected.extend((is_ignored && rules.is_collected(name)).then(|| name.to_owned()));
         is_ignored
     }
 
