@@ -27,7 +27,9 @@ pub(super) mod warnings;
 use flockwork::model::array::fill_text;
 
 use self::args::{SubmitArgs, schedule};
-use self::lines::{ListSpecs, read_lines, read_table, specs_of_lines, specs_of_numbers, tasks_of};
+use self::lines::{
+    ListSpecs, read_lines, read_table, specs_of_lines, specs_of_numbers, tasks_of, with_names_of_columns,
+};
 use self::replace::Replaced;
 use self::report::{report_arrays, report_end, report_many};
 use self::send::{accepted, dry_run, print_submitted, submit_all};
@@ -84,7 +86,8 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     match spec_file {
         Some((_, SpecFile::Flow(_))) => args.options.store_inputs_of_flow(session, args.dry_run).await?,
         Some((_, SpecFile::Json(_))) | None => {
-            args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await?
+            let stored = args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await;
+            if args.table.is_some() { stored.map_err(with_names_of_columns)? } else { stored? }
         }
     }
     let args = &args;

@@ -509,6 +509,11 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
     if array.lines.iter().any(|line| line.contains('\0')) {
         return wrong("array.lines", "must not contain a NUL character");
     }
+    if let Some(line) = repeated_cached_line(spec, &array.lines) {
+        let line: String = line.chars().take(100).collect();
+        let message = format!("must differ with `cache`, or they would share one result, but `{line}` is repeated");
+        return Err(InvalidField::new("array.lines", message));
+    }
     if spec.parallel == Some(0) {
         return wrong("parallel", "must be 1 or more");
     }
@@ -532,6 +537,16 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
         return wrong("stdin", "is too large: each task gets a copy, and all copies together must fit into 256 MiB");
     }
     Ok(())
+}
+
+/// Returns a line that would give several tasks one cache key. They would all reuse the result of one earlier task.
+pub fn repeated_cached_line<'a>(spec: &Spec, lines: impl IntoIterator<Item = &'a String>) -> Option<&'a String> {
+    let has_number = |text: &String| text.contains("{#}") || text.contains("FLOCKWORK_TASK");
+    if !spec.cache || spec.command.iter().chain(spec.env.values()).any(has_number) {
+        return None;
+    }
+    let mut seen = BTreeSet::new();
+    lines.into_iter().find(|line| !seen.insert(*line))
 }
 
 /// The texts of a spec that can get the input of a task, except for the name and the payload.

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use flockwork::model::array::{column_placeholder, differs_between_tasks};
+use flockwork::model::array::{COLUMN_PREFIX, column_placeholder, differs_between_tasks};
 
 use super::table::Table;
 use crate::cli::output::error::Failure;
@@ -26,6 +26,10 @@ pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> R
     let wanted = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name.to_lowercase())).collect();
     let table = Table::parse(&text::read(file, text::LIST)?.text()?, &wanted);
     let table = table.map_err(|why| Failure::usage(format!("--table {name}: {why}")))?;
+    let names: BTreeSet<&str> = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name)).collect();
+    for (name, column) in names.into_iter().filter_map(|name| Some((name, similar_column(name, &table.columns)?))) {
+        note(&format!("warning: {{{name}}} names no column, and stays text; the cell is {{{column}}}"));
+    }
     for text in &mut texts {
         **text = with_placeholders(text, &table.columns).map_err(|unknown| {
             let columns = table.columns.join(", ");
@@ -43,6 +47,27 @@ pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> R
         note(&format!("warning: the command names no column, such as {{{column}}}; the row is in $FLOCKWORK_INPUT"));
     }
     Ok(table.lines())
+}
+
+/// Writes the columns in an error as the user has written them.
+pub(in crate::cli::submit) fn with_names_of_columns(failure: Failure) -> Failure {
+    let shown = |text: &str| text.replace(COLUMN_PREFIX, "{");
+    Failure { message: shown(&failure.message), hint: failure.hint.as_deref().map(shown), ..failure }
+}
+
+/// Returns the column that a text in braces probably means: it has a format, as in `lr:.3f`, or several words of which
+/// one is in the name of the column.
+fn similar_column<'a>(name: &str, columns: &'a [String]) -> Option<&'a String> {
+    let name = name.to_lowercase();
+    if name.starts_with(' ') || columns.iter().any(|column| column.to_lowercase() == name) {
+        return None;
+    }
+    let is_words = name.contains(' ') && name.chars().all(|char| char.is_alphanumeric() || " _-".contains(char));
+    columns.iter().find(|column| {
+        let column = column.to_lowercase();
+        name.strip_prefix(&column).is_some_and(|format| format.starts_with([':', '!']))
+            || is_words && name.split_whitespace().any(|word| column.split([' ', '_', '-']).any(|part| part == word))
+    })
 }
 
 /// Warns of cells that the command probably cannot use: empty ones, and numbers with a decimal comma.

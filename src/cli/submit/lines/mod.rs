@@ -5,12 +5,15 @@ mod table;
 
 use std::path::Path;
 
-use flockwork::model::array::{Array, MAX_TASKS, differs_between_tasks, fill_text, range_text, task_spec};
+use flockwork::model::array::{
+    Array, MAX_TASKS, differs_between_tasks, fill_text, range_text, repeated_cached_line, task_spec,
+};
 use flockwork::model::dependency::Condition;
+use flockwork::model::file::listed;
 use flockwork::model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
-pub(super) use self::columns::read_table;
+pub(super) use self::columns::{read_table, with_names_of_columns};
 use super::args::{SubmitArgs, with_limits};
 use super::earlier_specs::{EarlierField, exists_with};
 use super::input_files::Task;
@@ -111,6 +114,7 @@ pub(super) async fn specs_of_lines(
     let mut template = with_limits(args, options.spec(args.command.clone())?);
     let mut earlier = template.clone();
     task_dirs::settle(&mut template, options.cwd.as_deref(), &lines)?;
+    check_repeats(&template, &lines)?;
     warnings::of_spec(&template);
     warnings::of_shell_command(&template.command, &lines);
     task_dirs::check_outputs(&template, args.table.is_some())?;
@@ -158,6 +162,17 @@ pub(super) async fn specs_of_lines(
     }
     let specs = arrays_of(&template, numbered(lines), args.tasks_per_job, DEPENDENCY_BYTES)?;
     Ok(ListSpecs { condition: long_lists::condition(&template, specs.len())?, specs })
+}
+
+/// Refuses equal lines with `--cache`. A node checks only one array, and a list may become several arrays or jobs.
+fn check_repeats(template: &Spec, lines: &[String]) -> Result<(), Failure> {
+    let Some(line) = repeated_cached_line(template, lines.iter().filter(|line| !line.trim().is_empty())) else {
+        return Ok(());
+    };
+    let numbers: Vec<usize> = (1..).zip(lines).filter(|(_, other)| *other == line).map(|(at, _)| at).collect();
+    let numbers = listed(numbers.iter().map(usize::to_string), numbers.len()).unwrap_or_default();
+    Err(Failure::usage(format!("--cache: the tasks {numbers} have equal inputs, and would share one result: {line}"))
+        .with_hint("make the rows differ, as with a column `replicate`, or let their numbers count: -e 'ROW={#}'"))
 }
 
 /// Gives the arrays the directory and the command of `earlier`, if version 0.2.0 has created them with their keys.
