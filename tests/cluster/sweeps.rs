@@ -128,6 +128,62 @@ async fn fetch_separates_tasks_only_if_their_files_collide() {
 }
 
 #[tokio::test]
+async fn equal_rows_keep_their_own_results_if_their_numbers_count() {
+    let desk = Desk::new(1).await;
+    let submit = r"printf 'x\na\na\n' | f submit --table - -e 'ROW={#}' -e RUNS --cache --wait -- \
+        sh -c 'echo $ROW | tee -a $RUNS >$FLOCKWORK_RESULT_FILE'";
+    for runs in ["1 2", ""] {
+        desk.output(submit).await;
+        assert_eq!(desk.runs().await, runs);
+        assert_eq!(desk.results("last", &["result"]).await, json!([[1], [2]]));
+    }
+}
+
+#[tokio::test]
+async fn newest_retry_counts_whichever_array_is_named() {
+    let desk = Desk::new(1).await;
+    let task = "test {} = 1 && echo 0 >r.json || cp $RUNS r.json";
+    let submit = format!("f submit --array 1-2 --own-dir --out r.json -e RUNS --wait -- sh -c '{task}' || true");
+    let first = desk.output(&submit).await.trim().to_owned();
+    let retry = async |value: u32| {
+        let script = format!("echo {value} >$RUNS; id=$(f retry {first}); f wait $id >&2; echo $id");
+        desk.output(&script).await.trim().to_owned()
+    };
+    let (second, third) = (retry(1).await, retry(2).await);
+    for array in [&first, &second, &third] {
+        assert_eq!(desk.results(array, &["result"]).await, json!([[0], [2]]));
+        let fetch = format!("f fetch {array} --to {array} >&2; cat {array}/1/r.json {array}/2/r.json");
+        assert_eq!(desk.output(&fetch).await, "0\n2\n");
+    }
+}
+
+#[tokio::test]
+async fn fetch_names_the_directories_of_an_earlier_sweep() {
+    let desk = Desk::new(1).await;
+    let sweep = |rows: &str| {
+        format!(
+            "printf '%s\\n' x {rows} | f submit --table - --own-dir --out r --wait -- \
+             sh -c 'test {{x}} != 9 && echo {{x}} >r' || true; f fetch last"
+        )
+    };
+    let first = desk.run(&sweep("1 2 3")).await;
+    assert!(first.code == Some(0) && !first.err.contains("older ones"), "{first:?}");
+    let second = desk.run(&sweep("3 9")).await;
+    assert!(second.err.contains("keep their older ones: 2/, 3/\n"), "{second:?}");
+    assert_eq!(desk.output("cat 1/r 2/r").await, "3\n2\n");
+}
+
+#[tokio::test]
+async fn near_names_lose_nothing_silently() {
+    let desk = Desk::new(1).await;
+    let submit = r#"printf 'lr,learning rate\n1,2\n' | f submit --table - --wait -- \
+        sh -c 'echo "$0" >$FLOCKWORK_RESULT_FILE' '{"a":{"b":1},"a.b":2}' '{learning rat}' '{lr:.3f}' '{print $1}' {lr}"#;
+    let run = desk.run(submit).await;
+    assert_eq!(run.err.matches("names no column, and stays text").count(), 2, "{run:?}");
+    assert_eq!(desk.results("last", &["a.b", "result.a.b"]).await, json!([[1, 2]]));
+}
+
+#[tokio::test]
 async fn mistakes_are_refused_with_their_cause() {
     let desk = Desk::new(1).await;
     desk.output(r#"printf 'lr,seed\n1,2\n' >t.csv; echo 'steps.a = { run = "true" }' >flow.toml"#).await;
@@ -135,6 +191,13 @@ async fn mistakes_are_refused_with_their_cause() {
         ("f submit --table t.csv -- echo {rate}", "its columns are: lr, seed"),
         ("f submit --table t.csv --out result.json -- echo {lr}", "would get each other's files"),
         ("f submit --table t.csv --every 1h -- echo {lr}", "--every"),
+        (r"printf 'x\na\nb\na\n' | f submit --table - --cache -- echo {x}", "the tasks 1, 3 have equal inputs"),
+        (r"printf 'a\n\n\na\n' | f submit -a - --job-per-line --cache -- echo", "the tasks 1, 4 have equal inputs"),
+        (
+            r#"echo '{"command": ["true"], "cache": true, "array": {"lines": ["a", "a"]}}' | f submit -f -"#,
+            "is repeated",
+        ),
+        (r"touch a b; printf 'cfg\na\nb\n' >c.csv; f submit --table c.csv --in c={cfg} -- true", "'in/{#}={cfg}'"),
         ("f submit --cache --every 1h -- true", "--cache"),
         ("f submit --cache --every 1h -f flow.toml", "cache"),
         ("f results $(f submit --cron '0 0 1 1 *' -- true)", "is a schedule"),

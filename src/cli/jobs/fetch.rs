@@ -1,6 +1,7 @@
 //! `flockwork fetch` copies the files that jobs have left into a local directory.
 //!
 //! The files of an array's tasks come into one directory. If their names can be equal, each task gets a directory in it.
+//! The files of a retried task come from its newest retry.
 
 mod destination;
 
@@ -14,12 +15,14 @@ use flockwork::model::array::{Row, differs_between_tasks};
 use flockwork::model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
+use flockwork::model::job::JobState;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 
+use super::results::newest_jobs;
 use crate::cli::client::answers::Job;
 use crate::cli::client::jobs::for_each_job;
 use crate::cli::client::{Client, Request};
@@ -88,7 +91,7 @@ impl Source {
 pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
     let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&args.job)?))).await?;
-    let sources = if job.tasks.is_some() { tasks_of(&client, &job.id).await? } else { vec![Source::of(&job)] };
+    let sources = sources_of(&client, &job).await?;
     show_notes(&sources);
     let mut listing = Vec::with_capacity(sources.len());
     for source in &sources {
@@ -156,7 +159,41 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
             session.printer.line(&printable(&shown))?;
         }
     }
+    if job.tasks.is_some() {
+        warn_of_other_directories(to, &all, is_apart);
+    }
     Ok(exit::SUCCESS)
+}
+
+async fn sources_of(client: &Client, job: &Job) -> Result<Vec<Source>, Failure> {
+    if job.tasks.is_none() {
+        return Ok(vec![Source::of(job)]);
+    }
+    let has_job_per_task = job.spec.get("schedule").is_none()
+        && job.spec.get("array").is_some_and(|array| array["tasks_per_job"].as_u64() <= Some(1));
+    if !has_job_per_task || job.state == JobState::Succeeded && job.retry_of.is_none() {
+        return tasks_of(client, &job.id).await;
+    }
+    let jobs = newest_jobs(client, job.clone()).await?;
+    Ok(jobs.iter().map(|(number, job)| Source { directory: number.to_string(), ..Source::of(job) }).collect())
+}
+
+/// Names the directories in `to` that look like those of tasks, but got nothing. An earlier sweep may have left them.
+fn warn_of_other_directories(to: &Path, fetched: &Tree, is_apart: bool) {
+    let tops: BTreeSet<&str> = paths_of(fetched).filter_map(|path| path.split('/').next()).collect();
+    let names_in = |dir: &Path| -> Vec<String> {
+        let entries = dir.read_dir().into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    };
+    let is_other = |name: &String| {
+        !tops.contains(name.as_str())
+            && names_in(&to.join(name)).iter().any(|inner| is_apart || tops.contains(inner.as_str()))
+    };
+    let numbered = names_in(to).into_iter().filter_map(|name| Some((name.parse::<u32>().ok()?, name)));
+    let others: BTreeSet<(u32, String)> = numbered.filter(|(_, name)| is_other(name)).collect();
+    if let Some(names) = listed(others.iter().map(|(_, name)| format!("{name}/")), others.len()) {
+        note(&format!("warning: these directories got no files from this fetch, and keep their older ones: {names}"));
+    }
 }
 
 /// Whether the tasks are rows of a table, and may leave files with one name. Their contents then decide nothing.

@@ -91,6 +91,16 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
+/// Returns the number of each task of an array, with the job that has its row.
+pub(super) async fn newest_jobs(client: &Client, array: Job) -> Result<Vec<(u32, Job)>, Failure> {
+    let tasks = tasks_of(client, array).await?;
+    let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
+    if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
+        note(&format!("the files of these tasks come from retries: {numbers}"));
+    }
+    Ok(tasks.into_iter().filter_map(|task| Some((task.number, task.job?))).collect())
+}
+
 /// Says which rows lack their results, and which come from retries.
 fn note_gaps(tasks: &[Task], found: &[Found]) {
     let mut counts = TaskCounts::default();

@@ -20,14 +20,17 @@ const OWN_COLUMNS: [&str; 4] = ["task", "state", "reused", "seconds"];
 /// Deeper objects stay JSON in their cells.
 const MAX_DEPTH: usize = 8;
 
+/// The name of a field, after those of the objects around it.
+type FieldPath = Vec<String>;
+
 /// The values of one row by their columns, as JSON.
-type Cells = BTreeMap<String, String>;
+type Cells = BTreeMap<FieldPath, String>;
 
 /// A group of columns.
 #[derive(Debug, Default)]
 struct Columns {
-    names: Vec<String>,
-    known: BTreeSet<String>,
+    names: Vec<FieldPath>,
+    known: BTreeSet<FieldPath>,
     rows: Vec<Cells>,
 }
 
@@ -36,18 +39,20 @@ impl Columns {
     fn add(&mut self, name: &str, value: Option<&RawValue>) {
         let mut cells = Cells::new();
         match value.map(|value| (Row::parse(value.get()), value)) {
-            Some((Some(row), _)) => row.0.into_iter().for_each(|(name, value)| self.put(&mut cells, name, &value, 1)),
-            Some((None, value)) => self.put(&mut cells, name.to_owned(), value, 1),
+            Some((Some(row), _)) => {
+                row.0.into_iter().for_each(|(name, value)| self.put(&mut cells, vec![name], &value))
+            }
+            Some((None, value)) => self.put(&mut cells, vec![name.to_owned()], value),
             None => {}
         }
         self.rows.push(cells);
     }
 
-    fn put(&mut self, cells: &mut Cells, name: String, value: &RawValue, depth: usize) {
-        if let Some(Row(fields)) = Row::parse(value.get()).filter(|row| depth < MAX_DEPTH && !row.0.is_empty()) {
+    fn put(&mut self, cells: &mut Cells, name: FieldPath, value: &RawValue) {
+        if let Some(Row(fields)) = Row::parse(value.get()).filter(|row| name.len() < MAX_DEPTH && !row.0.is_empty()) {
             return fields
-                .iter()
-                .for_each(|(inner, value)| self.put(cells, format!("{name}.{inner}"), value, depth + 1));
+                .into_iter()
+                .for_each(|(inner, value)| self.put(cells, [name.clone(), vec![inner]].concat(), &value));
         }
         if self.known.insert(name.clone()) {
             self.names.push(name.clone());
@@ -58,8 +63,8 @@ impl Columns {
 
     /// Returns the names of the columns. None of them was in `taken`, and all are added to it.
     fn unique_names(&self, prefix: &str, taken: &mut BTreeSet<String>) -> Vec<String> {
-        let unique = |name: &String| {
-            let mut name = name.clone();
+        let unique = |name: &FieldPath| {
+            let mut name = name.join(".");
             while !taken.insert(name.clone()) {
                 name = format!("{prefix}.{name}");
             }
@@ -169,7 +174,10 @@ mod tests {
         let mut sheet = Sheet::default();
         for (number, (input, result)) in (1..).zip(rows) {
             let (id, input) = (String::new(), Some((*input).to_owned()));
-            sheet.add(&Task { number, id, input, state: JobState::Failed, job: None, is_retry: false }, *result);
+            sheet.add(
+                &Task { number, id, input, state: JobState::Failed, job: None, is_retry: false, submitted_at: None },
+                *result,
+            );
         }
         sheet
     }

@@ -1,4 +1,4 @@
-//! Finds the job that counts for each task of an array: its own, or that of a retry.
+//! Finds the job that counts for each task of an array: its own, or that of its newest retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +25,8 @@ pub(super) struct Task {
     /// `None` if the task was not created, or has expired.
     pub(super) job: Option<Job>,
     pub(super) is_retry: bool,
+    /// When its array was submitted, or the task itself if it was retried alone.
+    pub(super) submitted_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -55,10 +57,8 @@ pub(super) async fn tasks_of(client: &Client, named: Job) -> Result<Vec<Task>, F
         known.insert(array.id.clone());
         tasks.extend(of_array);
     }
-    if tasks.values().any(|task| matches!(task.state, JobState::Failed | JobState::Cancelled)) {
-        let since = chain.last().and_then(|first| first.submitted_at);
-        add_later_retries(client, &mut tasks, known, since).await?;
-    }
+    let since = chain.last().and_then(|first| first.submitted_at);
+    add_later_retries(client, &mut tasks, known, since).await?;
     Ok(tasks.into_values().collect())
 }
 
@@ -103,12 +103,23 @@ async fn own_tasks(client: &Client, array: &Job, is_retry: bool) -> Result<BTree
     let tasks = inputs.into_iter().map(|(number, input)| {
         let (job, input) = (jobs.remove(&number), (!planned.lines.is_empty()).then(|| input.into_owned()));
         let state = job.as_ref().map_or(uncreated, |job| job.state);
-        (number, Task { number, id: format!("{}.{number}", array.id), input, state, job, is_retry })
+        (
+            number,
+            Task {
+                number,
+                id: format!("{}.{number}", array.id),
+                input,
+                state,
+                job,
+                is_retry,
+                submitted_at: array.submitted_at,
+            },
+        )
     });
     Ok(tasks.collect())
 }
 
-/// Replaces the tasks that have not succeeded by their newest retries. `known` has the ids of the arrays and their tasks.
+/// Replaces the tasks by their newest retries. `known` has the ids of the arrays and their tasks.
 async fn add_later_retries(
     client: &Client,
     tasks: &mut BTreeMap<u32, Task>,
@@ -137,13 +148,14 @@ async fn add_later_retries(
                 id,
                 input: input.clone(),
                 state: retry.state,
+                submitted_at: retry.submitted_at,
                 job: Some(retry),
                 is_retry: true,
             });
         }
         for task in newer {
             known.extend(task.job.as_ref().map(|job| job.id.clone()));
-            if tasks.get(&task.number).is_some_and(|old| old.state != JobState::Succeeded) {
+            if tasks.get(&task.number).is_some_and(|old| old.submitted_at <= task.submitted_at) {
                 tasks.insert(task.number, task);
             }
         }
