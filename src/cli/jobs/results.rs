@@ -140,7 +140,7 @@ async fn result_of(client: &Client, job: Option<&Job>) -> Result<Found, Failure>
         [file] if file.size > MAX_RESULT_BYTES => TOO_LARGE,
         [file] => match read_text(client, format!("/v1/jobs/{}/files/{}", job.id, encoded(&file.path))).await? {
             Found::Text(text) if read_json(&text).is_none() => Found::Nothing("with a JSON file that is invalid"),
-            found => found,
+            found @ (Found::Text(_) | Found::Nothing(_)) => found,
         },
         _ => Found::Nothing("with several JSON files, of which none counts"),
     })

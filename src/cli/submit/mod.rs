@@ -87,7 +87,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         Some((_, SpecFile::Flow(_))) => args.options.store_inputs_of_flow(session, args.dry_run).await?,
         Some((_, SpecFile::Json(_))) | None => {
             let stored = args.options.store_inputs(session, args.dry_run, &args.command, &tasks).await;
-            if args.table.is_some() { stored.map_err(with_names_of_columns)? } else { stored? }
+            stored.map_err(|failure| if args.table.is_some() { with_names_of_columns(failure) } else { failure })?;
         }
     }
     let args = &args;
