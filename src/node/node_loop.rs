@@ -59,7 +59,7 @@ const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum age of the published snapshot.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest time between two snapshots of a large cluster.
-const MIN_SNAPSHOT_AGE: Duration = Duration::from_millis(250);
+const MIN_SNAPSHOT_AGE: Duration = Duration::from_secs(1);
 /// The time between two searches for logs of jobs whose retention is over.
 const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long a leaving node may take to hand off its records.

@@ -53,6 +53,8 @@ pub(super) struct Core {
     pub(super) config: ExecutorConfig,
     pub(super) layout: Layout,
     pub(super) origin: NodeRunMarker,
+    /// Whether no executor has run in this directory before.
+    pub(super) is_first_start: bool,
     pub(super) registry: Registry,
     pub(super) tasks: Tasks,
     pub(super) pod_api: PodApi,
@@ -145,6 +147,7 @@ impl Core {
         inherited::close_on_exec();
         private::create_dir(&config.dir, Access::Passage)?;
         let layout = Layout { dir: fs::canonicalize(&config.dir)? };
+        let is_first_start = !layout.id_file().exists();
         let origin = NodeRunMarker { directory: directory_id(&layout)?, start: rand::random() };
         // Before the guard starts: a node can only move to a leaf group if it is alone in its control group.
         let own = OwnGroups::of_this_process();
@@ -209,6 +212,7 @@ impl Core {
             config,
             layout,
             origin,
+            is_first_start,
             pod_api,
         };
         if let (Some(guard), Some(process)) = (guard, guard_process) {

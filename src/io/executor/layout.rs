@@ -16,6 +16,11 @@ pub(super) struct Layout {
 }
 
 impl Layout {
+    /// The file with the [`directory_id`].
+    pub(super) fn id_file(&self) -> PathBuf {
+        self.dir.join("id")
+    }
+
     pub(super) fn work_dirs(&self) -> PathBuf {
         self.dir.join("tmp")
     }
@@ -51,7 +56,7 @@ impl Layout {
 /// A copy of the directory has another inode, so it gets a new number. Otherwise a node that is started on the copy
 /// would treat the running processes of the original as its own leftovers, and kill them.
 pub(super) fn directory_id(layout: &Layout) -> io::Result<u64> {
-    let file = layout.dir.join("id");
+    let file = layout.id_file();
     let metadata = fs::metadata(&layout.dir)?;
     let place = format!("{:x}:{:x}", metadata.dev(), metadata.ino());
     match fs::read_to_string(&file) {

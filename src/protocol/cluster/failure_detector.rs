@@ -19,6 +19,7 @@
 //! - An answer counts only for the ping that it names, and only from the member that was pinged.
 
 mod blocked;
+mod congestion;
 mod local_health;
 mod round_trip;
 #[cfg(test)]
@@ -41,6 +42,7 @@ use crate::protocol::counters::DetectorCounters;
 
 pub use self::blocked::Protocol;
 use self::blocked::ProtocolHistory;
+use self::congestion::Congestion;
 use self::local_health::LocalHealth;
 use self::round_trip::RoundTrip;
 use crate::protocol::histogram::Histogram;
@@ -112,6 +114,7 @@ pub(crate) struct FailureDetector {
     timing: Timing,
     rng: StdRng,
     health: LocalHealth,
+    congestion: Congestion,
     watched: BTreeMap<NodeId, WatchedMember>,
     /// The members still to probe in this round. The last one is next.
     round: Vec<NodeId>,
@@ -230,6 +233,7 @@ impl FailureDetector {
             generation,
             timing: timing.clone(),
             health: LocalHealth::new(true),
+            congestion: Congestion::new(timing.probe_interval * MAX_WAIT_INTERVALS),
             watched: BTreeMap::new(),
             round: Vec::new(),
             next_probe_at: now + offset,
@@ -315,7 +319,8 @@ impl FailureDetector {
         if scale.is_small() || self.rng.random_range(0..scale.0) < SMALL_CLUSTER {
             return self.look(now, node, Duration::ZERO, true);
         }
-        let due = now + self.timing.suspicion_min.mul_f64(self.rng.random_range(0.3..1.0));
+        let due =
+            now + (self.timing.suspicion_min + self.slowest_round_trip() * 4).mul_f64(self.rng.random_range(0.3..1.0));
         if self.watched.contains_key(&node) {
             self.scheduled.entry(node).or_insert(ScheduledProbe { due, by_link: true });
         }
@@ -583,16 +588,28 @@ impl FailureDetector {
         }
     }
 
+    /// The longest of the latest round trips with any members. Zero in a small cluster, where the round trips with each
+    /// member are recent enough.
+    pub(super) fn slowest_round_trip(&self) -> Duration {
+        if Scale(self.watched.len() + 1).is_small() { Duration::ZERO } else { self.congestion.slowest() }
+    }
+
+    /// When an answer of `node` is overdue, by the measured round trips.
+    fn overdue_after(&self, node: NodeId) -> Duration {
+        let of_node = self.watched.get(&node).map_or(Duration::ZERO, |watched| watched.round_trip.overdue_after());
+        of_node.max(self.slowest_round_trip() * 2)
+    }
+
     /// How long a healthy node waits for a direct answer of `node`.
     fn patience(&self, node: NodeId) -> Duration {
-        let measured = self.watched.get(&node).map_or(Duration::ZERO, |watched| watched.round_trip.overdue_after());
+        let measured = self.overdue_after(node);
         self.timing.probe_timeout.max(measured.min(self.timing.probe_interval * MAX_WAIT_INTERVALS))
     }
 
     /// How long a healthy node waits for answers of `node` that helpers forward.
     fn helper_patience(&self, node: NodeId) -> Duration {
         let rest = self.timing.probe_interval.saturating_sub(self.timing.probe_timeout);
-        let measured = self.watched.get(&node).map_or(Duration::ZERO, |watched| watched.round_trip.overdue_after());
+        let measured = self.overdue_after(node);
         rest.max((measured * 2).min(self.timing.probe_interval * MAX_WAIT_INTERVALS))
     }
 
@@ -743,6 +760,9 @@ impl FailureDetector {
                 ProbePath::Datagram => {
                     watched.protocols.handle_datagram_answered(sent.at);
                     self.round_trips.observe(now.since(sent.at));
+                    if !sent.was_suspected {
+                        self.congestion.observe(now.since(sent.at));
+                    }
                     watched.round_trip.observe(sent.at, now, sent.was_suspected, is_late);
                     needs_confirmation = watched.round_trip.needs_confirmation();
                 }

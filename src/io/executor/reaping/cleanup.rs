@@ -48,7 +48,8 @@ impl Executor {
         let (core, origin) = (Arc::clone(&self.core), self.core.origin.clone());
         let reaping = tokio::task::spawn_blocking(move || {
             let (mut keys, begun) = (Vec::new(), std::time::Instant::now());
-            while begun.elapsed() < LEFTOVER_SEARCH_TIMEOUT {
+            // The search reads the environment of every process of the machine.
+            while !core.is_first_start && begun.elapsed() < LEFTOVER_SEARCH_TIMEOUT {
                 // A killed process can be found again until it has ended. A process that was forking when it was killed
                 // leaves a child.
                 let found = pod_marker::kill_marked(|mark| {

@@ -28,6 +28,7 @@ use chitchat::{ChitchatId, ChitchatMessage, DeletionStatus, Deserializable, Vers
 
 use crate::model::id::{Generation, NodeId};
 
+use super::news;
 use super::node_info::MAX_VALUE_BYTES;
 use super::view::EPOCH_BITS;
 use super::wire::Unpacker;
@@ -125,6 +126,8 @@ struct KnownRun {
     keys: BTreeSet<String>,
     /// A peer has named the run over a link, or a handshake with this node has succeeded.
     is_confirmed: bool,
+    /// The version up to which the library has all keys, as far as the messages show.
+    version: u64,
 }
 
 /// The highest generation and heartbeat of this node that other nodes know.
@@ -171,6 +174,7 @@ impl MessageCheck {
     pub(super) fn begin(&mut self, generation: u64, addr: SocketAddr, keys: usize) {
         self.present = (generation, Some(addr));
         self.published_version = keys as u64;
+        self.known.values_mut().for_each(|known| known.version = 0);
     }
 
     /// Sets the version of this node's latest key. Must be called before any peer can learn of that key.
@@ -255,15 +259,29 @@ impl MessageCheck {
             known.is_confirmed = known.is_confirmed || is_confirmed(run);
         }
         let mut introduced = Vec::new();
-        for (run, Delta { mut keys, values, .. }) in contents.deltas {
+        for (run, Delta { mut keys, values, from_version, latest_version }) in contents.deltas {
             // The library ignores keys of a node that no digest has named.
             if let Some(known) = self.known.get_mut(&run) {
-                known.keys.append(&mut keys);
+                keys.retain(|key| !known.keys.contains(key));
+                known.keys.extend(keys);
+                if from_version <= known.version {
+                    known.version = known.version.max(latest_version);
+                }
                 introduced.extend(values.map(|values| (run, values)));
             }
         }
         self.latest = named;
         Ok(CheckedMessage { message, kept_out, from_the_future, digest_entries: contents.digest.len(), introduced })
+    }
+
+    /// Removes the runs from news that the library has in this version already: each change arrives from several neighbours.
+    /// Returns `None` if nothing is left. Other messages stay as they are.
+    pub(super) fn without_old_news(&self, message: Vec<u8>) -> Option<Vec<u8>> {
+        let Some(Ok(runs)) = news::operations_in(&message).map(split_runs) else { return Some(message) };
+        let is_new = |run, version| self.known.get(&run).is_none_or(|known| known.version < version);
+        let fresh: Vec<&[u8]> =
+            runs.into_iter().filter(|(run, version, _)| is_new(*run, *version)).map(|(.., bytes)| bytes).collect();
+        (!fresh.is_empty()).then(|| news::message(&fresh.concat()))
     }
 
     /// The bytes that the digest may still grow, and the number of further runs that only datagrams may name.
@@ -328,6 +346,8 @@ struct Contents<'a> {
 #[derive(Debug, Default)]
 struct Delta {
     keys: BTreeSet<String>,
+    /// The version after which the delta begins.
+    from_version: u64,
     /// The highest version that occurs in the delta, including that of deleted keys.
     latest_version: u64,
     /// The values, if they are all of an unknown run and arrive without a digest.
@@ -381,7 +401,7 @@ impl<'a> Contents<'a> {
                         return Err(UnsafeMessage::Malformed("a node occurs twice"));
                     }
                     let delta = self.deltas.entry(run).or_default();
-                    delta.latest_version = deleted_up_to;
+                    (delta.from_version, delta.latest_version) = (from, deleted_up_to);
                     delta.values = (from == 0 && wants_values(&run)).then(Vec::new);
                     current = Some((delta, 0));
                 }
@@ -424,6 +444,30 @@ impl<'a> Contents<'a> {
         }
         Ok(())
     }
+}
+
+/// Splits the operations of news into runs, each with its highest version.
+fn split_runs(operations: &[u8]) -> Result<Vec<(NodeRun, u64, &[u8])>, UnsafeMessage> {
+    let (mut bytes, mut runs) = (ByteReader(operations), Vec::new());
+    while !bytes.0.is_empty() {
+        let (before, mut version) = (bytes.0, 0);
+        if bytes.u8()? != 0 {
+            return Err(UnsafeMessage::Malformed("news has only runs and their keys"));
+        }
+        let run = bytes.node_run()?;
+        bytes.take(16)?;
+        while bytes.0.first() == Some(&1) {
+            bytes.u8()?;
+            for _ in ["key", "value"] {
+                let length = bytes.u16()?;
+                bytes.take(length.into())?;
+            }
+            version = bytes.u64()?;
+            bytes.u8()?;
+        }
+        runs.push((run, version, &before[..before.len() - bytes.0.len()]));
+    }
+    Ok(runs)
 }
 
 fn read_digest<'a>(bytes: &mut ByteReader<'a>) -> Result<Vec<DigestEntry<'a>>, UnsafeMessage> {
@@ -625,6 +669,19 @@ pub(super) mod tests {
         assert_eq!(check.reported_run(), None);
         assert_eq!(admit(&mut check, &returned(6)).unwrap_err(), UnsafeMessage::InOurName);
         assert!(check.reported_run().is_some());
+    }
+
+    #[test]
+    fn news_introduces_a_run_once() {
+        let mut check = MessageCheck::new(NodeId(1));
+        let of = |node, version| Forgery::default().about(node, 7).set("a", "x", version).operations;
+        let first = news::message(&of("00000002", 5));
+        assert_eq!(admit(&mut check, &first).unwrap().introduced.len(), 1);
+        assert_eq!(check.without_old_news(first), None);
+        let mixed = news::message(&[of("00000002", 4), of("00000003", 1)].concat());
+        assert_eq!(check.without_old_news(mixed), Some(news::message(&of("00000003", 1))));
+        let newer = check.without_old_news(news::message(&of("00000002", 6))).unwrap();
+        assert!(admit(&mut check, &newer).unwrap().introduced.is_empty());
     }
 
     #[test]

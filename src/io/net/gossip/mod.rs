@@ -85,6 +85,8 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of rounds between two calls to a seed address or known contact, while other nodes are known.
 /// These calls reconnect two parts of a cluster that have forgotten each other.
 const ROUNDS_PER_CONTACT_CALL: u32 = 10;
+/// The most intervals between two calls to the seed addresses, while no other node is known.
+const MAX_INTERVALS_ALONE: u32 = 16;
 /// How long resolving one name may take.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of contact addresses that are remembered.
@@ -684,6 +686,7 @@ impl Shared {
         let mut infos = self.infos.subscribe();
         let mut resolved: BTreeMap<String, Vec<SocketAddr>> = BTreeMap::new();
         let mut resolved_at: Option<Instant> = None;
+        let mut intervals_alone = 2;
         loop {
             let is_alone = |infos: &[Arc<NodeInfo>]| infos.iter().all(|info| info.node == self.node);
             let alone = is_alone(&infos.borrow_and_update());
@@ -695,8 +698,11 @@ impl Shared {
             candidates.extend(lock(&self.contacts).iter());
             candidates.remove(&self.addr);
             let pause = if alone {
+                // A seed that has completed a handshake and does not answer is busy with other new nodes.
+                let is_busy = candidates.iter().any(|addr| self.wire.transport().node_at(*addr).is_some());
+                intervals_alone = if is_busy { (intervals_alone * 2).min(MAX_INTERVALS_ALONE) } else { 2 };
                 self.call(candidates.into_iter().collect());
-                self.interval.saturating_mul(2)
+                self.interval.saturating_mul(intervals_alone)
             } else {
                 self.call(candidates.into_iter().choose(&mut rand::rng()).into_iter().collect());
                 self.scale().pace(self.round.saturating_mul(ROUNDS_PER_CONTACT_CALL))

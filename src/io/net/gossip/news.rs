@@ -9,6 +9,8 @@ use chitchat::{Chitchat, NodeState};
 
 use super::message_check::{Introduction, MAGIC};
 
+/// The version of the format, the kind of a message with only a delta, and the kind of a plain block.
+const HEAD: [u8; 3] = [0, 2, 2];
 /// The most bytes of keys in one message. They must fit into one block.
 const MAX_NEWS_BYTES: usize = 60_000;
 
@@ -21,10 +23,19 @@ pub(super) fn encode<'a>(runs: impl Iterator<Item = &'a NodeState>) -> Vec<Vec<u
             None => blocks.push(operations),
         }
     }
-    let message = |block: Vec<u8>| {
-        [&MAGIC.to_le_bytes()[..], &[0, 2, 2], &(block.len() as u16).to_le_bytes(), &block, &[0]].concat()
-    };
-    blocks.into_iter().map(message).collect()
+    blocks.iter().map(|block| message(block)).collect()
+}
+
+/// The message with these operations, in one plain block.
+pub(super) fn message(operations: &[u8]) -> Vec<u8> {
+    [&MAGIC.to_le_bytes()[..], &HEAD, &(operations.len() as u16).to_le_bytes(), operations, &[0]].concat()
+}
+
+/// The operations of a message that has the form of news.
+pub(super) fn operations_in(message: &[u8]) -> Option<&[u8]> {
+    let block = message.strip_prefix(&MAGIC.to_le_bytes())?.strip_prefix(&HEAD)?.strip_suffix(&[0])?;
+    let (length, operations) = block.split_first_chunk()?;
+    (usize::from(u16::from_le_bytes(*length)) == operations.len()).then_some(operations)
 }
 
 fn operations(run: &NodeState) -> Vec<u8> {

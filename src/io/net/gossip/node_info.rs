@@ -53,6 +53,9 @@ const SERVICE_KEYS: usize = 7;
 /// The keys whose changes are sent on at once. They decide which members are considered alive.
 pub(super) const URGENT: [&str; 2] = [STATUS, SUSPICIONS];
 
+/// The keys that change often. [`update`] reads them without the others.
+pub(super) const FREQUENT: [&str; 3] = [LOAD, RING, SUSPICIONS];
+
 /// Gossip keys with their values.
 pub(super) type Keys = BTreeMap<String, String>;
 
@@ -313,6 +316,21 @@ pub(super) fn decode(node: NodeId, generation: Generation, keys: &Keys) -> Resul
         dismissed,
         awaited: current.awaited,
     })
+}
+
+/// Returns `info` with the changes in `keys`, which are [`FREQUENT`] ones.
+pub(super) fn update(info: &NodeInfo, keys: &Keys) -> Result<NodeInfo, DecodeNodeInfoError> {
+    let mut info = info.clone();
+    if let Some(value) = keys.get(LOAD) {
+        Work { load: info.load, idle_since: info.idle_since, waiting: info.waiting } = parse(LOAD, value)?;
+    }
+    if let Some(value) = keys.get(RING) {
+        info.ring = parse(RING, value)?;
+    }
+    if let Some(value) = keys.get(SUSPICIONS) {
+        info.suspicions = parse(SUSPICIONS, value)?;
+    }
+    Ok(info)
 }
 
 fn json<T: Serialize>(key: &str, value: &T) -> Result<String, EncodeNodeInfoError> {

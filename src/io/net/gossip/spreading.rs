@@ -3,7 +3,7 @@
 //! | | small cluster | large cluster |
 //! |---|---|---|
 //! | an urgent change of any node | compare with three nodes | send `news` to the neighbours |
-//! | another change of this node | compare with three nodes, once in an interval | compare with one neighbour, less often |
+//! | another change of this node | compare with three nodes, once in an interval | compare with one neighbour, or wait for a round |
 //! | a round, which repairs all losses | compare with three nodes | compare with one neighbour, on a fixed budget |
 //!
 //! The *neighbours* of a node are those before and behind it in the order of ids, so that news reaches every node, and
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::{IndexedRandom, IteratorRandom};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::message_check::NodeRun;
 use super::{Shared, lock, news};
@@ -28,6 +28,8 @@ const FANOUT: usize = 3;
 const DISTANT_NEIGHBOURS: usize = 2;
 /// For how long a node collects news after it has sent some, for each member. More members cause more news.
 const NEWS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
+/// A round of a large cluster waits this many times as long as its timer was late, but at most for another round.
+const ROUND_DELAY_PER_LATENESS: u32 = 20;
 
 impl Shared {
     pub(super) fn scale(&self) -> Scale {
@@ -89,7 +91,7 @@ impl Shared {
                 let scale = self.scale();
                 if scale.is_small() {
                     self.compare_with_some();
-                } else {
+                } else if scale.pace(self.interval) < self.round {
                     self.compare_with_neighbour();
                 }
                 sleep(scale.pace(self.interval)).await;
@@ -102,7 +104,13 @@ impl Shared {
     pub(super) async fn compare_regularly(self: Arc<Self>) {
         let comparing = async {
             loop {
-                sleep(self.scale().round(self.round)).await;
+                let scale = self.scale();
+                let due = Instant::now() + scale.round(self.round);
+                sleep_until(due).await;
+                if !scale.is_small() {
+                    // A late timer shows that the machine is busy. Probes and news need it more.
+                    sleep((due.elapsed() * ROUND_DELAY_PER_LATENESS).min(scale.round(self.round))).await;
+                }
                 let (live, down) = self.live_and_down();
                 if self.scale().is_small() {
                     self.call(live.sample(&mut rand::rng(), FANOUT).map(|(_, addr)| *addr).collect());

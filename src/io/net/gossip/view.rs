@@ -20,7 +20,7 @@ use crate::model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
 use crate::protocol::membership::MAX_VOTES_PER_SUSPECT;
 
 use super::message_check::NodeRun;
-use super::node_info::{self, DecodeNodeInfoError, Keys, URGENT};
+use super::node_info::{self, DecodeNodeInfoError, FREQUENT, Keys, URGENT};
 
 /// How long node info is kept after the library no longer lists the node. This is as long as the library itself
 /// remembers silent nodes.
@@ -38,6 +38,8 @@ pub(super) struct ListedRun {
     pub(super) urgent: u64,
     /// The keys of the run, or `None` if they have not changed since the last time.
     pub(super) keys: Option<Keys>,
+    /// Whether `keys` has only the changes since the info that the view has of this run.
+    pub(super) are_changes: bool,
 }
 
 impl ListedRun {
@@ -46,10 +48,13 @@ impl ListedRun {
         let run = NodeRun::of(state.chitchat_id())?;
         let version = state.max_version();
         let urgent = URGENT.iter().filter_map(|key| state.get_versioned(key)).map(|value| value.version).max();
-        let keys = view
-            .wants(run, version)
-            .then(|| state.key_values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect());
-        Some(Self { run, version, urgent: urgent.unwrap_or(0), keys })
+        if !view.wants(run, version) {
+            return Some(Self { run, version, urgent: urgent.unwrap_or(0), keys: None, are_changes: false });
+        }
+        let after = |known: u64| state.iter_prefix("").filter(move |(_, value)| value.version > known);
+        let base = view.decoded_version(run).filter(|known| after(*known).all(|(key, _)| FREQUENT.contains(&key)));
+        let keys = after(base.unwrap_or(0)).map(|(key, value)| (key.to_owned(), value.value.clone())).collect();
+        Some(Self { run, version, urgent: urgent.unwrap_or(0), keys: Some(keys), are_changes: base.is_some() })
     }
 }
 
@@ -61,6 +66,8 @@ struct KnownNode {
     urgent: u64,
     /// The last valid info. It is that of an earlier run until the keys of the latest run are complete.
     info: Option<Arc<NodeInfo>>,
+    /// The version of `run` from which `info` was read.
+    decoded_version: Option<u64>,
     decode_error: Option<DecodeNodeInfoError>,
     listed_at: Instant,
 }
@@ -99,15 +106,20 @@ impl GossipView {
             .is_none_or(|seen| run > seen.run || (run == seen.run && version > seen.version))
     }
 
+    fn decoded_version(&self, run: NodeRun) -> Option<u64> {
+        self.seen.get(&(run.node, run.addr)).filter(|seen| seen.run == run)?.decoded_version
+    }
+
     /// Updates the view with what the library lists now.
     pub(super) fn update(&mut self, listed: impl IntoIterator<Item = ListedRun>, now: Instant) -> Changes {
         let (mut changes, mut urgent_changes) = (Changes::default(), Vec::new());
-        for ListedRun { run, version, urgent, keys } in listed {
+        for ListedRun { run, version, urgent, keys, are_changes } in listed {
             let seen = self.seen.entry((run.node, run.addr)).or_insert_with(|| KnownNode {
                 run,
                 version: 0,
                 urgent: 0,
                 info: None,
+                decoded_version: None,
                 decode_error: None,
                 listed_at: now,
             });
@@ -116,14 +128,19 @@ impl GossipView {
                 continue;
             }
             if run > seen.run {
-                (seen.run, seen.version, seen.urgent) = (run, 0, 0);
+                (seen.run, seen.version, seen.urgent, seen.decoded_version) = (run, 0, 0, None);
             }
             let Some(keys) = keys.filter(|_| version > seen.version) else {
                 continue;
             };
             seen.version = version;
-            match node_info::decode(run.node, Generation(run.generation >> EPOCH_BITS), &keys) {
+            let decoded = match seen.info.as_ref().filter(|_| are_changes) {
+                Some(before) => node_info::update(before, &keys),
+                None => node_info::decode(run.node, Generation(run.generation >> EPOCH_BITS), &keys),
+            };
+            match decoded {
                 Ok(info) => {
+                    seen.decoded_version = Some(version);
                     let info = Arc::new(info);
                     if std::mem::replace(&mut seen.urgent, urgent) < urgent {
                         urgent_changes.push((run, seen.info.clone(), Arc::clone(&info)));
@@ -232,7 +249,7 @@ mod tests {
     }
 
     fn listed(run: NodeRun, version: u64, urgent: u64, keys: Keys) -> ListedRun {
-        ListedRun { run, version, urgent, keys: Some(keys) }
+        ListedRun { run, version, urgent, keys: Some(keys), are_changes: false }
     }
 
     fn keys(generation: u64) -> Keys {

@@ -268,6 +268,7 @@ impl Wire {
             };
             let admitted = match message {
                 Some(message) => {
+                    let Some(message) = self.check().without_old_news(message) else { continue };
                     let is_confirmed = |run: &NodeRun| by_link || self.has_greeted(run);
                     let admitted = self.check().admit(&message, latest_generation(), is_confirmed);
                     admitted.map_err(|reason| reason.to_string())

@@ -22,6 +22,8 @@ const MAX_GOSSIPED_VOTES: usize = 128;
 pub const MAX_VOTES_PER_SUSPECT: usize = 8;
 /// The shortest grace period of an isolated node, in multiples of `suspicion_max`.
 const ISOLATED_GRACE_FACTOR: u32 = 8;
+/// The shortest grace period in a large cluster, in its slowest round trips. A vote and its refutation pass several nodes.
+const REFUTATION_ROUND_TRIPS: u32 = 16;
 /// The largest factor by which bad local health extends a grace period.
 const MAX_GRACE_FACTOR: u32 = 3;
 
@@ -196,7 +198,11 @@ impl Membership {
     /// the only survivor. A node with bad local health waits longer too, if few nodes confirm the suspicion. It
     /// multiplies the grace period like its other timeouts. Lifeguard (section IV-A) multiplies only those.
     pub(super) fn grace_ends(&self, suspicion: &Suspicion, possible: usize) -> Moment {
-        let until = suspicion.until(&self.timing, possible);
+        let mut until = suspicion.until(&self.timing, possible);
+        if suspicion.refused_since.is_none() {
+            let for_refutation = self.detector.slowest_round_trip() * REFUTATION_ROUND_TRIPS;
+            until = until.max(suspicion.since + for_refutation.min(self.timing.suspicion_max));
+        }
         let could_confirm = possible.min(MAX_CONFIRMATIONS);
         if self.is_isolated {
             until.max(suspicion.since + self.timing.suspicion_max * ISOLATED_GRACE_FACTOR)

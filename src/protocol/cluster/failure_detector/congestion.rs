@@ -1,0 +1,47 @@
+//! Estimates for the failure detector how slow answers are at present, from the round trips with all members.
+//!
+//! In a large cluster, minutes pass between two probes of one member. Its own round trips then say nothing about a network
+//! or machines that have become busy since. Each false suspicion would make them busier.
+
+use std::time::Duration;
+
+/// The part of the estimate that is left after a quicker answer.
+const DECAY: f64 = 0.9;
+
+/// The longest of the latest round trips.
+#[derive(Debug)]
+pub(super) struct Congestion {
+    slowest: Duration,
+    most: Duration,
+}
+
+impl Congestion {
+    /// Begins with `most`, because many nodes may be starting together with this one.
+    pub(super) fn new(most: Duration) -> Self {
+        Self { slowest: most, most }
+    }
+
+    pub(super) fn observe(&mut self, round_trip: Duration) {
+        self.slowest = self.slowest.mul_f64(DECAY).max(round_trip.min(self.most));
+    }
+
+    pub(super) fn slowest(&self) -> Duration {
+        self.slowest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_answer_counts_at_once_and_fades() {
+        let ms = Duration::from_millis;
+        let mut congestion = Congestion::new(ms(1_000));
+        (0..100).for_each(|_| congestion.observe(ms(1)));
+        assert_eq!(congestion.slowest(), ms(1));
+        congestion.observe(ms(5_000));
+        congestion.observe(ms(1));
+        assert_eq!(congestion.slowest(), ms(900));
+    }
+}
