@@ -58,8 +58,6 @@ const YIELD_INTERVAL: Duration = Duration::from_millis(20);
 const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum age of the published snapshot.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
-/// The shortest time between two snapshots of a large cluster.
-const MIN_SNAPSHOT_AGE: Duration = Duration::from_secs(1);
 /// The time between two searches for logs of jobs whose retention is over.
 const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long a leaving node may take to hand off its records.
@@ -193,7 +191,9 @@ impl NodeLoop {
                 break self.announce_leaving().await;
             }
             let epoch = self.peer.membership().view_epoch();
-            if (self.snapshot_is_stale || self.snapshot_epoch != epoch) && self.may_renew_snapshot() {
+            // A snapshot copies all members. In a large cluster they change often, so it waits for its timer.
+            let is_stale = self.snapshot_is_stale || self.snapshot_epoch != epoch;
+            if is_stale && self.peer.membership().scale().is_small() {
                 (self.snapshot_is_stale, self.snapshot_epoch) = (false, epoch);
                 self.publish_snapshot();
             }
@@ -668,12 +668,6 @@ impl NodeLoop {
 
     fn io_warnings(&self) -> impl Iterator<Item = String> {
         self.services.gossip.warning().into_iter().chain(self.services.seeds.warning())
-    }
-
-    /// A snapshot copies all members, and in a large cluster they change often.
-    fn may_renew_snapshot(&self) -> bool {
-        let age = || self.services.clock.moment().since(self.snapshots.borrow().now.moment);
-        self.peer.membership().scale().is_small() || age() >= MIN_SNAPSHOT_AGE
     }
 
     fn publish_snapshot(&mut self) {

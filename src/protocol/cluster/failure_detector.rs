@@ -445,7 +445,9 @@ impl FailureDetector {
         self.end_relays(now);
         self.begin_scheduled(now);
         if now >= self.next_probe_at {
-            self.next_probe_at = now + self.timing.probe_interval * self.health.multiplier();
+            // The first probe of a member costs a handshake, so a busy cluster probes less often.
+            let interval = self.timing.probe_interval * self.health.multiplier();
+            self.next_probe_at = now + interval.max(self.slowest_round_trip() * 2);
             self.begin_next_in_round(now);
             let oldest = now - self.timing.probe_interval * MAX_ANSWER_AGE_INTERVALS * self.health.multiplier();
             self.sent.retain(|_, sent| sent.at >= oldest);

@@ -39,6 +39,8 @@ pub struct Ring {
     replicas: u32,
     repair_after: Duration,
     placement: Arc<Placement>,
+    /// The partitions of which this node is an active replica.
+    replicated: Vec<Partition>,
     /// The epoch of the cluster view that was handled last.
     epoch: Option<u64>,
     /// The members from which the placement was computed.
@@ -83,11 +85,13 @@ impl Deref for Ring {
 
 impl Ring {
     pub fn new(me: NodeId, config: &Config, view: &ClusterView) -> Self {
+        let placement = Arc::new(Placement::new(view, config.cluster.partitions, config.cluster.replicas));
         Self {
             me,
             replicas: config.cluster.replicas,
             repair_after: config.timing.repair_after,
-            placement: Arc::new(Placement::new(view, config.cluster.partitions, config.cluster.replicas)),
+            replicated: replicated_by(me, &placement),
+            placement,
             epoch: None,
             members: None,
             majority_since: None,
@@ -111,6 +115,7 @@ impl Ring {
         let former = (self.members != members).then(|| {
             self.members = members;
             let placement = Arc::new(self.placement.after(view, self.replicas));
+            self.replicated = replicated_by(self.me, &placement);
             let placement = std::mem::replace(&mut self.placement, placement);
             FormerRing { placement, delayed: self.update_delays(now) }
         });
@@ -187,12 +192,12 @@ impl Ring {
 
     /// Returns the partitions of which this node is an active replica.
     pub fn replicated(&self) -> impl Iterator<Item = Partition> + '_ {
-        self.all().filter(|partition| self.is_replica(*partition))
+        self.replicated.iter().copied()
     }
 
     /// Returns the partitions that the ring gives to this node as owner.
     pub fn owned(&self) -> impl Iterator<Item = Partition> + '_ {
-        self.all().filter(|partition| self.owner(*partition) == Some(self.me))
+        self.replicated().filter(|partition| self.owner(*partition) == Some(self.me))
     }
 
     /// Whether this node is an active replica of the partition.
@@ -241,6 +246,10 @@ impl Ring {
     pub fn copies_for_safety(&self, partition: Partition) -> u32 {
         self.majority_of(partition).min(self.active_replicas(partition).len() as u32).max(1)
     }
+}
+
+fn replicated_by(node: NodeId, placement: &Placement) -> Vec<Partition> {
+    placement.all().filter(|partition| placement.active_replicas(*partition).contains(&node)).collect()
 }
 
 fn should_keep(placement: &Placement, delayed: &PartitionSet, node: NodeId, partition: Partition) -> bool {

@@ -32,7 +32,7 @@ const MIN_MEMORY_CHANGE_DIVISOR: u64 = 16;
 /// How often the number of waiting jobs is gossiped while it stays above zero.
 const BACKLOG_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node of a large cluster collects changes of the members before it saves them.
-const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(1);
+const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(5);
 
 impl Peer {
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {

@@ -115,6 +115,8 @@ pub(super) struct CheckedMessage {
     pub(super) digest_entries: usize,
     /// The unknown runs whose keys have arrived as news. The library ignores them, because no digest has named them.
     pub(super) introduced: Vec<Introduction>,
+    /// Whether an unknown run begins a comparison, and knows only itself.
+    pub(super) is_first_call: bool,
 }
 
 /// A run with all its keys.
@@ -254,6 +256,9 @@ impl MessageCheck {
         let without = (left_out > 0).then(|| contents.encode_only(&named));
         let message = ChitchatMessage::deserialize(&mut without.as_deref().unwrap_or(bytes))
             .map_err(|_| UnsafeMessage::Malformed("the library cannot parse it"))?;
+        let is_first_call = matches!(message, ChitchatMessage::Syn { .. })
+            && contents.digest.len() == 1
+            && named.first().is_some_and(|run| !self.known.contains_key(run));
         for run in &named {
             let known = self.known.entry(*run).or_default();
             known.is_confirmed = known.is_confirmed || is_confirmed(run);
@@ -271,7 +276,14 @@ impl MessageCheck {
             }
         }
         self.latest = named;
-        Ok(CheckedMessage { message, kept_out, from_the_future, digest_entries: contents.digest.len(), introduced })
+        Ok(CheckedMessage {
+            message,
+            kept_out,
+            from_the_future,
+            digest_entries: contents.digest.len(),
+            introduced,
+            is_first_call,
+        })
     }
 
     /// Removes the runs from news that the library has in this version already: each change arrives from several neighbours.
@@ -446,8 +458,10 @@ impl<'a> Contents<'a> {
     }
 }
 
-/// Splits the operations of news into runs, each with its highest version.
-fn split_runs(operations: &[u8]) -> Result<Vec<(NodeRun, u64, &[u8])>, UnsafeMessage> {
+/// A run in news, with its highest version and its operations.
+type RunInNews<'a> = (NodeRun, u64, &'a [u8]);
+
+fn split_runs(operations: &[u8]) -> Result<Vec<RunInNews<'_>>, UnsafeMessage> {
     let (mut bytes, mut runs) = (ByteReader(operations), Vec::new());
     while !bytes.0.is_empty() {
         let (before, mut version) = (bytes.0, 0);

@@ -61,7 +61,7 @@ pub use self::node_info::EncodeNodeInfoError;
 use self::node_info::Keys;
 use self::view::{EPOCH_BITS, GossipView, ListedRun};
 pub use self::wire::Traffic;
-use self::wire::{HandshakeQueue, Sockets, Wire};
+use self::wire::{AddressQueue, Sockets, Wire};
 use super::datagram::{Datagrams, GossipPacket};
 use super::transport::{GossipFrame, Transport};
 use crate::io::limits::throttle::Throttle;
@@ -77,6 +77,9 @@ const INTERVALS_PER_ROUND: u32 = 4;
 const LIBRARY_ROUND: Duration = Duration::from_secs(30);
 /// Changes that arrive within this time are reported together.
 const COALESCE_DELAY: Duration = Duration::from_millis(2);
+/// For how long a large cluster collects changed infos, for each member, and for how much longer on a busy machine.
+const INFOS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
+const MAX_INFOS_DELAY: Duration = Duration::from_secs(2);
 /// How often a node of a small cluster reads all of the library's state. The library does not report which nodes it
 /// forgets.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -211,6 +214,8 @@ struct Shared {
     own_change: Notify,
     /// The view has news to send.
     has_news: Notify,
+    /// The view has infos that `infos` lacks.
+    has_changed_infos: Notify,
     /// Other nodes know more of this run of the node than it has published.
     overtaken: Notify,
     contacts: Mutex<BTreeSet<SocketAddr>>,
@@ -261,6 +266,7 @@ impl Gossip {
             down: Mutex::default(),
             own_change: Notify::new(),
             has_news: Notify::new(),
+            has_changed_infos: Notify::new(),
             overtaken: Notify::new(),
             contacts: Mutex::default(),
             restarts: AtomicU64::new(0),
@@ -275,6 +281,8 @@ impl Gossip {
         tracker.spawn(Arc::clone(&shared).watch());
         tracker.spawn(Arc::clone(&shared).send_own_changes());
         tracker.spawn(Arc::clone(&shared).send_news());
+        tracker.spawn(Arc::clone(&shared).publish_infos());
+        tracker.spawn(Arc::clone(&shared).refer_newcomers());
         tracker.spawn(Arc::clone(&shared).compare_regularly());
         tracker.spawn(Arc::clone(&shared).keep_contact());
         tracker.spawn(Arc::clone(&shared).greet(tracker.clone(), false));
@@ -566,6 +574,7 @@ impl Shared {
         let changes = lock(&self.view).update(others, Instant::now());
         if changes.urgent {
             *lock(&self.wire.reading_compressed) = lock(&self.view).reading_compressed();
+            self.wire.refers_newcomers.store(!self.scale().is_small(), Ordering::Relaxed);
             if was_small {
                 // All nodes of a large cluster are new to a node that joins, but not to the others.
                 self.compare_with_some();
@@ -574,13 +583,28 @@ impl Shared {
             }
         }
         if changes.info {
-            self.infos.send_replace(Arc::new(lock(&self.view).node_infos()));
-            self.update_copies();
+            self.has_changed_infos.notify_one();
         }
         self.remember(&changes.forgotten);
         if let Some(reported_run) = reported_run {
             self.check_reported_run(reported_run, own);
         }
+    }
+
+    /// Passes changed infos on. A large cluster collects them for a moment, because each join changes the ring.
+    async fn publish_infos(self: Arc<Self>) {
+        let publishing = async {
+            loop {
+                self.has_changed_infos.notified().await;
+                self.infos.send_replace(Arc::new(lock(&self.view).node_infos()));
+                self.update_copies();
+                let scale = self.scale();
+                if !scale.is_small() {
+                    spreading::pause(INFOS_PAUSE_PER_MEMBER * scale.0 as u32, MAX_INFOS_DELAY).await;
+                }
+            }
+        };
+        self.stop.run_until_cancelled(publishing).await;
     }
 
     fn update_copies(&self) {
@@ -644,7 +668,7 @@ impl Shared {
     /// Does handshakes with nodes that this node wants to gossip with. If `was_heard` is true, does them with the
     /// senders of unexpected datagrams instead. Then gossips with the nodes that have answered.
     async fn greet(self: Arc<Self>, tracker: TaskTracker, was_heard: bool) {
-        let of: fn(&Wire) -> &HandshakeQueue = if was_heard { |wire| &wire.strangers } else { |wire| &wire.wanted };
+        let of: fn(&Wire) -> &AddressQueue = if was_heard { |wire| &wire.strangers } else { |wire| &wire.wanted };
         let places = Arc::new(Semaphore::new(if was_heard { MAX_STRANGER_HANDSHAKES } else { MAX_HANDSHAKES }));
         loop {
             let next = async { (Arc::clone(&places).acquire_owned().await, of(&self.wire).next().await) };
@@ -686,7 +710,7 @@ impl Shared {
         let mut infos = self.infos.subscribe();
         let mut resolved: BTreeMap<String, Vec<SocketAddr>> = BTreeMap::new();
         let mut resolved_at: Option<Instant> = None;
-        let mut intervals_alone = 2;
+        let (mut intervals_alone, mut was_alone) = (2, true);
         loop {
             let is_alone = |infos: &[Arc<NodeInfo>]| infos.iter().all(|info| info.node == self.node);
             let alone = is_alone(&infos.borrow_and_update());
@@ -704,9 +728,13 @@ impl Shared {
                 self.call(candidates.into_iter().collect());
                 self.interval.saturating_mul(intervals_alone)
             } else {
-                self.call(candidates.into_iter().choose(&mut rand::rng()).into_iter().collect());
+                // The seed has just answered if this node was alone until now.
+                if !was_alone {
+                    self.call(candidates.into_iter().choose(&mut rand::rng()).into_iter().collect());
+                }
                 self.scale().pace(self.round.saturating_mul(ROUNDS_PER_CONTACT_CALL))
             };
+            was_alone = alone;
             let until_company_changes = async {
                 // Node info changes all the time. Here it only matters whether there are other nodes.
                 while infos.changed().await.is_ok() && is_alone(&infos.borrow_and_update()) == alone {}

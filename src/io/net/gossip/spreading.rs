@@ -28,8 +28,20 @@ const FANOUT: usize = 3;
 const DISTANT_NEIGHBOURS: usize = 2;
 /// For how long a node collects news after it has sent some, for each member. More members cause more news.
 const NEWS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
-/// A round of a large cluster waits this many times as long as its timer was late, but at most for another round.
-const ROUND_DELAY_PER_LATENESS: u32 = 20;
+/// A [`pause`] lasts longer by this multiple of the time by which its timer was late.
+const DELAY_PER_LATENESS: u32 = 20;
+/// The number of members to which a new node is referred.
+const REFERRALS: usize = 2;
+
+/// Waits for `time`, and for up to `most_delay` longer if a late timer shows that the machine is busy. Probes need it more.
+pub(super) async fn pause(time: Duration, most_delay: Duration) {
+    let due = Instant::now() + time;
+    sleep_until(due).await;
+    let delay = (due.elapsed() * DELAY_PER_LATENESS).min(most_delay);
+    if delay > time / 4 {
+        sleep(delay).await;
+    }
+}
 
 impl Shared {
     pub(super) fn scale(&self) -> Scale {
@@ -41,7 +53,7 @@ impl Shared {
         if self.scale().is_small() {
             self.compare_with_some();
         } else {
-            self.send_news_of(own.into_iter().collect()).await;
+            self.send_news_of(own.into_iter().collect(), &self.neighbours()).await;
         }
     }
 
@@ -66,7 +78,7 @@ impl Shared {
                 self.has_news.notified().await;
                 let runs = lock(&self.view).take_news();
                 if !runs.is_empty() {
-                    self.send_news_of(runs).await;
+                    self.send_news_of(runs, &self.neighbours()).await;
                     sleep(NEWS_PAUSE_PER_MEMBER * self.scale().0 as u32).await;
                 }
             }
@@ -74,13 +86,26 @@ impl Shared {
         self.stop.run_until_cancelled(sending).await;
     }
 
-    async fn send_news_of(&self, runs: BTreeSet<NodeRun>) {
+    /// Answers the first call of a new node with news of some other members, which it then calls. Otherwise the seed of a
+    /// large cluster would have to send all keys to each new node.
+    pub(super) async fn refer_newcomers(self: Arc<Self>) {
+        let referring = async {
+            while let Some(newcomer) = self.wire.newcomers.next().await {
+                let members = self.live_and_down().0.into_iter().sample(&mut rand::rng(), REFERRALS);
+                let runs = members.into_iter().filter_map(|(_, addr)| self.wire.check().run_at(addr)).collect();
+                self.send_news_of(runs, &[newcomer]).await;
+                self.wire.newcomers.end(newcomer);
+            }
+        };
+        self.stop.run_until_cancelled(referring).await;
+    }
+
+    async fn send_news_of(&self, runs: BTreeSet<NodeRun>, to: &[SocketAddr]) {
         let Some(chitchat) = self.handle().map(|handle| handle.chitchat()) else { return };
         let chitchat = chitchat.lock().await;
         let messages = news::encode(runs.iter().filter_map(|run| chitchat.node_state(&run.id())));
         drop(chitchat);
-        let neighbours = self.neighbours();
-        messages.iter().for_each(|message| self.wire.send(&neighbours, message));
+        messages.iter().for_each(|message| self.wire.send(to, message));
     }
 
     /// Sends this node's own changes that are not urgent.
@@ -105,12 +130,8 @@ impl Shared {
         let comparing = async {
             loop {
                 let scale = self.scale();
-                let due = Instant::now() + scale.round(self.round);
-                sleep_until(due).await;
-                if !scale.is_small() {
-                    // A late timer shows that the machine is busy. Probes and news need it more.
-                    sleep((due.elapsed() * ROUND_DELAY_PER_LATENESS).min(scale.round(self.round))).await;
-                }
+                let round = scale.round(self.round);
+                pause(round, if scale.is_small() { Duration::ZERO } else { round }).await;
                 let (live, down) = self.live_and_down();
                 if self.scale().is_small() {
                     self.call(live.sample(&mut rand::rng(), FANOUT).map(|(_, addr)| *addr).collect());

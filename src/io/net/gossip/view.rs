@@ -95,6 +95,8 @@ pub(super) struct GossipView {
     seen: BTreeMap<(NodeId, SocketAddr), KnownNode>,
     /// The runs with changes that other nodes need at once, until they are taken.
     news: BTreeSet<NodeRun>,
+    /// The number of entries in `seen` whose nodes have left.
+    left: usize,
     /// For each suspect, its latest suspected incarnation and the number of votes against it that have arrived.
     votes_sent_on: BTreeMap<NodeId, ((Generation, Incarnation), usize)>,
 }
@@ -175,6 +177,9 @@ impl GossipView {
             }
             kept
         });
+        if changes.urgent || !changes.forgotten.is_empty() {
+            self.left = self.seen.values().filter(|seen| seen.has_left()).count();
+        }
         changes
     }
 
@@ -203,7 +208,7 @@ impl GossipView {
 
     /// The size of the cluster: this node, and the others that have not left.
     pub(super) fn scale(&self) -> Scale {
-        Scale(1 + self.seen.values().filter(|seen| !seen.has_left()).count())
+        Scale(1 + self.seen.len() - self.left)
     }
 
     /// The runs that read compressed messages on links.

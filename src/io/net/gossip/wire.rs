@@ -4,7 +4,7 @@
 //! - A larger message travels over the peer connection. It is compressed if the receiver can read that.
 //! - Datagrams are sent only to addresses where a handshake over TCP with a node of this cluster has succeeded. They
 //!   are accepted only from such addresses. The first message to any other address is not sent. Instead a handshake
-//!   begins ([`HandshakeQueue`]), and after its success the library gossips with that node again. So a forged datagram
+//!   begins ([`AddressQueue`]), and after its success the library gossips with that node again. So a forged datagram
 //!   can neither add members nor make a node call addresses other than that of the sender.
 //! - Sending only puts a message into a queue, because the library sends and receives in one task. If the queue is
 //!   full, the message is lost, and the next round repeats its content.
@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use chitchat::transport::Socket;
@@ -55,9 +55,13 @@ pub(super) struct Wire {
     /// Entries of the digests that have arrived.
     pub(super) digest_entries: AtomicU64,
     /// Handshakes with nodes that this node wants to gossip with.
-    pub(super) wanted: HandshakeQueue,
+    pub(super) wanted: AddressQueue,
     /// Handshakes with senders of datagrams at whose address no handshake has succeeded yet.
-    pub(super) strangers: HandshakeQueue,
+    pub(super) strangers: AddressQueue,
+    /// Whether the first call of a node that knows no other one goes to `newcomers`, and not to the library. Version 0.2.0
+    /// ignores the answer, and calls again.
+    pub(super) refers_newcomers: AtomicBool,
+    pub(super) newcomers: AddressQueue,
     /// Datagrams that were ignored because no handshake with a node at their sender's address has succeeded.
     pub(super) from_strangers: AtomicU64,
     /// Messages that the message check refused.
@@ -76,17 +80,17 @@ pub(super) struct Wire {
     pub(super) from_link: Meter,
 }
 
-/// A queue of addresses that need a handshake. An address that does not fit is dropped, and a later message adds it
+/// A queue of addresses that need a handshake or an answer. An address that does not fit is dropped, and a later message adds it
 /// again.
 #[derive(Debug)]
-pub(super) struct HandshakeQueue {
+pub(super) struct AddressQueue {
     queue: mpsc::Sender<SocketAddr>,
     inbox: tokio::sync::Mutex<mpsc::Receiver<SocketAddr>>,
-    /// Addresses that wait for a handshake, or are in one.
+    /// Addresses that wait, or are being served.
     pending: Mutex<BTreeSet<SocketAddr>>,
 }
 
-impl HandshakeQueue {
+impl AddressQueue {
     fn new(most: usize) -> Self {
         let (queue, inbox) = mpsc::channel(most);
         Self { queue, inbox: tokio::sync::Mutex::new(inbox), pending: Mutex::default() }
@@ -103,12 +107,12 @@ impl HandshakeQueue {
         }
     }
 
-    /// The next address that needs a handshake.
+    /// The next address to serve.
     pub(super) async fn next(&self) -> Option<SocketAddr> {
         self.inbox.lock().await.recv().await
     }
 
-    /// Reports that the handshake has ended, with success or not.
+    /// Reports that the address was served, with success or not.
     pub(super) fn end(&self, addr: SocketAddr) {
         self.pending().remove(&addr);
     }
@@ -174,8 +178,10 @@ impl Wire {
             introduced: Mutex::default(),
             changed: Notify::new(),
             digest_entries: AtomicU64::new(0),
-            wanted: HandshakeQueue::new(256),
-            strangers: HandshakeQueue::new(16),
+            wanted: AddressQueue::new(256),
+            strangers: AddressQueue::new(16),
+            refers_newcomers: AtomicBool::new(false),
+            newcomers: AddressQueue::new(256),
             from_strangers: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             kept_out: AtomicU64::new(0),
@@ -276,7 +282,18 @@ impl Wire {
                 None => Err("its payload cannot be decompressed".to_owned()),
             };
             match admitted {
-                Ok(CheckedMessage { message, kept_out, from_the_future, digest_entries, introduced }) => {
+                Ok(CheckedMessage {
+                    message,
+                    kept_out,
+                    from_the_future,
+                    digest_entries,
+                    introduced,
+                    is_first_call,
+                }) => {
+                    if is_first_call && self.refers_newcomers.load(Ordering::Relaxed) {
+                        self.newcomers.add(from);
+                        continue;
+                    }
                     self.digest_entries.fetch_add(digest_entries as u64, Ordering::Relaxed);
                     if !introduced.is_empty() {
                         self.introduced.lock().extend(introduced);

@@ -397,7 +397,7 @@ impl Link {
             // `LinkEvent::Up` is reported before any frame of the connection.
             self.report_event(addr, LinkEvent::Up).await;
         }
-        self.shared.compare_roster_with(&self.peer);
+        self.shared.compare_roster_on_new_link(&self.peer);
         self.shared.tracker.spawn(reading);
         Ok(())
     }

@@ -26,7 +26,7 @@ use crate::model::wire::{Frame, MAX_ROSTER_STATEMENTS};
 /// The time between two comparisons of the roster with a random peer.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two writes of what other nodes of a large cluster have sent.
-const STORE_INTERVAL: Duration = Duration::from_secs(1);
+const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Compares the roster with one random peer again and again, until the node stops.
 pub(super) async fn compare_regularly(shared: Arc<Shared>) {
@@ -73,8 +73,16 @@ pub(super) async fn keep_stored(shared: Arc<Shared>) {
 }
 
 impl Shared {
+    /// Compares the rosters after a connection was opened. In a large cluster, only a node that had no other link does this.
+    pub(super) fn compare_roster_on_new_link(&self, peer: &LinkHandle) {
+        let is_small = self.config.credentials.as_ref().is_none_or(|credentials| credentials.scale().is_small());
+        if is_small || !self.peers().values().any(|other| other.node != peer.node && other.is_open()) {
+            self.compare_roster_with(peer);
+        }
+    }
+
     /// Tells `peer` the version of this node's roster.
-    pub(super) fn compare_roster_with(&self, peer: &LinkHandle) {
+    fn compare_roster_with(&self, peer: &LinkHandle) {
         self.send_roster(peer, Vec::new(), true);
     }
 
