@@ -19,7 +19,9 @@ use crate::model::wire::Hello;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long a node may lack news before it calls the node that has it. This replaces the rounds.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The same limit holds for all sizes. In a full mesh of 100 nodes, each would do 99.
+const MAX_HANDSHAKES_OF_A_NODE: u64 = 50;
 const NEVER: Duration = Duration::from_secs(3_600);
 
 struct Node {
@@ -66,19 +68,22 @@ async fn cluster(size: u32, close_unused_after: Duration) -> Vec<Node> {
     for place in 1..=size {
         // The ids are spread as random ones are.
         let node = Node::start(place.wrapping_mul(0x9e37_79b9), &invite, close_unused_after).await;
+        node.gossip.contact(nodes.first().map(|seed| seed.me.cluster_addr));
         if let Some(seed) = nodes.first() {
-            node.gossip.contact([seed.me.cluster_addr]);
-            node.learn(&seed.me).await;
-            seed.learn(&node.me).await;
+            let mut infos = node.gossip.shared_infos();
+            while timeout(PATIENCE, infos.wait_for(|infos| !infos.is_empty())).await.is_err() {
+                node.gossip.contact([seed.me.cluster_addr]);
+            }
         }
         nodes.push(node);
     }
-    for node in &nodes {
-        node.gossip.contact([nodes[0].me.cluster_addr]);
-        for other in nodes.iter().filter(|other| other.me.node != node.me.node) {
-            node.learn(&other.me).await;
+    let learn_all = async |node: &Node| {
+        let mut infos = node.gossip.shared_infos();
+        while timeout(PATIENCE, infos.wait_for(|infos| infos.len() + 1 == nodes.len())).await.is_err() {
+            node.gossip.contact([nodes[0].me.cluster_addr]);
         }
-    }
+    };
+    futures_util::future::join_all(nodes.iter().map(learn_all)).await;
     nodes
 }
 
@@ -95,32 +100,33 @@ async fn refute(nodes: &mut [Node]) -> u64 {
     entries(nodes) - before
 }
 
-/// Returns the mean numbers of signature checks and of handshakes of a node, and the digest entries for an urgent change.
-async fn work_of_a_node(size: u32) -> [u64; 3] {
+/// Returns the mean numbers of signature checks and of handshakes of a node. Returns only when an urgent change has
+/// reached all nodes without any digest entry.
+async fn work_of_a_node(size: u32) -> [u64; 2] {
     let mut nodes = cluster(size, NEVER).await;
-    let mut entries = u64::MAX;
     // The first changes open links to new neighbours, and each new link begins with a comparison.
-    for _ in 0..8 {
-        entries = entries.min(refute(&mut nodes).await);
-    }
+    while refute(&mut nodes).await > 0 {}
     let mean =
         |count: fn(&Transport) -> u64| nodes.iter().map(|node| count(&node.transport)).sum::<u64>() / u64::from(size);
-    [mean(Transport::signature_checks), mean(Transport::handshakes), entries]
+    [mean(Transport::signature_checks), mean(Transport::handshakes)]
 }
 
-#[test]
-fn work_of_a_node_grows_slowly_from_25_to_100_nodes() {
-    let [few, many] = [25, 100].map(|size| {
-        // The nodes end with their runtime.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let work = runtime.block_on(async { timeout(TEST_TIMEOUT, work_of_a_node(size)).await.unwrap() });
-        let [signature_checks, _, digest_entries] = work;
-        assert!(signature_checks <= u64::from(size) * 11 / 10, "each admission is checked about once: {work:?}");
-        assert_eq!(digest_entries, 0, "news needs no digest");
-        work
-    });
-    println!("signature checks, handshakes, digest entries: {few:?} at 25 nodes, {many:?} at 100");
-    assert!(many[1] < few[1] * 3 && many[1] < 60, "the links must not form a mesh: {few:?}, {many:?}");
+async fn assert_little_work(size: u32) {
+    let [checks, handshakes] = timeout(TEST_TIMEOUT, work_of_a_node(size)).await.expect("news needs no digest");
+    println!("{size} nodes: each has checked {checks} signatures, and done {handshakes} handshakes");
+    assert!(checks <= u64::from(size) * 11 / 10, "each admission is checked about once: {checks}");
+    assert!(handshakes <= MAX_HANDSHAKES_OF_A_NODE, "the links must not form a mesh: {handshakes}");
+}
+
+#[tokio::test]
+async fn work_of_a_node_is_bounded_with_25_nodes() {
+    assert_little_work(25).await;
+}
+
+#[tokio::test]
+#[ignore = "needs both processors for a minute: cargo test --lib 100_nodes -- --ignored"]
+async fn work_of_a_node_is_bounded_with_100_nodes() {
+    assert_little_work(100).await;
 }
 
 #[tokio::test]

@@ -11,22 +11,22 @@ const DECAY: f64 = 0.9;
 /// The longest of the latest round trips.
 #[derive(Debug)]
 pub(super) struct Congestion {
-    slowest: Duration,
+    slowest: Option<Duration>,
     most: Duration,
 }
 
 impl Congestion {
-    /// Begins with `most`, because many nodes may be starting together with this one.
     pub(super) fn new(most: Duration) -> Self {
-        Self { slowest: most, most }
+        Self { slowest: None, most }
     }
 
     pub(super) fn observe(&mut self, round_trip: Duration) {
-        self.slowest = self.slowest.mul_f64(DECAY).max(round_trip.min(self.most));
+        self.slowest = Some(self.slowest.unwrap_or_default().mul_f64(DECAY).max(round_trip.min(self.most)));
     }
 
+    /// Returns `most` until the first answer, because many nodes may be starting together with this one.
     pub(super) fn slowest(&self) -> Duration {
-        self.slowest
+        self.slowest.unwrap_or(self.most)
     }
 }
 
@@ -38,7 +38,8 @@ mod tests {
     fn slow_answer_counts_at_once_and_fades() {
         let ms = Duration::from_millis;
         let mut congestion = Congestion::new(ms(1_000));
-        (0..100).for_each(|_| congestion.observe(ms(1)));
+        assert_eq!(congestion.slowest(), ms(1_000));
+        congestion.observe(ms(1));
         assert_eq!(congestion.slowest(), ms(1));
         congestion.observe(ms(5_000));
         congestion.observe(ms(1));
