@@ -56,8 +56,8 @@ pub struct Timing {
     /// - Lower than a few round trips: needless requests to other nodes, of up to ten packets each.
     #[serde(with = "crate::model::time::duration")]
     pub probe_timeout: Duration,
-    /// The grace period of a suspicion that many nodes confirm. In a cluster of N > 16 members, this period and
-    /// `suspicion_max` are log₁₀ N times as long.
+    /// The grace period of a suspicion that many nodes confirm. In a cluster of N > 32 members, this period and
+    /// `suspicion_max` are log₃₂ N times as long.
     ///
     /// - Higher: other nodes take over the jobs of a failed node later.
     /// - Lower: more slow nodes are declared down, because a refutation needs time to spread.

@@ -13,6 +13,8 @@ use super::member::{ClusterView, Member, MemberState};
 pub const LARGE_CLUSTERS_LEVEL: u16 = 2;
 /// The most members of a small cluster. Their digest fits into one datagram.
 pub const SMALL_CLUSTER: usize = 16;
+/// The most members with which failures are detected as quickly as in a small cluster.
+pub const QUICK_CLUSTER: usize = 32;
 /// The number of digest entries that a node of a large cluster sends on its own initiative in one round of gossip.
 const ENTRIES_PER_ROUND: usize = 80;
 /// How many times longer gossip takes to reach all members if a node compares with one other node in each round, instead
@@ -46,7 +48,7 @@ impl Scale {
 
     /// Stretches a wait for urgent news, which passes a logarithmic number of nodes.
     pub fn for_news(self, wait: Duration) -> Duration {
-        if self.is_small() { wait } else { wait.mul_f64((self.0 as f64).log10()) }
+        if self.0 <= QUICK_CLUSTER { wait } else { wait.mul_f64((self.0 as f64).log(QUICK_CLUSTER as f64)) }
     }
 
     /// Stretches a wait for gossip that is not urgent.
@@ -90,9 +92,9 @@ mod tests {
     #[test]
     fn grace_periods_grow_with_the_members_unless_one_is_old() {
         let timing = Timing::default();
-        assert_eq!(timing_for(&timing, &view(16, LARGE_CLUSTERS_LEVEL)), timing);
-        assert_eq!(timing_for(&timing, &view(100, LARGE_CLUSTERS_LEVEL)).suspicion_max, timing.suspicion_max * 2);
-        assert_eq!(timing_for(&timing, &view(100, 1)), timing);
+        assert_eq!(timing_for(&timing, &view(32, LARGE_CLUSTERS_LEVEL)), timing);
+        assert_eq!(timing_for(&timing, &view(200, LARGE_CLUSTERS_LEVEL)).suspicion_max.as_millis(), 7_643);
+        assert_eq!(timing_for(&timing, &view(200, 1)), timing);
     }
 
     #[test]

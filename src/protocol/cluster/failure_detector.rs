@@ -35,7 +35,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::model::config::Timing;
 use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::scale::{SMALL_CLUSTER, Scale};
+use crate::model::scale::{QUICK_CLUSTER, Scale};
 use crate::model::time::Moment;
 use crate::model::wire::{Probe, ProbeBody};
 use crate::protocol::counters::DetectorCounters;
@@ -316,7 +316,7 @@ impl FailureDetector {
     /// Probes a member that other nodes suspect. In a large cluster only some nodes do this at once, and the others at a
     /// random time unless the member has refuted by then. Otherwise a busy member would get busier.
     pub(super) fn check_suspicion(&mut self, now: Moment, node: NodeId, scale: Scale) {
-        if scale.is_small() || self.rng.random_range(0..scale.0) < SMALL_CLUSTER {
+        if scale.0 <= QUICK_CLUSTER || self.rng.random_range(0..scale.0) < QUICK_CLUSTER {
             return self.look(now, node, Duration::ZERO, true);
         }
         let due =
@@ -590,10 +590,10 @@ impl FailureDetector {
         }
     }
 
-    /// The longest of the latest round trips with any members. Zero in a small cluster, where the round trips with each
+    /// The longest of the latest round trips with any members. Zero with few members, because the round trips with each
     /// member are recent enough.
     pub(super) fn slowest_round_trip(&self) -> Duration {
-        if Scale(self.watched.len() + 1).is_small() { Duration::ZERO } else { self.congestion.slowest() }
+        if self.watched.len() < QUICK_CLUSTER { Duration::ZERO } else { self.congestion.slowest() }
     }
 
     /// When an answer of `node` is overdue, by the measured round trips.
