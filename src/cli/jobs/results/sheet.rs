@@ -40,7 +40,7 @@ impl Columns {
         let mut cells = Cells::new();
         match value.map(|value| (Row::parse(value.get()), value)) {
             Some((Some(row), _)) => {
-                row.0.into_iter().for_each(|(name, value)| self.put(&mut cells, vec![name], &value))
+                row.0.into_iter().for_each(|(name, value)| self.put(&mut cells, vec![name], &value));
             }
             Some((None, value)) => self.put(&mut cells, vec![name.to_owned()], value),
             None => {}
