@@ -17,7 +17,7 @@ use crate::model::invite::Invite;
 use crate::model::member::WIRE_VERSION;
 use crate::model::wire::Hello;
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(240);
+const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a node may lack news before it calls the node that has it. This replaces the rounds.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The same limit holds for all sizes. In a full mesh of 100 nodes, each would do 99.
@@ -80,7 +80,7 @@ async fn cluster(size: u32, close_unused_after: Duration) -> Vec<Node> {
     let learn_all = async |node: &Node| {
         let mut infos = node.gossip.shared_infos();
         while timeout(PATIENCE, infos.wait_for(|infos| infos.len() + 1 == nodes.len())).await.is_err() {
-            node.gossip.contact([nodes[0].me.cluster_addr]);
+            node.gossip.contact(nodes.iter().map(|other| other.me.cluster_addr).sample(&mut rand::rng(), 2));
         }
     };
     futures_util::future::join_all(nodes.iter().map(learn_all)).await;

@@ -206,7 +206,9 @@ impl MessageCheck {
         if bytes.len() > MAX_MESSAGE_BYTES {
             return Err(UnsafeMessage::Malformed("it is longer than 65,507 bytes"));
         }
-        let contents = Contents::read(bytes, &mut self.unpacker, |run| !self.known.contains_key(run))?;
+        // The library may not know a run without keys: it does not see the first call of a node that is referred to others.
+        let is_unknown = |run: &NodeRun| self.known.get(run).is_none_or(|known| known.version == 0);
+        let contents = Contents::read(bytes, &mut self.unpacker, is_unknown)?;
         let reported_run =
             |entry: &DigestEntry| GenerationSeen { generation: entry.run.generation, heartbeat: entry.heartbeat };
         self.reported_run = contents
