@@ -64,7 +64,9 @@ impl Reading {
     fn rank(&self) -> impl Ord + use<> {
         let header = &self.records[self.header];
         let is_regular = self.records[self.header..].iter().all(|record| record.cells.len() == header.cells.len());
-        (self.matches, header.filled() > 1, is_regular, Reverse(header.line))
+        // With a comma as the separator, a row that begins with `0,1` has several cells too.
+        let begins_with_name = header.cells[0].trim().parse::<f64>().is_err();
+        (self.matches, header.filled() > 1, begins_with_name, is_regular, Reverse(header.line))
     }
 }
 
@@ -148,6 +150,7 @@ mod tests {
         for text in [
             "lr,name\n\"0,1\",a b\n\"0,2\",\n",
             "lr;name\n0,1;a b\n0,2;",
+            "lr;name\n0,1;a b\n0,2\n",
             "sep=;\nlr;name\n0,1;a b\n0,2\n",
             "lr\tname\n0,1\t\"a b\"\n\n0,2\t\n\t\n",
             "Sweep, 3rd try;;;\n;;;\n;lr;name;\n;0,1;a b;\n;;;\n;0,2;;\n",
