@@ -51,7 +51,9 @@ class SpecArgs(TypedDict, total=False):
     after: Sequence[str]
     api: Literal["read", "submit"]
     array: Mapping[str, Any]
+    cache: bool
     cwd_optional: bool
+    data: Sequence[str]
     files_in: Mapping[str, Mapping[str, Any]]
     files_from: Mapping[str, str]
     files_out: Sequence[str]
