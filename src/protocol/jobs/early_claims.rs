@@ -54,6 +54,11 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 /// an exclusive job, or fail the job when the node dies. Input files and containers take time that the run time does not
 /// show. A service needs a free port, and not only a slot.
 pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
+    task.submission.task_of.and(group_of_eligible(task))
+}
+
+/// Like [`array_of_eligible`], but a single job may be claimed early too. Returns its [group](group_of).
+pub fn group_of_eligible(task: &Job) -> Option<ObjectId> {
     let spec = task.spec();
     let is_eligible = spec.queue.is_none()
         && spec.on_partition == OnPartition::Run

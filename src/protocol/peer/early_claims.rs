@@ -11,7 +11,7 @@ use crate::model::job::Job;
 use crate::model::member::{Member, MemberState};
 use crate::model::time::Now;
 
-use super::super::early_claims::{MAX_SEQUENCE_PODS, array_of_eligible, fits_into_sequence, group_of, run_time};
+use super::super::early_claims::{MAX_SEQUENCE_PODS, fits_into_sequence, group_of, group_of_eligible, run_time};
 use super::super::effect::{Effect, PodStart};
 use super::super::sabotage::Bug;
 use super::Peer;
@@ -54,7 +54,7 @@ impl Peer {
     fn next_early_task(&self) -> Option<(ObjectId, ObjectId)> {
         let job = self.scheduler.first().filter(|job| !self.jobs_to_reconcile.contains(job))?;
         let held = self.records.get(job).filter(|held| !held.summary.has_attempts())?;
-        Some((job, array_of_eligible(&held.record())?))
+        Some((job, group_of_eligible(&held.record())?))
     }
 
     pub(super) fn slots_of(&self, node: NodeId) -> u32 {
@@ -71,7 +71,7 @@ impl Peer {
         {
             return true;
         }
-        let Some(array) = array_of_eligible(record).filter(|_| record.attempts.len() == 1) else { return false };
+        let Some(array) = group_of_eligible(record).filter(|_| record.attempts.len() == 1) else { return false };
         self.early_claims.insert(now.moment, AttemptKey { job, claim }, array);
         true
     }
