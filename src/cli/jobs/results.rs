@@ -46,7 +46,7 @@ struct File {
     size: u64,
 }
 
-/// What a task has left for the table.
+/// The result of a task, as far as it was found.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     /// JSON, or the text of a result that is no JSON.

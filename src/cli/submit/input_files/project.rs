@@ -35,7 +35,7 @@ const MAX_PROJECT_BYTES: u64 = 1 << 30;
 /// The number of left-out paths that the message names.
 const MAX_NAMED: usize = 12;
 
-/// What the options of a command take out of its project.
+/// The paths that the options of a command take out of its project.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TakenOut {
     /// The paths at which the job gets other inputs.

@@ -127,7 +127,7 @@ impl Drop for Place {
     }
 }
 
-/// What a job does with a cached file.
+/// The way in which a job uses a cached file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
     /// The job gets a copy. The file is cached only if the cache has space for it.

@@ -83,7 +83,7 @@ impl CacheDir {
     }
 }
 
-/// Who owns the files of a directory on the disk.
+/// The owner of the files of a directory on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// The user of the node.
