@@ -203,11 +203,16 @@ impl Peer {
             let targets = self.permanent_targets(job);
             self.replication.track(now.moment, job, revision, targets);
         }
+        self.repeat_reported_outcomes(now, job);
+        self.records.get(job).map(|held| held.version)
+    }
+
+    /// Writes the outcomes into a record that this node has reported before it dropped its earlier copy.
+    pub(super) fn repeat_reported_outcomes(&mut self, now: Now, job: ObjectId) {
         let is_meant = |known: &&JobOutcomes| self.records.get(job).is_some_and(|held| known.concern(&held.record()));
         if let Some(outcomes) = self.reported_outcomes.of(job).filter(is_meant).cloned() {
             self.change(now, job, |record| outcomes.repeat_in(record));
         }
-        self.records.get(job).map(|held| held.version)
     }
 
     /// Merges a record like [`absorb`](Self::absorb), and takes over how long its sender has known the job. Otherwise

@@ -41,6 +41,8 @@ impl Peer {
         for (id, submission) in create {
             let dot = self.next_dot();
             self.save_and_push(now, Job::new(id, Arc::new(submission), dot));
+            // This node may have run the task for an earlier owner, whose records are out of reach.
+            self.repeat_reported_outcomes(now, id);
             self.count_work(id);
         }
         if let Some(stop) = stop {
