@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING
 from .inside import load_checkpoint, progress, save_checkpoint
 
 if TYPE_CHECKING:
-    from .client import AsyncClient, AsyncJob, Client, CompletedJob, Job
+    from .client import AsyncClient, AsyncJob, Client, CompletedJob, Job, login, logout
     from .errors import ClusterUnreachable, FlockworkError, JobFailed, VersionMismatch
     from .executor import Executor, RemoteFunction, job
     from .program import up
-    from .types import Attempt, Node, SpecArgs, State
+    from .types import Attempt, Node, SpecArgs, State, StoredFile
 
 __all__ = [
     "AsyncClient", "AsyncJob", "Attempt", "Client", "ClusterUnreachable", "CompletedJob", "Executor", "FlockworkError",
-    "Job", "JobFailed", "Node", "RemoteFunction", "SpecArgs", "State", "VersionMismatch", "job", "load_checkpoint",
-    "progress", "save_checkpoint", "up",
+    "Job", "JobFailed", "Node", "RemoteFunction", "SpecArgs", "State", "StoredFile", "VersionMismatch", "job",
+    "load_checkpoint", "login", "logout", "progress", "save_checkpoint", "up",
 ]  # fmt: skip
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import threading
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -30,7 +31,17 @@ def _forget_loop() -> None:
 
 
 # A child process has no copy of the thread.
-os.register_at_fork(after_in_child=_forget_loop)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_forget_loop)
+
+
+async def in_thread(function: Callable[..., T], *args: Any) -> T:
+    """Calls a function that blocks. During the exit of Python no thread can start, so the loop then waits for it."""
+    try:
+        result = asyncio.get_running_loop().run_in_executor(None, function, *args)
+    except RuntimeError:
+        return function(*args)
+    return await result
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:

@@ -1,43 +1,50 @@
 """Clients of the HTTP interface of a cluster: `AsyncClient`, and `Client` for programs without asyncio.
 
 - `Client` runs the coroutines of `AsyncClient` in a background thread.
-- Any node answers for the whole cluster. A request goes to the node that answered last, and then to the others.
 - Every request here may be sent twice: submits have idempotency keys. So a lost answer is no error.
-- The program `flockwork` says which nodes, token and certificates to use. So this package follows its settings.
-- Without a token, the client keeps to the OS users whose programs listened at its first answer.
+- `settings` finds the nodes and the token, `connection` chooses a node, and `transport` checks it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import functools
+import codecs
+import dataclasses
 import html
-import json
 import os
-import ssl
-import subprocess
+import stat
 import time
 import uuid
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing
+from json import dumps, loads
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote, urlencode
 
-import httpx
-
-from .background import iterate, run
+from . import system
+from .background import in_thread, iterate, run
+from .connection import Busy, Connection, message_of
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
-from .listeners import user_of_listener
-from .program import find_program
-from .types import Attempt, Node, SpecArgs, State, Stream
+from .project import PROJECT, Project, mode_of, plain_path
+from .settings import named_addresses, read_settings, store_token
+from .tokens import Token
+from .transport import Content, NoAnswer, Request, Response
+from .types import Attempt, Node, SpecArgs, State, StoredFile, Stream
+from .uploads import Uploader
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
+
+Directory = str | os.PathLike[str]
 
 # How long one request waits for the end of a job, in seconds. A node that no longer answers is noticed after this time.
 LONG_POLL = 10
 # How long a request is repeated if no node answers, in seconds. It counts after the first answer of a node.
 RETRY_TIMEOUT = 60
+# How long the first request is repeated if a node is busy or not ready, in seconds.
+BUSY_RETRY_TIMEOUT = 10
 
 
 class JobInfo:
@@ -112,6 +119,15 @@ class AsyncJob(JobInfo):
         """Returns what the job wrote to the file in `FLOCKWORK_RESULT_FILE`."""
         return (await self._client._request("GET", f"/v1/jobs/{self.id}/result")).content
 
+    async def files(self) -> list[str]:
+        """Returns the paths of the files that the job has left according to `files_out`."""
+        return [file["path"] for file in (await self._client._read("GET", f"/v1/jobs/{self.id}/files"))["files"]]
+
+    async def read_file(self, path: str) -> bytes:
+        """Returns the content of one of these files."""
+        name = quote(plain_path(path), safe="")
+        return (await self._client._request("GET", f"/v1/jobs/{self.id}/files/{name}")).content
+
     async def cancel(self, reason: str = "") -> None:
         params = {"reason": reason} if reason else {}
         self._answer = await self._client._read("DELETE", f"/v1/jobs/{self.id}", params=params)
@@ -141,6 +157,14 @@ class Job(JobInfo):
         """Returns what the job wrote to the file in `FLOCKWORK_RESULT_FILE`."""
         return run(self._async().result())
 
+    def files(self) -> list[str]:
+        """Returns the paths of the files that the job has left according to `files_out`."""
+        return run(self._async().files())
+
+    def read_file(self, path: str) -> bytes:
+        """Returns the content of one of these files."""
+        return run(self._async().read_file(path))
+
     def cancel(self, reason: str = "") -> None:
         job = self._async()
         run(job.cancel(reason))
@@ -151,7 +175,7 @@ class Job(JobInfo):
         return Job(self._client, run(self._async().retry())._answer)
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class CompletedJob:
     """A job that has ended, and its output."""
 
@@ -165,7 +189,7 @@ class AsyncClient:
     """A client of a cluster, for programs with asyncio.
 
     `addr` is the address of a node, or several. By default, the client uses the nodes and the token that the command
-    line uses: those of FLOCKWORK_ADDR and FLOCKWORK_TOKEN, of the settings file, of `flockwork login`, or of this
+    line uses: those of FLOCKWORK_ADDR and FLOCKWORK_TOKEN, of the settings file, of the last login, or of this
     machine.
     """
 
@@ -173,9 +197,9 @@ class AsyncClient:
         self._addr = addr if addr is None or isinstance(addr, str) else ",".join(addr)
         self._token = token
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._connection: _Connection | None = None
+        self._connection: Connection | None = None
+        self._is_connected = False
         self._retry_timeout = 0
-        self._node_users: set[int | None] | None = None
 
     async def __aenter__(self) -> Self:
         return self
@@ -185,17 +209,25 @@ class AsyncClient:
 
     async def close(self) -> None:
         if self._connection is not None and self._loop is asyncio.get_running_loop():
-            await self._connection.http.aclose()
-        self._connection = None
+            self._connection.close()
+        self._is_connected = False
 
-    async def submit(self, command: Sequence[str], **spec: Unpack[SpecArgs]) -> AsyncJob:
-        """Submits a job. It starts in the current directory, if its node has that directory."""
+    async def submit(
+        self, command: Sequence[str], *, project: Directory | None = None, **spec: Unpack[SpecArgs]
+    ) -> AsyncJob:
+        """Submits a job. It starts in a copy of `project`, or else in the current directory, if its node has that."""
+        if isinstance(command, str):
+            raise TypeError(f"command must be a list, for example {command.split()}")
+        if project is not None:
+            spec["files_in"] = await self._inputs_with(project, command, spec)
         answer = await self._read("POST", "/v1/jobs", json=_body(command, spec), headers=_random_key())
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 
-    async def run(self, command: Sequence[str], *, check: bool = True, **spec: Unpack[SpecArgs]) -> CompletedJob:
+    async def run(
+        self, command: Sequence[str], *, check: bool = True, project: Directory | None = None, **spec: Unpack[SpecArgs]
+    ) -> CompletedJob:
         """Submits a job, and waits for its end. Raises `JobFailed` if it fails, unless `check` is false."""
-        job = await (await self.submit(command, **spec)).wait()
+        job = await (await self.submit(command, project=project, **spec)).wait()
         output = {"stdout": "", "stderr": ""}
         if job.attempts:
             async for source, text in self._output(job.id):
@@ -206,7 +238,7 @@ class AsyncClient:
 
     async def job(self, id: str) -> AsyncJob:
         """Returns the job with this id, or the beginning of an id."""
-        return AsyncJob(self, await self._read("GET", f"/v1/jobs/{id}"))
+        return AsyncJob(self, await self._read("GET", f"/v1/jobs/{quote(id, safe='')}"))
 
     async def jobs(self, *, state: State | None = None, name: str | None = None) -> AsyncIterator[AsyncJob]:
         """Returns all jobs, newest first. `name` may contain `*` and `?`."""
@@ -223,14 +255,46 @@ class AsyncClient:
         nodes: list[Node] = (await self._read("GET", "/v1/nodes"))["nodes"]
         return nodes
 
-    async def _store(self, content: bytes) -> Mapping[str, Any]:
-        """Stores a file, and returns its entry for the field `files_in` of a spec."""
-        headers = {"Content-Type": "application/octet-stream"}
-        timeout = httpx.Timeout(3600, connect=3)
-        stored: Mapping[str, Any] = await self._read(
-            "POST", "/v1/files", content=content, headers=headers, timeout=timeout
-        )
+    async def store(self, content: Content | os.PathLike[str]) -> StoredFile:
+        """Stores bytes, or the file at a `Path`, and returns a value for `files_in`. Sends only what the cluster lacks.
+
+        The cluster keeps the file for at least 12 hours, and while a job needs it.
+        """
+        if isinstance(content, str):
+            raise TypeError("content must be bytes, or a pathlib.Path")
+        source = Path(content) if isinstance(content, os.PathLike) else memoryview(content).cast("B")
+        await self._connect(None)
+        return (await self._uploader.store([source]))[0]
+
+    _store = store
+
+    async def store_project(self, directory: Directory = ".", *, without: Iterable[str] = ()) -> StoredFile:
+        """Stores the files that `--project` sends from a directory, for `files_in={"./": stored}` of many jobs.
+
+        `without` are the paths at which these jobs get other inputs.
+        """
+        return await self._store_project(await in_thread(Project, directory, without))
+
+    async def _store_project(self, project: Project) -> StoredFile:
+        await self._connect(None)
+        files = await self._uploader.store([file.path for file in project.files.values()])
+        stored: StoredFile = await self._read("POST", "/v1/directories", json=project.tree(files), timeout=60)
+        project.note_submit()
         return stored
+
+    async def _inputs_with(self, directory: Directory, command: Sequence[str], spec: SpecArgs) -> dict[str, Any]:
+        """Stores a project, and returns the field `files_in` of its job."""
+        if "cwd" in spec:
+            raise FlockworkError("a job with `project` starts in a copy of the project, so it cannot have `cwd`")
+        inputs: dict[str, Any] = dict(spec.get("files_in", {}))
+        project = await in_thread(Project, directory, inputs)
+        project.warn_of_outputs(spec.get("files_out", []))
+        # A program with a relative path is sent even if the rules leave it out.
+        program = plain_path(command[0]) if command else "/"
+        is_given = project.has(program) or any(f"{program}/".startswith(f"{plain_path(name)}/") for name in inputs)
+        if not is_given and {"", ".."}.isdisjoint(program.split("/")) and (path := project.root / program).is_file():
+            inputs[program] = {**await self.store(path), "executable": bool(mode_of(path, path.stat()) & stat.S_IXUSR)}
+        return inputs | {PROJECT: await self._store_project(project)}
 
     async def _output(
         self, job: str, follow: bool = False, stream: Stream | None = None
@@ -239,123 +303,102 @@ class AsyncClient:
         params = {"follow": str(follow).lower(), **({"stream": stream} if stream else {})}
         shown: dict[tuple[int, Stream], int] = {}
         missing: dict[int, str] = {}
+        # A character can lie in two parts.
+        decoders: dict[tuple[int, Stream], codecs.IncrementalDecoder] = {}
         errors = 0
         while True:
             headers = {"Accept": "application/x-ndjson"}
             response = await self._request("GET", f"/v1/jobs/{job}/logs", stream=True, params=params, headers=headers)
             try:
-                async for line in response.aiter_lines():
-                    part = json.loads(line)
-                    if "error" in part:
-                        errors += 1
-                        if errors < 4:  # a node that shuts down says so, and another one goes on
-                            await asyncio.sleep(0.25)
+                async with aclosing(response.lines()) as lines:
+                    async for line in lines:
+                        part = loads(line)
+                        if "error" in part:
+                            errors += 1
+                            if errors == 4:
+                                raise _missing_output(job, part["error"]["message"])
+                            await asyncio.sleep(0.25)  # a node that shuts down says so, and another one goes on
                             break
-                        raise FlockworkError(f"some output of job {job[:12]} is missing: {part['error']['message']}")
-                    if "end" in part:
-                        # If the output of a lost attempt is missing, that of the next attempt replaces it.
-                        last = max([*missing, *(attempt for attempt, _ in shown)], default=0)
-                        if last in missing:
-                            raise FlockworkError(f"some output of job {job[:12]} is missing: {missing[last]}")
-                        return
-                    if "missing" in part:
-                        missing[part["attempt"]] = part["missing"]
-                        continue
-                    content = base64.b64decode(part["base64"]) if "base64" in part else part["text"].encode()
-                    place = part["attempt"], part["stream"]
-                    new = content[max(0, shown.get(place, 0) - part["offset"]) :]
-                    shown[place] = part["offset"] + len(content)
-                    yield part["stream"], new.decode(errors="replace")
-            except httpx.TransportError:
+                        if "end" in part:
+                            for (_, source), decoder in decoders.items():
+                                yield source, decoder.decode(b"", final=True)
+                            # If the output of a lost attempt is missing, that of the next attempt replaces it.
+                            last = max([*missing, *(attempt for attempt, _ in shown)], default=0)
+                            if last in missing:
+                                raise _missing_output(job, missing[last])
+                            return
+                        if "missing" in part:
+                            missing[part["attempt"]] = part["missing"]
+                            continue
+                        content = base64.b64decode(part["base64"]) if "base64" in part else part["text"].encode()
+                        place = part["attempt"], part["stream"]
+                        new = content[max(0, shown.get(place, 0) - part["offset"]) :]
+                        shown[place] = max(shown.get(place, 0), part["offset"] + len(content))
+                        decoder = decoders.setdefault(place, codecs.getincrementaldecoder("utf-8")("replace"))
+                        yield part["stream"], decoder.decode(new)
+            except NoAnswer:
                 continue
-            finally:
-                await response.aclose()
 
     async def _read(self, method: str, path: str, **options: Any) -> Any:
-        return (await self._request(method, path, **options)).json()
+        response = await self._request(method, path, **options)
+        try:
+            return response.json()
+        except ValueError:
+            raise FlockworkError("the answer is not JSON\nhint: does the address name a flockwork node?") from None
 
-    async def _request(self, method: str, path: str, *, stream: bool = False, **options: Any) -> httpx.Response:
+    async def _request(
+        self,
+        method: str,
+        path: str,
+        *,
+        params: Mapping[str, Any] | None = None,
+        json: Any = None,
+        content: Content = b"",
+        headers: Mapping[str, str] | None = None,
+        timeout: float = 2 * LONG_POLL,
+        stream: bool = False,
+    ) -> Response:
         """Sends a request until a node answers. Raises the error in the answer."""
-        begun, delay = time.monotonic(), 0.1
-        connection = None
+        if json is not None:
+            content = dumps(json, separators=(",", ":"), allow_nan=False).encode()
+            headers = {"Content-Type": "application/json", **(headers or {})}
+        request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers or {}, content, timeout)
+        connection, failing_since, delay = None, None, 0.1
         while True:
             try:
                 connection = await self._connect(connection)
-                response = await connection.send(method, path, stream, options)
+                response = await connection.send(request, stream=stream)
                 break
-            except ClusterUnreachable:
-                if time.monotonic() - begun + delay > self._retry_timeout:
+            except ClusterUnreachable as error:
+                failing_since = failing_since or time.monotonic()
+                patience = max(self._retry_timeout, BUSY_RETRY_TIMEOUT if isinstance(error, Busy) else 0)
+                if time.monotonic() - failing_since + delay > patience:
                     raise
+                if isinstance(error, Busy):
+                    connection = None  # the addresses are still right
             await asyncio.sleep(delay)
             delay = min(2 * delay, 2)
-        self._retry_timeout, self._node_users = RETRY_TIMEOUT, connection.node_users
-        if response.is_error:
-            raise FlockworkError(await _message(response))
+        self._retry_timeout = RETRY_TIMEOUT
+        if response.status >= 300:
+            refusal = FlockworkError(message_of(response))
+            refusal.status = response.status
+            raise refusal
         return response
 
-    async def _connect(self, failed: _Connection | None) -> _Connection:
+    async def _connect(self, failed: Connection | None) -> Connection:
         """Returns the connection to the cluster. Replaces `failed`, because the cluster may have other nodes now."""
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
-            self._loop, self._lock, self._connection = loop, asyncio.Lock(), None
+            # The sockets of another loop are not closed here: after a fork, the parent still uses them.
+            self._loop, self._lock, self._uploader = loop, asyncio.Lock(), Uploader(self._read)
+            self._is_connected = False
         async with self._lock:
-            if self._connection is None or self._connection is failed:
-                self._connection = await asyncio.to_thread(_Connection, self._addr, self._token, self._node_users)
+            if self._connection is None or not self._is_connected or self._connection is failed:
+                settings = await in_thread(read_settings, self._addr, self._token)
+                if self._connection is not None and self._is_connected:
+                    self._connection.close()
+                self._connection, self._is_connected = Connection(settings, self._connection), True
             return self._connection
-
-
-class _Connection:
-    """The nodes of a cluster, as the program `flockwork` finds them."""
-
-    def __init__(self, addr: str | None, token: str | None, node_users: set[int | None] | None) -> None:
-        command = [find_program(), *(["--addr", addr] if addr else []), "client-config"]
-        environment = os.environ | ({"FLOCKWORK_TOKEN": token} if token else {})
-        answer = subprocess.run(command, env=environment, capture_output=True, text=True)
-        if answer.returncode != 0:
-            kind = ClusterUnreachable if answer.returncode == 5 else FlockworkError
-            raise kind(answer.stderr.strip().removeprefix("error: "))
-        config = json.loads(answer.stdout)
-        # Each node has a certificate of its own, and its name does not matter.
-        certificates = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        certificates.check_hostname = False
-        for certificate in config["certificates"]:
-            certificates.load_verify_locations(cadata=base64.b64decode(certificate))
-        self.addresses: list[str] = config["addresses"]
-        self.token = config["token"]
-        self.node_users = node_users or {0, os.geteuid(), *map(user_of_listener, self.addresses)}
-        self.http = httpx.AsyncClient(
-            verify=certificates,
-            trust_env=False,  # proxies are for the web, not for this cluster
-            timeout=httpx.Timeout(2 * LONG_POLL, connect=3, pool=None),
-            limits=httpx.Limits(max_connections=None),
-        )
-
-    async def send(self, method: str, path: str, stream: bool, options: Mapping[str, Any]) -> httpx.Response:
-        """Sends a request to one node after the other, until one answers."""
-        failures = []
-        for address in list(self.addresses):
-            request = self.http.build_request(method, address + path, **options)
-            if address.startswith("https://"):
-                request.headers["Authorization"] = f"Bearer {self.token}"
-            else:
-                request.extensions["trace"] = functools.partial(self._check_listener, address)
-            try:
-                response = await self.http.send(request, stream=stream)
-            except httpx.TransportError as error:
-                failures.append(f"{address} ({error or type(error).__name__})")
-                continue
-            if response.status_code in (429, 503):
-                failures.append(f"{address} ({await _message(response)})")
-                continue
-            self.addresses.sort(key=lambda other: other != address)  # the next request begins with this node
-            return response
-        raise ClusterUnreachable(f"no node answers: {'; '.join(failures)}\nhint: `flockwork up` starts a cluster")
-
-    async def _check_listener(self, address: str, event: str, details: Mapping[str, Any]) -> None:
-        """Closes a new connection before its first request, if another OS user has taken the port."""
-        if event == "connection.connect_tcp.complete" and user_of_listener(address) not in self.node_users:
-            await details["return_value"].aclose()
-            raise httpx.ConnectError("a program of another OS user answers there")
 
 
 class Client:
@@ -373,13 +416,15 @@ class Client:
     def close(self) -> None:
         run(self._async.close())
 
-    def submit(self, command: Sequence[str], **spec: Unpack[SpecArgs]) -> Job:
-        """Submits a job. It starts in the current directory, if its node has that directory."""
-        return Job(self._async, run(self._async.submit(command, **spec))._answer)
+    def submit(self, command: Sequence[str], *, project: Directory | None = None, **spec: Unpack[SpecArgs]) -> Job:
+        """Submits a job. It starts in a copy of `project`, or else in the current directory, if its node has that."""
+        return Job(self._async, run(self._async.submit(command, project=project, **spec))._answer)
 
-    def run(self, command: Sequence[str], *, check: bool = True, **spec: Unpack[SpecArgs]) -> CompletedJob:
+    def run(
+        self, command: Sequence[str], *, check: bool = True, project: Directory | None = None, **spec: Unpack[SpecArgs]
+    ) -> CompletedJob:
         """Submits a job, and waits for its end. Raises `JobFailed` if it fails, unless `check` is false."""
-        return run(self._async.run(command, check=check, **spec))
+        return run(self._async.run(command, check=check, project=project, **spec))
 
     def job(self, id: str) -> Job:
         """Returns the job with this id, or the beginning of an id."""
@@ -392,17 +437,49 @@ class Client:
     def nodes(self) -> list[Node]:
         return run(self._async.nodes())
 
+    def store(self, content: Content | os.PathLike[str]) -> StoredFile:
+        """Stores bytes, or the file at a `Path`, and returns a value for `files_in`. Sends only what the cluster lacks.
+
+        The cluster keeps the file for at least 12 hours, and while a job needs it.
+        """
+        return run(self._async.store(content))
+
+    def store_project(self, directory: Directory = ".", *, without: Iterable[str] = ()) -> StoredFile:
+        """Stores the files that `--project` sends from a directory, for `files_in={"./": stored}` of many jobs.
+
+        `without` are the paths at which these jobs get other inputs.
+        """
+        return run(self._async.store_project(directory, without=without))
+
+
+def login(token: str) -> None:
+    """Checks a token with its cluster, and stores it for all later clients of this user, like `flockwork login`."""
+    parsed = Token.parse(token)
+    addresses = parsed.addresses or tuple(named_addresses(None))
+    if not addresses:
+        raise FlockworkError("the token names no node\nhint: copy the part after the `@` too, or set FLOCKWORK_ADDR")
+    with Client(addresses, token=token) as client:
+        run(client._async._read("GET", "/v1/summary"))
+    store_token(dataclasses.replace(parsed, addresses=addresses))
+
+
+def logout() -> None:
+    """Removes the token that `login` has stored."""
+    store_token(None)
+
 
 def _body(command: Sequence[str], spec: SpecArgs) -> dict[str, Any]:
-    """Returns the spec in the form of the HTTP interface, with the directory and the `PATH` of this process."""
-    if isinstance(command, str):
-        raise TypeError(f"command must be a list, for example {command.split()}")
+    """Returns the spec in the form of the HTTP interface.
+
+    It has the directory and the `PATH` of this process, unless they mean nothing to the job: in a container, in a copy
+    of a project, or if this system is not Linux.
+    """
     body: dict[str, Any] = {"command": list(command), **spec}
     if isinstance(body.get("stdin"), bytes):
         body["stdin"] = {"base64": base64.b64encode(body["stdin"]).decode()}
     if "image" in body:
         body.setdefault("driver", "container")
-    if body.get("driver", "process") == "process":
+    if body.get("driver", "process") == "process" and system.IS_LINUX and PROJECT not in body.get("files_in", {}):
         names = "PATH", "VIRTUAL_ENV", "CONDA_PREFIX"
         body.setdefault("submitter_env", {name: os.environ[name] for name in names if os.environ.get(name)})
         if "cwd" in body:
@@ -422,11 +499,5 @@ def _random_key() -> dict[str, str]:
     return {"Idempotency-Key": f"python-{uuid.uuid4().hex}"}
 
 
-async def _message(response: httpx.Response) -> str:
-    """Returns the error of an answer as text."""
-    try:
-        await response.aread()
-        error = response.json()["error"]
-        return f"{error['message']}\nhint: {error['hint']}" if error.get("hint") else str(error["message"])
-    except (httpx.TransportError, ValueError, KeyError):
-        return f"the node answered {response.status_code}"
+def _missing_output(job: str, why: str) -> FlockworkError:
+    return FlockworkError(f"some output of job {job[:12]} is missing: {why}")

@@ -11,6 +11,9 @@ if TYPE_CHECKING:
 class FlockworkError(Exception):
     """A node refused a request, or the program `flockwork` failed. The text says why, and what to do."""
 
+    # The HTTP status with which a node has refused the request.
+    status: int | None = None
+
 
 class ClusterUnreachable(FlockworkError, ConnectionError):
     """No node answers."""

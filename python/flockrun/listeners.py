@@ -7,8 +7,10 @@ answers.
 from __future__ import annotations
 
 import ipaddress
+import os
 import socket
 import struct
+import sys
 from urllib.parse import urlsplit
 
 NETLINK_SOCK_DIAG = 4
@@ -18,8 +20,17 @@ LOOPBACK_INTERFACE = 1
 USER_OFFSET = 80
 
 
+def own_users() -> set[int]:
+    """Returns the users whose programs always get requests: root, and the user of this process."""
+    if sys.platform != "linux":
+        return set()
+    return {0, os.geteuid()}
+
+
 def user_of_listener(url: str) -> int | None:
     """Returns the user id of the program that answers at `http://IP:PORT`. `None` if this machine shows no such program."""
+    if sys.platform != "linux":
+        return None  # no node runs on this machine
     parts = urlsplit(url)
     try:
         ip = ipaddress.ip_address(parts.hostname or "")

@@ -14,20 +14,44 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from .errors import FlockworkError
+from . import system
+from .errors import ClusterUnreachable, FlockworkError
 
 if TYPE_CHECKING:
     from .client import Client
 
+LOGIN_HINT = "to use a cluster on other machines, run `python -m flockrun login`"
 
-def find_program() -> str:
+
+def installed_program() -> str | None:
     """Returns the path of the program that was installed with this package, or else of the one in `PATH`."""
+    if not system.IS_LINUX:
+        return None
     schemes = ["posix_prefix", "posix_user"]
     directories = [os.path.dirname(sys.executable), *(sysconfig.get_path("scripts", scheme) for scheme in schemes)]
-    path = shutil.which("flockwork", path=os.pathsep.join(directories)) or shutil.which("flockwork")
+    return shutil.which("flockwork", path=os.pathsep.join(directories)) or shutil.which("flockwork")
+
+
+def find_program() -> str:
+    """Returns the path of the program, or raises an error that says how to get it."""
+    path = installed_program()
     if path is None:
-        raise FlockworkError("the program flockwork is not installed: run `pip install flockrun`")
+        why = "is not installed: install the wheel of flockrun for Linux" if system.IS_LINUX else "runs only on Linux"
+        raise FlockworkError(f"the program flockwork {why}\nhint: {LOGIN_HINT}")
     return path
+
+
+def local_addresses(token: str | None) -> list[str]:
+    """Returns the addresses at which the command line looks for the nodes of this machine."""
+    program = installed_program()
+    if program is None:
+        raise ClusterUnreachable(f'no node is known\nhint: {LOGIN_HINT}, or name a node: Client("HOST:PORT")')
+    environment = os.environ | ({"FLOCKWORK_TOKEN": token} if token else {})
+    answer = subprocess.run([program, "client-config"], env=environment, capture_output=True, text=True)
+    if answer.returncode != 0:
+        kind = ClusterUnreachable if answer.returncode == 5 else FlockworkError
+        raise kind(answer.stderr.strip().removeprefix("error: "))
+    return list(json.loads(answer.stdout)["addresses"])
 
 
 @contextmanager

@@ -83,6 +83,13 @@ class Attempt(TypedDict):
     reason: str
 
 
+class StoredFile(TypedDict):
+    """A file or directory in the cluster, as a value of `files_in`."""
+
+    id: str
+    size: int
+
+
 class Slots(TypedDict):
     """How many jobs a node can run at once."""
 

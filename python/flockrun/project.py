@@ -1,0 +1,267 @@
+"""Lists the files, links and directories of a project, as `flockwork submit --project` does.
+
+- Both give a project the same id, so `cache` and the copies on the nodes serve both.
+- A link that stays within the project stays a link. Any other link is followed, unless it leads to nothing or to a
+  directory above it.
+- All limits are checked here, before the first byte is sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import stat
+import warnings
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from blake3 import blake3
+
+from . import system
+from .errors import FlockworkError
+from .ignore_rules import IgnoreRules
+from .patterns import as_bytes, compile_pattern
+from .types import StoredFile
+
+# The key of the project in `files_in`.
+PROJECT = "./"
+MAX_FILES = 10_000
+MAX_BYTES = 1 << 30
+MAX_DIRECTORIES = 100_000
+MAX_PATH_BYTES = 1_024
+MAX_BYTES_OF_ALL_PATHS = 2 << 20
+# The listing ends after this many files. It continues beyond the limit to find the largest directories.
+MAX_COUNTED_FILES = 200_000
+
+_log = logging.getLogger("flockrun")
+
+
+class File(NamedTuple):
+    """A local file that will be sent."""
+
+    path: Path
+    size: int
+    mode: int
+
+
+class Project:
+    """The entries of a directory that will be sent, by their paths in it. `without` are the paths of other inputs."""
+
+    def __init__(self, directory: str | os.PathLike[str], without: Iterable[str] = ()) -> None:
+        self.root = Path(os.path.realpath(directory))
+        self.files: dict[str, File] = {}
+        self._links: dict[str, str] = {}
+        self._directories: dict[str, int] = {}
+        self._skipped = {plain_path(name) for name in without}
+        self._ignored: list[str] = []
+        self._remarks: defaultdict[str, list[str]] = defaultdict(list)
+        if "." in self._skipped:
+            raise FlockworkError("project and files_in would both fill the working directory")
+        if not self.root.is_dir():
+            raise FlockworkError(f"project: {os.fspath(directory)} is not a directory")
+        # The state directory has the user's token.
+        self._own = set(_identities([1, 2, system.state_folder()]))
+        try:
+            self._rules = IgnoreRules(self.root, self._collected())
+            self._add_directory("", self.root, "", [_identity(self.root.stat())])
+        except OSError as error:
+            raise FlockworkError(f"project: cannot read {error.filename}: {error.strerror}") from None
+        self._check_limits()
+        for remark, names in self._remarks.items():
+            warnings.warn(f"the project {remark}: {_listed(names)}", stacklevel=1)
+        _log.info("the project has %s", _amount(len(self.files), sum(file.size for file in self.files.values())))
+        if self._ignored:
+            _log.info("left out of the project: %s", ", ".join(sorted(self._ignored)))
+
+    def has(self, name: str) -> bool:
+        """Whether the job finds something at this path, perhaps through a link."""
+        return name in self.files or any(part in self._links for part in [name, *_parents(name)])
+
+    def tree(self, stored: Sequence[StoredFile]) -> dict[str, Any]:
+        """Returns the body for `POST /v1/directories`. `stored` has the contents of `files`, in their order."""
+        files, modes = {}, {}
+        for (name, file), content in zip(self.files.items(), stored, strict=True):
+            is_executable = bool(file.mode & stat.S_IXUSR)
+            files[name] = {**content, "executable": is_executable}
+            if file.mode != (0o755 if is_executable else 0o644):
+                modes[name] = file.mode
+        # As in Git, an empty directory is left out. The files imply the others, if these have the usual mode.
+        with_files = {parent for name in self.files for parent in _parents(name)}
+        used = with_files | {parent for name in self._links for parent in _parents(name)}
+        directories = {
+            name: mode
+            for name, mode in self._directories.items()
+            if name in used and (mode != 0o755 or name not in with_files)
+        }
+        attributes = {"directories": directories, "links": self._links, "modes": modes}
+        return {"files": files, "attributes": attributes} if any(attributes.values()) else {"files": files}
+
+    def warn_of_outputs(self, patterns: Iterable[str]) -> None:
+        """Warns of files that a job would return as its output, also if it does not write them."""
+        texts, expressions = ["**" if plain_path(text) == "." else plain_path(text) for text in patterns], []
+        for text in texts:
+            with contextlib.suppress(ValueError):
+                expressions.append(compile_pattern(text.replace("{}", "*").replace("{#}", "*")))
+
+        def is_output(path: str) -> bool:
+            return path in texts or any(expression.fullmatch(as_bytes(path)) for expression in expressions)
+
+        if texts and (old := [name for name in self.files if any(map(is_output, [name, *_parents(name)]))]):
+            advice = "a job that does not write them returns these old copies, so delete them or ignore them"
+            warnings.warn(f"files_out matches files of the project: {_listed(old)}; {advice}", stacklevel=1)
+
+    def note_submit(self) -> None:
+        """Lets `flockwork fetch` and `results` remember the files that they write into this project from now on."""
+        notes = self._notes(".sent")
+        try:
+            if notes is not None and not notes.exists():
+                notes.parents[1].mkdir(mode=0o700, parents=True, exist_ok=True)
+                system.write_private(notes, b"[]")
+        except OSError as error:
+            _log.info("cannot save the notes about this project: %s", error)
+
+    def _notes(self, suffix: str) -> Path | None:
+        folder = system.state_folder()
+        return folder and folder / "projects" / (blake3(os.fsencode(self.root)).hexdigest()[:32] + suffix)
+
+    def _collected(self) -> set[str]:
+        """Returns the files that are still as flockwork wrote them (`src/cli/submit/input_files/written.rs`)."""
+        notes, names = self._notes(".written"), set()
+        with contextlib.suppress(OSError):
+            for line in notes.read_bytes().splitlines() if notes else []:
+                with contextlib.suppress(OSError, ValueError, TypeError):
+                    name, stamp = json.loads(line)
+                    found = os.lstat(self.root / name)
+                    if stamp == [found.st_size, *divmod(found.st_mtime_ns, 10**9)]:
+                        names.add(name)
+        return names
+
+    def _add_directory(self, name: str, path: Path, within: str, above: list[tuple[int, int]]) -> None:
+        """`within` is the path below the directory that links must not leave. `above` are those being read."""
+        self._rules.enter(path)
+        for entry in sorted(os.listdir(path)):
+            entry_name, entry_path = _joined(name, entry), path / entry
+            if entry_name in self._skipped or len(self.files) + len(self._links) >= MAX_COUNTED_FILES:
+                continue
+            found, is_dir = os.lstat(entry_path), os.path.isdir(entry_path)
+            if _identity(found) in self._own or self._rules.excludes(entry_name, entry_path, is_dir):
+                self._ignored.append(entry_name + "/" * is_dir)
+            elif stat.S_ISLNK(found.st_mode):
+                self._add_link(entry_name, entry_path, _joined(within, entry), above)
+            else:
+                self._add(entry_name, entry_path, found, _joined(within, entry), above)
+        self._rules.leave()
+
+    def _add(self, name: str, path: Path, found: os.stat_result, within: str, above: list[tuple[int, int]]) -> None:
+        if stat.S_ISREG(found.st_mode):
+            self.files[_checked(name)] = File(path, found.st_size, mode_of(path, found))
+        elif not stat.S_ISDIR(found.st_mode):
+            self._remarks["leaves out pipes, sockets and devices"].append(name)
+        elif found.st_ino and _identity(found) in above:
+            raise FlockworkError(f"project: a link leads to {path}, which contains itself")
+        elif len(self._directories) >= MAX_DIRECTORIES:
+            raise FlockworkError(f"project: it has more than {MAX_DIRECTORIES} directories, at {path}")
+        else:
+            self._directories[_checked(name)] = mode_of(path, found)
+            self._add_directory(name, path, within, [*above, _identity(found)])
+
+    def _add_link(self, name: str, link: Path, within: str, above: list[tuple[int, int]]) -> None:
+        target = os.readlink(link)
+        if not os.path.splitdrive(target)[0] and _stays_inside(within, target := target.replace(os.sep, "/")):
+            self._links[_checked(name)] = target
+            return
+        found = link.stat() if os.path.exists(link) else None
+        is_above = Path(os.path.realpath(link.parent)).is_relative_to(os.path.realpath(link))
+        if found is None or is_above or _identity(found) in above:
+            self._remarks["leaves out links to nothing, or to a directory above them"].append(name)
+            return
+        if stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode):
+            self._remarks["has the targets of links that leave their directory"].append(name)
+        self._add(name, link, found, "", above)
+
+    def _check_limits(self) -> None:
+        """Refuses a project that is too large, and names its largest directories and files."""
+        hint = "\nhint: name what the job does not need in .flockworkignore, and send large inputs with `store`"
+        count, size = len(self.files) + len(self._links), sum(file.size for file in self.files.values())
+        if count > MAX_FILES or size > MAX_BYTES:
+            counts: Counter[str] = Counter()
+            sizes: Counter[str] = Counter()
+            for name, file in self.files.items():
+                part = "".join(name.partition("/")[:2])
+                counts[part] += 1
+                sizes[part] += file.size
+            largest = (sizes if size > MAX_BYTES else counts).most_common(5)
+            parts = ", ".join(f"{part} ({_amount(counts[part], sizes[part])})" for part, _ in largest)
+            has = f"{'at least ' if count >= MAX_COUNTED_FILES else ''}{_amount(count, size)}"
+            limit = _amount(MAX_FILES, MAX_BYTES)
+            raise FlockworkError(f"the project has {has}, and may have {limit}; the largest parts are {parts}{hint}")
+        if sum(len(name.encode()) for name in self.files) > MAX_BYTES_OF_ALL_PATHS:
+            raise FlockworkError(f"the paths of the project have more than {MAX_BYTES_OF_ALL_PATHS >> 20} MiB{hint}")
+
+
+def mode_of(path: Path, found: os.stat_result) -> int:
+    """Returns the mode that a file gets on the nodes. Windows has no modes, so a script is recognized by its `#!`."""
+    if not system.IS_WINDOWS:
+        return found.st_mode & 0o777
+    if stat.S_ISDIR(found.st_mode):
+        return 0o755
+    with open(path, "rb") as file:
+        return 0o755 if file.read(2) == b"#!" else 0o644
+
+
+def plain_path(path: str) -> str:
+    """Returns the shortest spelling of a path in a job, such as `a/b` for `./a//b/`."""
+    names = "/".join(name for name in path.split("/") if name not in ("", "."))
+    return f"/{names}" if path.startswith("/") else names or "."
+
+
+def _stays_inside(path: str, target: str) -> bool:
+    """Whether the link at `path` stays in the top directory. After a name, `..` could continue from another link."""
+    names = [name for name in target.split("/") if name not in ("", ".")]
+    ups = names.count("..")
+    is_valid = not target.startswith("/") and _is_utf8(target) and len(target.encode()) <= MAX_PATH_BYTES
+    return is_valid and ups <= path.count("/") and names[:ups] == [".."] * ups
+
+
+def _checked(name: str) -> str:
+    if not _is_utf8(name):
+        raise FlockworkError(f"project: the name of {name!a} is not UTF-8")
+    if len(name.encode()) > MAX_PATH_BYTES:
+        raise FlockworkError(f"project: `{name[:100]}...` must have at most {MAX_PATH_BYTES} bytes")
+    return name
+
+
+def _is_utf8(text: str) -> bool:
+    return text.isascii() or not any("\ud800" <= character <= "\udfff" for character in text)
+
+
+def _identity(found: os.stat_result) -> tuple[int, int]:
+    return found.st_dev, found.st_ino
+
+
+def _identities(files: Iterable[int | Path | None]) -> Iterator[tuple[int, int]]:
+    """Returns the identities of the files and directories that exist. A number is an open file."""
+    for file in files:
+        with contextlib.suppress(OSError):
+            if file is not None and (found := os.stat(file)).st_ino:
+                yield _identity(found)
+
+
+def _parents(name: str) -> list[str]:
+    return [name[:at] for at, character in enumerate(name) if character == "/"]
+
+
+def _joined(directory: str, name: str) -> str:
+    return f"{directory}/{name}" if directory else name
+
+
+def _listed(names: Collection[str]) -> str:
+    return ", ".join(sorted(names)[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+
+
+def _amount(files: int, size: int) -> str:
+    return f"{files} file{'s' * (files != 1)}, {size / 2**20:.1f} MiB"

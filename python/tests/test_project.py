@@ -1,0 +1,170 @@
+"""Compares the projects of this package with those of `flockwork submit --project`, and sends them to real nodes."""
+
+import json
+import os
+import random
+import re
+import subprocess
+import warnings
+from pathlib import Path
+
+import pytest
+
+from flockrun import Client, FlockworkError, ignore_rules, system
+from flockrun.program import find_program
+from flockrun.project import Project
+
+# `-> TARGET` is a link. A name that ends with `/` is a directory, and a number is the mode of a file.
+PROJECTS = {
+    "usual": {"main.py": "", "pkg/a.py": "a", "pkg/deep/b.py": "a", "run.sh": 0o755, "empty/": "", "größe €.txt": "x"},
+    "nothing": {},
+    "modes": {"private": 0o600, "shared": 0o664, "own.sh": 0o700, "setuid": 0o4755},
+    "credentials": {
+        **dict.fromkeys([".env", "a/.env.local", "prod.env", "id_rsa.pub", ".ssh/config", "a/.aws/key", ".kube"], "s"),
+        **{"../.aws/key": "s", "alias": "-> .env", "far": "-> ../.aws/key", "keys": "-> .ssh", "chain": "-> alias"},
+    },
+    "environments": dict.fromkeys(
+        [".venv/a", "env/pyvenv.cfg", "conda/conda-meta/a", "t/CACHEDIR.TAG", "a/__pycache__/b", "~$x.xlsx", "a/b"], ""
+    ),
+    "rules": {
+        ".gitignore": "\ufeff*.log\r\n!keep.log\r\n/top\r\nbuild/\r\n*.{pem,key}\r\ntrailing  \r\n\\#a\r\n{open\r\n",
+        "sub/.gitignore": "!*.log\ndata/**\n",
+        ".flockworkignore": "!.env\n!build/\nnotes\n",
+        **dict.fromkeys(["a.log", "keep.log", "top", "sub/top", "sub/a.log", "build/x", "a.pem", "trailing", "#a"], ""),
+        **dict.fromkeys([".env", "notes/a", "sub/data/a", "data/a", "{open"], ""),
+    },
+    "repository above": {
+        **{"../.git/info/exclude": "mine\n", "../.gitignore": "/project/a\nb\n", ".gitignore": "!sub/b\n"},
+        **dict.fromkeys(["mine", "a", "sub/a", "b", "sub/b"], ""),
+    },
+    "repository that ignores the project": {"../.git/HEAD": "", "../.gitignore": "*\n", "a": ""},
+    "rules above without a repository": {"../.gitignore": "a\n", "a": ""},
+    "links": {
+        **{"a": "a", "in": "-> a", "only/up": "-> ../a", "broken": "-> none", "top": "-> .", "odd": "-> only/../a"},
+        **{"../store/x": "x", "../store/again": "-> ../store/x", "../store/same": "-> x", "out": "-> ../store"},
+        **{"file": "-> ../store/x", "lost": "-> ../none", "above": "-> ..", "../store/back": "-> ../project"},
+    },
+}
+
+
+def create(root: Path, entries: dict[str, str | int]) -> Path:
+    root.mkdir(parents=True, exist_ok=True)
+    for name, content in entries.items():
+        path = root / name
+        (path if name.endswith("/") else path.parent).mkdir(parents=True, exist_ok=True)
+        if isinstance(content, int):
+            path.touch()
+            path.chmod(content)
+        elif content.startswith("-> "):
+            path.symlink_to(content[3:])
+        elif not name.endswith("/"):
+            path.write_bytes(content.encode())
+    return root
+
+
+def flockwork(root: Path, *arguments: str) -> str:
+    ran = subprocess.run([find_program(), *arguments], cwd=root, capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout
+
+
+def project_of_program(root: Path, *options: str) -> dict:
+    spec = json.loads(flockwork(root, "submit", "--project", "--dry-run", "-o", "json", *options, "--", "true"))
+    return spec["files_in"]["./"]
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("name", PROJECTS)
+def test_project_has_the_id_that_the_program_gives_it(client: Client, tmp_path: Path, name: str) -> None:
+    root = create(tmp_path / "project", PROJECTS[name])
+    assert client.store_project(root) == project_of_program(root), sorted(Project(root).files)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_random_patterns_select_what_the_program_selects(client: Client, tmp_path: Path) -> None:
+    """Each directory has rules of its own, and the same files."""
+    rng = random.Random(int(os.environ.get("SEED", 1)))
+    pieces = [*"aab*?/ !-],é", "**", "**/", "/**", "[ab]", "[!a]", "[a-c]", "[b-a]", "[[:alpha:]]", "[", "\\", "{", "}"]
+    pieces += ["{a,b}", "{,a}", "{**/a,b/**}", "[]a]", "[a-]", "[é]"]
+    files = ["a/a/a", "a/a/b", "a/b", "a/ab", "b/a", "b/b/a", "ab", "aa", "é", "a ", "[", "!a", "-", "]", "a,", "*", "c"]
+    for number in range(150):
+        lines = ["".join(rng.choices(pieces, k=rng.randint(1, 4))) for _ in range(rng.randint(1, 3))]
+        create(tmp_path / str(number), {".gitignore": "\n".join(lines), **dict.fromkeys(files, "")})
+    assert 1000 < len(Project(tmp_path).files) < 149 * len(files)
+    if client.store_project(tmp_path) != project_of_program(tmp_path):
+        different = [it for it in tmp_path.iterdir() if client.store_project(it) != project_of_program(it)]
+        pytest.fail(f"these rules differ: {[(it / '.gitignore').read_text() for it in different]}")
+
+
+@pytest.mark.parametrize("name", ["CREDENTIALS", "USUALLY_LOCAL", "MARKERS"])
+def test_lists_of_names_are_those_of_the_program(name: str) -> None:
+    source = (Path(__file__).parents[2] / "src/cli/submit/input_files/ignore_rules.rs").read_text()
+    value = re.findall(rf"const {name}: [^=]*= (.*?);\n", source, re.DOTALL)[0]
+    assert " ".join(re.findall('"(.*?)"', value, re.DOTALL)).replace("\\", "").split() == getattr(ignore_rules, name)
+
+
+def test_other_inputs_replace_their_paths(client: Client, tmp_path: Path) -> None:
+    root = create(tmp_path, {"a": "old", "data/x": "old", "b": "b"})
+    stored = client.store_project(root, without=["./a", "data/"])
+    assert stored == project_of_program(root, "--in", "a", "--in", "data")
+    assert client.run(["cat", "a", "b"], project=root, files_in={"a": client.store(b"new ")}).stdout == "new b"
+
+
+def test_job_starts_in_a_copy_with_the_path_of_its_node(client: Client, tmp_path: Path, monkeypatch) -> None:
+    script = '#!/bin/sh\ncat link; ls -A; echo "[$VIRTUAL_ENV]"'
+    root = create(tmp_path, {".gitignore": "build", "build/run": script, "a": "a\n", "link": "-> a", ".env": "s"})
+    (root / "build/run").chmod(0o755)
+    monkeypatch.setenv("VIRTUAL_ENV", "/only/here")
+    *names, environment = client.run(["./build/run"], project=root, env={"LC_ALL": "C"}).stdout.split()
+    assert names == ["a", ".gitignore", "a", "build", "link"]
+    assert environment != "[/only/here]"
+
+
+def test_fetched_results_and_the_login_stay_here(client: Client, tmp_path: Path, monkeypatch) -> None:
+    address = client.nodes()[0]["addresses"]["http"]
+    root = create(tmp_path, {"a": "a", "state/flockwork/other": "secret"})
+    monkeypatch.setenv("XDG_STATE_HOME", str(root / "state"))
+    before = client.store_project(root)
+    job = client.submit(["cp", "a", "result"], project=root, files_out=["result"]).wait()
+    flockwork(root, "--addr", address, "fetch", job.id)
+    assert list(Project(root).files) == ["a"]
+    assert client.store_project(root) == before == project_of_program(root)
+    (root / "result").write_text("changed")
+    assert list(Project(root).files) == ["a", "result"]
+
+
+def test_surprises_get_a_warning(client: Client, tmp_path: Path) -> None:
+    entries = {".gitignore": "a\n{b\n", "lost": "-> ../none", "../x": "", "out": "-> ../x", "res/old.json": ""}
+    root = create(tmp_path / "project", entries)
+    os.mkfifo(root / "pipe")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        client.run(["true"], project=root, files_out=["res/*.json"])
+    text = "\n".join(str(warning.message) for warning in caught)
+    for expected in ["line 2 has no effect", "above them: lost", "directory: out", "devices: pipe", ": res/old.json;"]:
+        assert expected in text
+
+
+def test_wrong_projects_are_refused_before_any_request(tmp_path: Path) -> None:
+    nowhere = Client("127.0.0.1:1")
+    with pytest.raises(FlockworkError, match="none is not a directory"):
+        nowhere.store_project(tmp_path / "none")
+    with pytest.raises(FlockworkError, match="cannot have `cwd`"):
+        nowhere.submit(["true"], project=tmp_path, cwd="/")
+    (tmp_path / ".gitignore").write_text("secret", encoding="utf-16")
+    with pytest.raises(FlockworkError, match="gitignore is not UTF-8"):
+        nowhere.store_project(tmp_path)
+    create(tmp_path, {".gitignore": "", "data/large": ""})
+    os.truncate(tmp_path / "data/large", 2**30 + 1)
+    with pytest.raises(FlockworkError, match=r"largest parts are data/ \(1 file, 1024.0 MiB\)"):
+        nowhere.store_project(tmp_path)
+    (tmp_path / "data/large").rename(tmp_path / os.fsdecode(b"\xff"))
+    with pytest.raises(FlockworkError, match="name of .* is not UTF-8"):
+        nowhere.store_project(tmp_path)
+
+
+def test_files_of_windows_get_usual_modes(client: Client, tmp_path: Path, monkeypatch) -> None:
+    root = create(tmp_path, {"run": "#!/bin/sh\nstat -c %a run sub sub/text", "sub/text": 0o666})
+    (root / "sub").chmod(0o777)
+    monkeypatch.setattr(system, "IS_WINDOWS", True)
+    assert client.run(["./run"], project=root).stdout.split() == ["755", "755", "644"]
