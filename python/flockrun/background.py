@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import os
 import sys
 import threading
@@ -52,6 +53,8 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         raise RuntimeError("a callback of a future cannot wait for the cluster: start a thread for this")
     future = asyncio.run_coroutine_threadsafe(coroutine, loop)
     try:
+        while sys.platform == "win32" and not future.done():
+            concurrent.futures.wait([future], 0.1)  # Ctrl-C does not end a wait on Windows
         return future.result()
     except BaseException:
         future.cancel()  # after Ctrl-C

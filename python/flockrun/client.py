@@ -45,6 +45,8 @@ LONG_POLL = 10
 RETRY_TIMEOUT = 60
 # How long the first request is repeated if a node is busy or not ready, in seconds.
 BUSY_RETRY_TIMEOUT = 10
+# A node refuses a larger body unread and closes the connection, so its answer could be lost.
+MAX_JSON_BYTES = 16 << 20
 
 
 class JobInfo:
@@ -361,6 +363,9 @@ class AsyncClient:
         """Sends a request until a node answers. Raises the error in the answer."""
         if json is not None:
             content = dumps(json, separators=(",", ":"), allow_nan=False).encode()
+            if len(content) > MAX_JSON_BYTES:
+                hint = "send large inputs with `store` and `files_in`"
+                raise FlockworkError(f"the request is larger than {MAX_JSON_BYTES >> 20} MiB\nhint: {hint}")
             headers = {"Content-Type": "application/json", **(headers or {})}
         request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers or {}, content, timeout)
         connection, failing_since, delay = None, None, 0.1

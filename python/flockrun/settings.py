@@ -22,7 +22,7 @@ from .system import state_folder, user_folder, write_private
 from .tokens import Token
 
 DEFAULT_PORT = 7070
-_ADDRESS = re.compile(r"(?:(https?)://)?(\[[0-9a-fA-F:.]+\]|[^\s:/?#@\[\]\\]+)(?::([0-9]{1,5}))?/*")
+_ADDRESS = re.compile(r"(?:(https?)://)?(\[[0-9a-fA-F:.]+\]|[\w.-]+)(?::([0-9]{1,5}))?/*")
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,10 @@ class Settings:
 
 def read_settings(addr: str | None, token_text: str | None) -> Settings:
     given = token_text or os.environ.get("FLOCKWORK_TOKEN")
-    token = Token.parse(given) if given else _stored_token()
+    try:
+        token = Token.parse(given) if given else _stored_token()
+    except FlockworkError as error:
+        raise FlockworkError(str(error) if token_text else f"FLOCKWORK_TOKEN: {error}") from None
     texts = named_addresses(addr) or (token and token.addresses) or local_addresses(given)
     return Settings([parse_address(text, token, is_for_all=bool(given)) for text in texts], token)
 

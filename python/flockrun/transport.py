@@ -14,7 +14,6 @@ import asyncio
 import functools
 import io
 import json
-import os
 import socket
 import ssl
 import time
@@ -207,9 +206,9 @@ def _cause(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
             return "it does not use https; for a node with --insecure, write http://HOST:PORT"
-        return f"TLS has failed: {error.reason or error}".replace("_", " ")
-    if isinstance(error, ConnectionError) and error.errno:
-        return os.strerror(error.errno).lower()
+        return f"TLS has failed: {(error.reason or str(error)).replace('_', ' ').lower()}"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused"
     return str(error) or "the connection was closed"
 
 

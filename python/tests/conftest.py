@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 from collections.abc import Iterator
 
@@ -26,6 +27,14 @@ def own_state(tmp_path_factory: pytest.TempPathFactory) -> None:
 def client(own_state: None) -> Iterator[flockrun.Client]:
     with flockrun.up(nodes=3, slots=2) as client:
         yield client
+
+
+@pytest.fixture
+def closed_port() -> Iterator[str]:
+    """Returns an address that refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
 
 
 class Cluster:

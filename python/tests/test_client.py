@@ -4,18 +4,108 @@ import select
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 import flockrun
-from flockrun import AsyncClient, Client, ClusterUnreachable, FlockworkError, JobFailed
+from flockrun import AsyncClient, Client, ClusterUnreachable, FlockworkError, JobFailed, system
 from flockrun.program import find_program
 
 
 def test_run_returns_the_output(client: Client) -> None:
     done = client.run(["sh", "-c", "echo out; echo err >&2; cat"], stdin=b"\xff in")
     assert (done.exit_code, done.stdout, done.stderr) == (0, "out\n\ufffd in", "err\n")
+
+
+def test_lines_end_only_at_a_line_feed(client: Client) -> None:
+    text = "a\u2028b\u2029c\x85d\x0be\x0cf\rg\n" + "€" * 100_000
+    done = client.run(["cat"], stdin=text)
+    assert done.stdout == text
+    assert list(client.job(done.id).logs()) == [text[:14], text[14:]]
+
+
+def test_files_travel_in_both_directions(client: Client, tmp_path: Path) -> None:
+    large = os.urandom(9 << 20)
+    (tmp_path / "file").write_bytes(large[: 4 << 20])
+    inputs = {"large": client.store(large), "piece": client.store(tmp_path / "file"), "empty": client.store(b"")}
+    script = "mkdir out; cat large piece empty > 'out/a b%?'"
+    job = client.submit(["sh", "-c", script], files_in=inputs, files_out=["out"]).wait()
+    assert job.files() == ["out/a b%?"]
+    assert job.read_file("./out/a b%?") == large + large[: 4 << 20]
+    with pytest.raises(FlockworkError, match="left no file `none`"):
+        job.read_file("none")
+    with pytest.raises(FlockworkError, match="none: it does not exist"):
+        client.store(tmp_path / "none")
+    with pytest.raises(TypeError, match="pathlib.Path"):
+        client.store("file")
+
+
+class CountingClient(AsyncClient):
+    """Notes the sizes of its uploads. `before` gets the path of each request."""
+
+    def __init__(self, client: Client, before=lambda path: path) -> None:
+        super().__init__(client.nodes()[0]["addresses"]["http"])
+        self.uploads, self.before = [], before
+
+    async def _request(self, method, path, **options):
+        self.uploads += [len(options["content"])] if path == "/v1/files" else []
+        return await super()._request(method, self.before(path), **options)
+
+
+def test_only_missing_pieces_are_sent(tmp_path: Path, monkeypatch) -> None:
+    content = os.urandom(4 << 20) * 2 + os.urandom(100)
+
+    async def store(counting: CountingClient) -> None:
+        first, second = await asyncio.gather(counting.store(content), counting.store(bytearray(content)))
+        assert first == second and first["size"] == len(content)
+        assert sorted(counting.uploads) == [100, 4 << 20]
+        await counting.store(content + b"more")
+        assert counting.uploads[2:] == [104]
+
+    # Of several nodes, a slow one could report a piece as missing.
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with flockrun.up(nodes=1) as single:
+        asyncio.run(store(CountingClient(single)))
+
+
+def test_file_that_changes_during_its_upload_arrives_whole(client: Client, tmp_path: Path) -> None:
+    file, later = tmp_path / "file", os.urandom(5 << 20)
+    file.write_bytes(os.urandom(6 << 20))
+
+    def change(path: str) -> str:
+        if path == "/v1/pieces/missing":
+            file.write_bytes(later)
+        return path
+
+    assert asyncio.run(CountingClient(client, change).store(file)) == client.store(later)
+
+
+def test_node_without_the_routes_for_pieces_gets_the_whole_file(client: Client) -> None:
+    content, old = os.urandom(5 << 20), CountingClient(client, lambda path: path.replace("pieces", "unknown"))
+    assert asyncio.run(old.store(content)) == client.store(content)
+    assert old.uploads == [len(content)]
+
+
+def test_too_large_request_is_refused_before_it_is_sent(closed_port: str) -> None:
+    with pytest.raises(FlockworkError, match="larger than 16 MiB"):
+        Client(closed_port).submit(["true"], stdin="x" * (16 << 20))
+
+
+def test_other_systems_send_none_of_their_paths(client: Client, tmp_path: Path, monkeypatch) -> None:
+    address = client.nodes()[0]["addresses"]["http"]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", "C:\\Windows;C:\\Python")
+    monkeypatch.setattr(system, "IS_LINUX", False)
+    with Client(address) as other:
+        shown = other.run(["sh", "-c", "pwd; echo $PATH"]).stdout
+        assert str(tmp_path) not in shown and "Windows" not in shown
+        assert other.run(["pwd"], cwd="/usr").stdout == "/usr\n"
+    with pytest.raises(FlockworkError, match="runs only on Linux"), flockrun.up():
+        pass
+    with pytest.raises(ClusterUnreachable, match="flockrun login"):
+        Client().nodes()
 
 
 def test_failed_job_raises_its_reason(client: Client) -> None:
@@ -54,7 +144,7 @@ def test_job_can_be_cancelled_and_retried(client: Client) -> None:
     again.cancel()
 
 
-def test_errors_say_what_is_wrong(client: Client) -> None:
+def test_errors_say_what_is_wrong(client: Client, closed_port: str) -> None:
     with pytest.raises(FlockworkError, match="timeout: -1"):
         client.submit(["true"], timeout=-1)
     with pytest.raises(FlockworkError, match="no job"):
@@ -62,7 +152,7 @@ def test_errors_say_what_is_wrong(client: Client) -> None:
     with pytest.raises(TypeError, match=r"\['echo', 'hi'\]"):
         client.submit("echo hi")
     with pytest.raises(ClusterUnreachable, match="flockwork up"):
-        Client("127.0.0.1:1").nodes()
+        Client(closed_port).nodes()
     with pytest.raises(FlockworkError, match="not the address of a node"):
         Client("a b").nodes()
 
@@ -98,6 +188,20 @@ def test_token_is_sent_over_https(client: Client) -> None:
         assert len(reader.nodes()) == 3
         with pytest.raises(FlockworkError, match="ana has read"):
             reader.submit(["true"])
+
+
+def test_client_with_a_token_outlives_the_node_that_it_names(cluster) -> None:
+    first, *others = [node["http_addr"] for node in cluster.nodes]
+    create = [find_program(), "--addr", first, "token", "create", "ana", "--role", "read", "-o", "id"]
+    token = subprocess.run(create, capture_output=True, text=True, check=True).stdout.strip()
+    deadline = time.monotonic() + 60
+    for address in others:
+        while subprocess.run([find_program(), "--addr", address, "nodes"], env={"FLOCKWORK_TOKEN": token}).returncode:
+            assert time.monotonic() < deadline, f"the token has not reached {address}"
+    with Client(first, token=token) as reader:
+        reader.nodes()
+        cluster.kill("node-1")
+        assert len(reader.nodes()) == 3
 
 
 def test_client_goes_on_at_another_node(cluster) -> None:

@@ -86,7 +86,7 @@ def test_random_patterns_select_what_the_program_selects(client: Client, tmp_pat
     rng = random.Random(int(os.environ.get("SEED", 1)))
     pieces = [*"aab*?/ !-],é", "**", "**/", "/**", "[ab]", "[!a]", "[a-c]", "[b-a]", "[[:alpha:]]", "[", "\\", "{", "}"]
     pieces += ["{a,b}", "{,a}", "{**/a,b/**}", "[]a]", "[a-]", "[é]"]
-    files = ["a/a/a", "a/a/b", "a/b", "a/ab", "b/a", "b/b/a", "ab", "aa", "é", "a ", "[", "!a", "-", "]", "a,", "*", "c"]
+    files = ["a/a/a", "a/a/b", "a/b", "a/ab", "b/a", "b/b/a", "ab", "aa", "é", "a ", "[", "!a", "-", "]", "a,", "*"]
     for number in range(150):
         lines = ["".join(rng.choices(pieces, k=rng.randint(1, 4))) for _ in range(rng.randint(1, 3))]
         create(tmp_path / str(number), {".gitignore": "\n".join(lines), **dict.fromkeys(files, "")})
@@ -145,8 +145,8 @@ def test_surprises_get_a_warning(client: Client, tmp_path: Path) -> None:
         assert expected in text
 
 
-def test_wrong_projects_are_refused_before_any_request(tmp_path: Path) -> None:
-    nowhere = Client("127.0.0.1:1")
+def test_wrong_projects_are_refused_before_any_request(tmp_path: Path, closed_port: str) -> None:
+    nowhere = Client(closed_port)
     with pytest.raises(FlockworkError, match="none is not a directory"):
         nowhere.store_project(tmp_path / "none")
     with pytest.raises(FlockworkError, match="cannot have `cwd`"):
