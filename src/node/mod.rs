@@ -426,6 +426,7 @@ async fn start_executor(
         config.drivers.insert(PodDriver::Handler);
     }
     let executor = Executor::start(executor_config, pod_events, tracker.clone()).map_err(StartError::Executor)?;
+    executor.offer_memory(config.capacity.memory);
     // Leftover pods must end before other nodes see this start, because it tells them that all earlier pods have ended.
     let leftovers = executor.reap_leftovers().await;
     for key in &leftovers {

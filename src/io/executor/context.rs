@@ -19,6 +19,7 @@ use super::cgroups::node_cgroup::{self, NodeCgroup};
 use super::cgroups::pod_cgroups::PodCgroups;
 use super::config::ExecutorConfig;
 use super::drivers::docker::Docker;
+use super::drivers::workers::Workers;
 use super::files::FileStore;
 use super::files::pools::WorkDirPools;
 use super::launch::environment::inherited_environment;
@@ -61,6 +62,7 @@ pub(super) struct Core {
     pub(super) docker: Docker,
     pub(super) work_dirs: Arc<WorkDirPools>,
     pub(super) caches: Caches,
+    pub(super) workers: Workers,
     /// Set when the node can reach others.
     pub(super) files: OnceLock<Arc<dyn FileStore>>,
     pub(super) launching: Launching,
@@ -190,6 +192,7 @@ impl Core {
             },
             work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),
             caches: Caches::open(&config, &layout, origin.start),
+            workers: Workers::new(Machine::new(&layout.dir)),
             files: OnceLock::new(),
             registry: Registry::new(events),
             tasks: Tasks { tracker, runtime, closing: closing.clone() },

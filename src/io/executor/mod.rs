@@ -11,6 +11,7 @@
 //!   postponed instead.
 //! - When the end is reported, no process of the pod's process group runs, its log is complete, and its work directory
 //!   is empty or removed. If the removal takes more than a few seconds, it continues afterwards.
+//! - A worker is the exception: its process and its work directory stay for later attempts (`workers`).
 //! - No process group outlives its node. While the node runs, its tasks end the groups. If the node is killed, its
 //!   guard ends them (`guard`). If both are killed, the next start of the node ends them
 //!   ([`reap_leftovers`](Executor::reap_leftovers)).
@@ -199,6 +200,7 @@ impl Executor {
             let pods = core.registry.keys();
             tracing::error!(?pods, "these pods did not end in time; they end when this program exits");
         }
+        drivers::workers::end_all(core).await;
         core.kill_escaped_processes().await;
         let clearing = Arc::clone(core);
         // A failure here is harmless: the next start removes what is left.

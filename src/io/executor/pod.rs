@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::caches::files::CachedFile;
 use super::caches::people::CacheDir;
 use super::cgroups::node_cgroup::Tick;
+use super::drivers::workers::WorkerLink;
 use super::files::work_dirs::WorkDir;
 use super::launch::pod_access::ApiToken;
 use super::output::log::AttemptLog;
@@ -43,6 +44,7 @@ pub(super) struct Pod {
     pub(super) cache_dir: OnceLock<Arc<CacheDir>>,
     /// The cached files to which the pod has hard links. They stay until the pod has ended.
     pub(super) linked_files: Mutex<Vec<Arc<CachedFile>>>,
+    pub(super) worker: WorkerLink,
     /// The pod's work directory, while it runs.
     work_dir: Mutex<Option<WorkDir>>,
 }
@@ -83,6 +85,7 @@ impl Pod {
             api_token: OnceLock::new(),
             cache_dir: OnceLock::new(),
             linked_files: Mutex::default(),
+            worker: WorkerLink::default(),
             work_dir: Mutex::default(),
         }
     }

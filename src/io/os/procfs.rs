@@ -61,6 +61,11 @@ impl Stat {
         Some(self.field::<u64>(14)? + self.field::<u64>(15)?)
     }
 
+    /// The same, with the time of the children that the process has reaped.
+    pub(crate) fn cpu_ticks_with_children(&self) -> Option<u64> {
+        Some(self.cpu_ticks()? + self.field::<u64>(16)? + self.field::<u64>(17)?)
+    }
+
     /// The time from the start of the machine to the start of the process, in clock ticks.
     pub(crate) fn start_ticks(&self) -> Option<u64> {
         self.field(22)
@@ -93,6 +98,10 @@ impl Status {
 
     pub(crate) fn real_user(&self) -> Option<u32> {
         self.field("Uid:")?.split_whitespace().next()?.parse().ok()
+    }
+
+    pub(crate) fn peak_resident_bytes(&self) -> Option<u64> {
+        Some(self.field("VmHWM:")?.strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
     }
 
     /// The process that traces this one, if there is one.

@@ -142,6 +142,11 @@ impl CacheDirs {
         Ok(Some(dir))
     }
 
+    /// Whether new jobs still get this directory.
+    pub(crate) fn is_current(&self, dir: &Arc<CacheDir>) -> bool {
+        self.state.lock().current.values().any(|current| Arc::ptr_eq(&current.dir, dir))
+    }
+
     fn person_of(&self, spec: &Spec) -> Option<u128> {
         let Some(name) = &spec.submitted_by else { return Some(WITHOUT_TOKEN) };
         let Some(credentials) = &self.credentials else { return Some(hash_of_person(name, 0)) };

@@ -8,3 +8,4 @@ pub(super) mod handler;
 pub(super) mod job_tasks;
 pub(super) mod process;
 pub(super) mod sequence;
+pub(super) mod workers;

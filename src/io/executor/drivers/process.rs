@@ -115,6 +115,12 @@ impl Spawned {
         Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false }
     }
 
+    /// A worker that has closed its outputs.
+    pub(super) fn without_outputs(group: Pid, control: Option<PodCgroup>) -> Self {
+        let [stdout, stderr] = [Vec::new(), Vec::new()].map(Output::Complete);
+        Self { group, stdin: None, stdout, stderr, control, watched: None, has_exited: false }
+    }
+
     /// Waits up to `timeout` for the end of the process, and then kills the rest of its group. Blocks.
     pub(super) fn wait_briefly(&mut self, timeout: Duration) {
         let pidfd = rustix::process::pidfd_open(self.group, PidfdFlags::empty());
@@ -258,6 +264,10 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             },
             () = &mut given_up, if is_killed => break,
             () = &mut outputs, if !drained => drained = true,
+            exit = pod.worker.reported_exit(), if drained && deadlines.cause().is_none() => {
+                pod.worker.keep(group, spawned.control.take());
+                return PodEnd::Exited(exit);
+            }
             () = &mut writing_input, if !fed => fed = true,
             () = &mut short, if is_short => {
                 is_short = false;
@@ -318,6 +328,7 @@ async fn reap_further_children(core: &Arc<Core>, pod: &Arc<Pod>, user: Identity)
         (uid == user.uid || is_isolated_user(uid))
             && uid != rustix::process::geteuid().as_raw()
             && !core.registry.any(runs_as_user)
+            && !core.workers.has_user(uid)
     };
     let _ = tokio::task::spawn_blocking(move || children::reap_children_of(is_abandoned)).await;
 }
@@ -415,7 +426,7 @@ async fn wait_until_empty(group: Pid) {
 }
 
 /// Returns when the process has ended, without reaping it.
-async fn wait_for_exit(pid: Pid) {
+pub(super) async fn wait_for_exit(pid: Pid) {
     if let Ok(pidfd) = rustix::process::pidfd_open(pid, PidfdFlags::empty())
         && let Ok(pidfd) = watch(pidfd)
         && pidfd.readable().await.is_ok()

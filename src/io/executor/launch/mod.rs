@@ -40,6 +40,7 @@ use super::cgroups::pod_cgroups::{self, CgroupLimits, PodCgroup, PodCgroups};
 use super::context::Core;
 use super::drivers::job_tasks;
 use super::drivers::process::{Spawned, kill};
+use super::drivers::workers;
 use super::files::work_dirs::{WorkDir, paths_below};
 use super::files::{data_paths, is_shared};
 use super::output::streams;
@@ -121,6 +122,7 @@ pub(super) fn spawn(
     let cache = CacheAccess::prepare(core, pod, spec, &above[1], mounts.as_mut())
         .map_err(|error| node_cannot_start(&format!("cannot create the job's cache directory: {error}")))?;
     variables.push(("FLOCKWORK_CACHE_DIR", cache.dir.clone().into()));
+    variables.extend(pod.worker.far_end().map(|socket| (workers::SOCKET_VARIABLE, socket.to_string().into())));
     let data = DataMounts::prepare(&data_paths(spec, &own))
         .map_err(|error| could_not_start(126, format!("the data of the job cannot be mounted: {error}")))?;
     let mounts = Mounts { private: mounts, data };
@@ -278,7 +280,7 @@ impl Launch<'_> {
         let (control, joining) = control_group(core, start, identity, isolation)?.unzip();
         let (join, entry) = joining.unzip();
         let (shares, mounts) = (core.sandboxing.shares, self.mounts.clone());
-        if let Err(error) = StartSteps::add_to(&mut command, spec, &pod.sandbox, shares, join, mounts, cwd) {
+        if let Err(error) = StartSteps::add_to(&mut command, spec, pod, shares, join, mounts, cwd) {
             control.map(PodCgroup::end);
             return Err(cannot(error).into());
         }

@@ -157,7 +157,7 @@ impl Core {
         let killing = tokio::task::spawn_blocking(move || {
             let younger = procfs::processes().filter(|process| !core.reaping.older_processes.contains(process));
             let found = pod_marker::kill_marked_among(younger, |mark| {
-                mark.origin == core.origin && !core.registry.contains(mark.key)
+                mark.origin == core.origin && !core.registry.contains(mark.key) && !core.workers.has_marker(mark.key)
             });
             // The clock must be read before the registry: all processes of a pod that starts later are younger.
             let now = Tick::now();

@@ -17,12 +17,11 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use rustix::fs::{Gid, Mode, OFlags, RawDir, Uid};
-use rustix::io::Errno;
+use rustix::io::{Errno, FdFlags};
 use rustix::net::SocketType;
 use rustix::net::sockopt::socket_type;
 use rustix::process::{DumpableBehavior, Resource, Rlimit};
 
-use super::Sandbox;
 use super::data_mounts::DataMounts;
 use super::isolation::Isolation;
 use super::private_mounts::PrivateMounts;
@@ -33,6 +32,7 @@ use super::socket_pairs::SocketPairs;
 use super::starting::IdReport;
 use crate::io::executor::cgroups::cgroup_entry::CgroupJoin;
 use crate::io::executor::launch::account::Rights;
+use crate::io::executor::pod::Pod;
 use crate::model::spec::{Limit, Spec};
 
 /// Error of a new process whose user may not enter the working directory. No other step between fork and exec fails
@@ -62,6 +62,8 @@ pub(crate) struct StartSteps {
     leaves_terminal: bool,
     umask: Option<Mode>,
     limits: Vec<(Resource, u64)>,
+    /// The socket of a worker, which stays open in its program.
+    socket: Option<RawFd>,
 }
 
 /// The values for the steps that only the process of another user takes.
@@ -104,7 +106,7 @@ impl StartSteps {
                 set_idle_priority();
             }
             // The steps above use files of the node. No step below may use one.
-            close_files_of_node(user.random)?;
+            close_files_of_node(user.random, self.socket)?;
             if let Some(filter) = &user.filter {
                 // The process installs its filter as root, because jobs can use up the memory for the filters of other users.
                 // The process leaves the keyring first, because the filter forbids that call.
@@ -121,6 +123,9 @@ impl StartSteps {
         if is_apart {
             forbid_new_rights()?;
         }
+        if let Some(socket) = self.socket {
+            keep_open(socket)?;
+        }
         if self.leaves_terminal {
             leave_terminal();
         }
@@ -135,7 +140,7 @@ impl StartSteps {
 
     /// Whether [`run`](Self::run) would do nothing.
     fn is_empty(&self) -> bool {
-        let Self { cgroup, mounts, other_user, isolation, leaves_terminal, umask, limits } = self;
+        let Self { cgroup, mounts, other_user, isolation, leaves_terminal, umask, limits, socket } = self;
         cgroup.is_none()
             && mounts.data.is_none()
             && other_user.is_none()
@@ -143,21 +148,23 @@ impl StartSteps {
             && !leaves_terminal
             && umask.is_none()
             && limits.is_empty()
+            && socket.is_none()
     }
 
-    /// Makes `command` start in `cwd`, after the steps for its job. `sandbox` must have its user already.
+    /// Makes `command` start in `cwd`, after the steps for its job. The pod's sandbox must have its user already.
     ///
     /// # Errors
     /// The node has reached its limit of open files, or the kernel lacks the resources for a Landlock domain.
     pub(crate) fn add_to(
         command: &mut Command,
         spec: &Spec,
-        sandbox: &Sandbox,
+        pod: &Pod,
         shares: Shares,
         cgroup: Option<CgroupJoin>,
         mounts: Mounts,
         cwd: &Path,
     ) -> io::Result<()> {
+        let sandbox = &pod.sandbox;
         let isolation = sandbox.isolation();
         let is_confined = isolation >= Isolation::Confined;
         let other_user = match sandbox.rights() {
@@ -185,6 +192,7 @@ impl StartSteps {
             isolation,
             umask: spec.umask_bits().map(Mode::from_bits_truncate),
             limits: others.map(|(limit, value)| (resource(*limit), *value)).chain(processes).collect(),
+            socket: pod.worker.far_end(),
         };
         if !steps.is_empty() {
             #[expect(
@@ -198,6 +206,14 @@ impl StartSteps {
         }
         Ok(())
     }
+}
+
+/// Lets the program inherit a descriptor.
+fn keep_open(file: RawFd) -> io::Result<()> {
+    #[expect(unsafe_code, reason = "the step uses a descriptor that another value owns")]
+    // SAFETY: the pod keeps the descriptor open until its process has started, and no earlier step closes it.
+    let file = unsafe { BorrowedFd::borrow_raw(file) };
+    Ok(rustix::io::fcntl_setfd(file, FdFlags::empty())?)
 }
 
 /// Gives the process a session of its own. Processes of one session can join each other's groups and wake each other, even
@@ -255,13 +271,13 @@ fn set_idle_priority() {
     }
 }
 
-/// Closes the descriptors that the process has inherited from the node. The kernel closes them only when it has opened the
-/// program, and this is too late:
+/// Closes the descriptors that the process has inherited from the node, except `kept`. The kernel closes them only when it has
+/// opened the program, and this is too late:
 ///
 /// - A job could name `/proc/self/fd/N` as its directory or program, and reach files of other jobs.
 /// - A job can delay the opening of its program. It would keep the ports of the node and the pipes of other jobs open. The
 ///   start of another job would wait for it, too.
-fn close_files_of_node(random: u128) -> io::Result<()> {
+fn close_files_of_node(random: u128, kept: Option<RawFd>) -> io::Result<()> {
     #[expect(unsafe_code, reason = "the step closes descriptors that other values own")]
     // SAFETY: these system calls are async-signal-safe, and the buffers are on the stack. Later steps use no inherited file.
     // A descriptor is borrowed only while the list shows it as open.
@@ -275,6 +291,7 @@ fn close_files_of_node(random: u128) -> io::Result<()> {
         let mut reports = SocketPairs::new(random);
         while let Some(entry) = entries.next().transpose()? {
             let number = entry.file_name().to_str().ok().and_then(|name| name.parse::<RawFd>().ok());
+            let number = number.filter(|file| Some(*file) != kept);
             let Some(file) = number.filter(|file| *file > libc::STDERR_FILENO && *file != list.as_raw_fd()) else {
                 continue;
             };
@@ -354,6 +371,6 @@ mod tests {
             command.status()
         };
         assert!(run_after(|| Ok(())).unwrap().success());
-        assert!(is_refused_entry(&run_after(|| close_files_of_node(7)).unwrap_err()));
+        assert!(is_refused_entry(&run_after(|| close_files_of_node(7, None)).unwrap_err()));
     }
 }

@@ -15,7 +15,7 @@ use super::service_checks;
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::executor::context::Core;
 use crate::io::executor::drivers::process::{self, Spawned};
-use crate::io::executor::drivers::{container, handler};
+use crate::io::executor::drivers::{container, handler, workers};
 use crate::io::executor::files;
 use crate::io::executor::files::work_dirs::WorkDirPool;
 use crate::io::executor::launch::account;
@@ -36,9 +36,10 @@ pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, beg
         Cause::Stopped.before_start()
     } else {
         let running = async {
+            let _reserved = workers::make_room(&core, &start).await;
             match driver {
                 Driver::Process => match begun {
-                    None => process::run(&core, &pod, &start).await,
+                    None => workers::run(&core, &pod, &start).await,
                     Some(Ok(spawned)) => process::supervise(&core, &pod, &start, spawned).await,
                     Some(Err(end)) => end,
                 },
