@@ -30,7 +30,7 @@ __all__ = [
 def __getattr__(name: str) -> object:
     """Imports the other modules when they are used first. So jobs, which use only `inside`, start sooner."""
     if name in __all__:
-        for module in ["client", "errors", "executor", "program", "types"]:
+        for module in ["errors", "executor", "client", "program", "types"]:
             members = vars(importlib.import_module(f".{module}", __name__))
             if name in members:
                 return members[name]

@@ -1,15 +1,20 @@
 """An executor like those of the standard library, which runs functions as jobs of a cluster.
 
-- Starting Python takes longer than many calls. So a job makes several short calls, one after the other. The executor
-  measures how long a call takes, and gives each job about `bundle_seconds` of work.
+- A job takes longer than many calls. So a job makes several short calls, one after the other. The executor measures how
+  long a call takes, and gives each job about `bundle_seconds` of work.
+- If a job ends early, only its running call fails. The calls before it keep their outcomes, and those after it wait
+  again.
 - Few jobs exist at a time: two for each slot of the cluster. All other calls wait here and can be cancelled.
 - If a node is lost, its jobs run again elsewhere. So a call may run more than once.
+- `launch` builds the jobs, and `worker` runs them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import atexit
+import base64
+import contextlib
 import functools
 import math
 import os
@@ -17,41 +22,64 @@ import pickle
 import sys
 import threading
 import time
+import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import CancelledError, Future
 from concurrent.futures import Executor as StandardExecutor
-from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import cloudpickle
 
+from . import pickles
 from .background import event_loop, run
-from .client import Client
 from .errors import FlockworkError, JobFailed, VersionMismatch
+from .journal import MAGIC, Journal, Summary
+from .launch import UV_FAILED, Launcher
 from .notebook import ProgressBar, in_notebook
 from .types import SpecArgs
+from .worker import PYTHON_VERSION
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
+
+    from .client import AsyncJob, Client
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 MAX_JOBS = 256
-# The calls of a job are its standard input, or else a stored file, because a spec may have at most 1 MiB.
-MAX_STDIN_BYTES = 256 << 10
+# A job gets no further call that would add bytes or parts beyond these numbers.
 MAX_BUNDLE_BYTES = 16 << 20
+MAX_BUNDLE_PARTS = 64
 # How long the number of slots in the cluster is used until it is read again, in seconds.
 SLOTS_VALID_FOR = 10
-PYTHON_VERSION = "{}.{}".format(*sys.version_info)
+MAX_KEEP_WARM = 3600
+# If earlier calls have used more than this share of the time limit of a job, its last call gets a job of its own.
+MAX_LOST_SHARE = 0.05
+# How long Ctrl-C waits until the nodes have accepted the cancels, in seconds.
+CANCEL_TIMEOUT = 5
 
 
-class Call(NamedTuple):
+@dataclass
+class Call:
     """A call whose result is missing."""
 
     name: str
-    pickled: bytes
-    future: Future[Any]
+    pickled: pickles.Pickled
+    future: Future[Any] = field(default_factory=Future)
+    needs_own_job: bool = False
+
+
+@dataclass
+class Bundle:
+    """The calls of one job."""
+
+    calls: list[Call]
+    submit: asyncio.Task[AsyncJob] | None = None
+    is_interrupted: bool = False
 
 
 class RemoteTraceback(Exception):
@@ -64,65 +92,128 @@ class RemoteTraceback(Exception):
 class Executor(StandardExecutor):
     """Runs functions on a cluster. Arguments and results are pickled.
 
-    - `bundle_seconds` is how much work a job gets if calls are shorter than that.
-    - `max_workers` is the highest number of jobs at a time. By default, it depends on the size of the cluster.
-    - `python` is the interpreter on the nodes. It needs this package, and the same version as the one here.
+    - `max_workers` is the highest number of jobs at a time. By default, it depends on the size of the cluster. It can
+      also be the first argument, in place of the client.
+    - `initializer`, `initargs` and `max_tasks_per_child` work as in `ProcessPoolExecutor`. `mp_context` has no effect.
+    - `project` is a directory that is sent to the nodes. The calls run in a copy of it, in an environment that uv
+      builds.
+    - `python` is the interpreter on the nodes. It needs the same version as the one here, and this package unless there
+      is a project.
+    - `keep_warm` is for how many seconds a worker waits for further calls. With 0, each job starts a new process.
+    - `bundle_seconds` is how much work a job gets if calls are shorter than that. With 0, each call has a job of its
+      own.
     - `progress` says whether `map` shows a progress bar. By default, it does in notebooks.
     - `spec` is for each job. With `retries`, each call gets a job of its own, so that no other call runs again.
     """
 
+    _pickler_type: Any = cloudpickle.Pickler
+
     def __init__(
         self,
-        client: Client | None = None,
+        client: Client | int | None = None,
+        mp_context: object = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
         *,
         bundle_seconds: float = 0.5,
+        keep_warm: float = 60,
+        max_tasks_per_child: int | None = None,
         max_workers: int | None = None,
-        python: str = sys.executable,
+        project: str | os.PathLike[str] | None = None,
+        python: str | None = None,
         progress: bool | None = None,
         **spec: Unpack[SpecArgs],
     ) -> None:
-        if max_workers is not None and max_workers <= 0:
-            raise ValueError("max_workers must be greater than 0")
+        # A node imports this module for `@job`, and may lack the libraries of the client.
+        from .client import Client
+
+        if isinstance(client, int):
+            if max_workers is not None:
+                raise TypeError("max_workers was given twice")
+            client, max_workers = None, client
+        if client is not None and not isinstance(client, Client):
+            raise TypeError(f"the first argument must be a flockrun.Client or the number of workers, not {client!r}")
+        _check_options(initializer, keep_warm, max_tasks_per_child, max_workers)
         self._client = (client or Client())._async
+        self._launcher = Launcher(
+            self._client,
+            spec,
+            python=python,
+            project=project,
+            keep_warm=keep_warm,
+            initializer=None if initializer is None else pickles.dump((initializer, tuple(initargs), {})),
+            max_calls=max_tasks_per_child,
+        )
         run(self._client._connect(None))  # at the exit of Python it would be too late
+        run(self._launcher.store_project())
         self._bundle_seconds = bundle_seconds
+        self._max_calls_of_job = 1 if spec.get("retries") or not bundle_seconds else max_tasks_per_child or sys.maxsize
         self._max_workers = max_workers
-        self._python = python
         self._progress = in_notebook() if progress is None else progress
-        self._cwd = spec.pop("cwd", None)
-        self._spec = spec
         self._waiting: deque[Call] = deque()
-        self._jobs: set[asyncio.Task[None]] = set()
+        self._jobs: dict[asyncio.Task[None], Bundle] = {}
         self._seconds_per_call: float | None = None
         self._job_seconds = bundle_seconds
         self._slots, self._slots_read_at = 0, -math.inf
+        self._has_old_workers = False
+        self._has_warned_of_files = False
+        self._broken: Exception | None = None
         self._lock = threading.Lock()  # so that no call is added after the shutdown
         self._is_shut_down = False
         self._has_news = asyncio.Event()
         self._dispatcher: Future[None] | None = None
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
-        name = getattr(fn, "__name__", type(fn).__name__)
-        call = Call(name, cloudpickle.dumps((fn, args, kwargs)), Future())
+        call = Call(getattr(fn, "__name__", type(fn).__name__), pickles.dump((fn, args, kwargs), self._pickler_type))
         with self._lock:
+            if self._broken is not None:
+                raise self._broken.with_traceback(None)
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             self._waiting.append(call)
+            # If other calls wait, the dispatcher is awake, or the end of a job wakes it.
+            is_first = len(self._waiting) <= 1
             if self._dispatcher is None:
                 self._dispatcher = asyncio.run_coroutine_threadsafe(self._dispatch(), event_loop())
                 # As with other executors, Python ends when all calls have ended.
-                atexit.register(self.shutdown)
-        self._wake()
+                atexit.register(self._handle_exit)
+                self._dispatcher.add_done_callback(lambda _: atexit.unregister(self._handle_exit))
+        if is_first:
+            self._wake()
         return call.future
 
     def map(
         self, fn: Callable[..., R], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 0
     ) -> Iterator[R]:
-        """Returns the results in the order of the arguments. The executor ignores `chunksize`."""
+        """Returns the results in the order of the arguments. `chunksize` has no effect. Ctrl-C cancels the calls."""
+        if chunksize < 0:
+            raise ValueError("chunksize must not be negative")
         deadline = None if timeout is None else time.monotonic() + timeout
-        futures = deque(self.submit(fn, *args) for args in zip(*iterables))
-        bar = ProgressBar(futures) if self._progress else None
-        return _results(futures, deadline, bar)
+        futures: deque[Future[R]] = deque()
+        try:
+            for args in zip(*iterables, strict=False):
+                futures.append(self.submit(fn, *args))
+        except KeyboardInterrupt:
+            self._interrupt(futures)
+            raise
+        return self._results(futures, deadline, ProgressBar(futures) if self._progress else None)
+
+    def _results(self, futures: deque[Future[R]], deadline: float | None, bar: ProgressBar | None) -> Iterator[R]:
+        """Returns the results in their order. After an error, cancels the calls that still wait."""
+        try:
+            while futures:
+                left = None if deadline is None else deadline - time.monotonic()
+                result = [futures[0].result(left)]
+                futures.popleft()
+                yield result.pop()  # no reference to the result stays here
+            if bar is not None:
+                bar.wait()
+        except KeyboardInterrupt:
+            self._interrupt(futures)
+            raise
+        finally:
+            for future in futures:
+                future.cancel()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         with self._lock:
@@ -132,36 +223,82 @@ class Executor(StandardExecutor):
                 call.future.cancel()
         if self._dispatcher is not None:
             self._wake()
-            if wait:
-                self._dispatcher.result()
-                atexit.unregister(self.shutdown)
+            try:
+                if wait:
+                    self._dispatcher.result()
+            except KeyboardInterrupt:
+                self._abort()
+                raise
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None and issubclass(kind, KeyboardInterrupt):
+            self._abort()
+        else:
+            self.shutdown()
+
+    def _handle_exit(self) -> None:
+        # In an interactive session, the last exception may be an old one.
+        if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1"):
+            self._abort()
+        else:
+            self.shutdown()
+
+    def _abort(self) -> None:
+        """Shuts down, and cancels all calls."""
+        self.shutdown(wait=False, cancel_futures=True)
+        run(self._cancel_running(None))
+
+    def _interrupt(self, futures: Collection[Future[Any]]) -> None:
+        """Cancels calls, also running ones."""
+        run(self._cancel_running({future for future in futures if not future.cancel()}))
+
+    async def _cancel_running(self, futures: set[Future[Any]] | None) -> None:
+        """Cancels the jobs of these calls, or of all. Other calls of these jobs wait again."""
+
+        def cancel(calls: Iterable[Call]) -> bool:
+            running = (call.future for call in calls if call.future.running())
+            meant = [future for future in running if futures is None or future in futures]
+            for future in meant:
+                future.set_exception(CancelledError())
+            return bool(meant)
+
+        cancel(self._waiting.copy())
+        affected = [(task, bundle) for task, bundle in self._jobs.items() if cancel(bundle.calls)]
+        for _, bundle in affected:
+            bundle.is_interrupted = True
+        await asyncio.gather(*(_cancel_job(task, bundle) for task, bundle in affected))
 
     def _wake(self) -> None:
         event_loop().call_soon_threadsafe(self._has_news.set)
 
     async def _dispatch(self) -> None:
         """Starts jobs until the shutdown. Then waits for the last calls."""
-        while self._waiting or self._jobs or not self._is_shut_down:
+        # `submit` adds no call after the shutdown, so the flag must be read first.
+        while not self._is_shut_down or self._waiting or self._jobs:
             self._has_news.clear()
             try:
-                max_jobs = await self._max_jobs()
+                if self._broken is not None:
+                    raise self._broken.with_traceback(None)
+                max_jobs = await self._max_jobs() if self._waiting else 0
             except Exception as error:
                 max_jobs = 0
                 while self._waiting:
                     _fail(self._waiting.popleft().future, error)
             while self._waiting and len(self._jobs) < max_jobs:
                 self._start_job(max_jobs - len(self._jobs))
-            if self._waiting or self._jobs or not self._is_shut_down:
+            if not self._is_shut_down or self._waiting or self._jobs:
                 await self._has_news.wait()
 
     def _start_job(self, free_jobs: int) -> None:
-        if bundle := self._next_bundle(free_jobs):
+        if calls := self._next_calls(free_jobs):
+            bundle = Bundle(calls)
             job = asyncio.create_task(self._run(bundle))
-            self._jobs.add(job)
+            self._jobs[job] = bundle
             job.add_done_callback(self._handle_end)
 
     def _handle_end(self, job: asyncio.Task[None]) -> None:
-        self._jobs.discard(job)
+        """Lets the calls wait again that the job did not reach."""
+        self._waiting.extendleft(call for call in reversed(self._jobs.pop(job).calls) if not call.future.done())
         self._has_news.set()
 
     async def _max_jobs(self) -> int:
@@ -175,120 +312,225 @@ class Executor(StandardExecutor):
         jobs_per_slot = 1 if self._seconds_per_call is None else 2
         return max(1, min(jobs_per_slot * self._slots, MAX_JOBS))
 
-    def _next_bundle(self, free_jobs: int) -> list[Call]:
+    def _next_calls(self, free_jobs: int) -> list[Call]:
         """Takes the calls for one job. All free jobs together get all waiting calls, if these are short."""
         count = 1
-        if self._seconds_per_call is not None and not self._spec.get("retries"):
-            count = min(math.ceil(len(self._waiting) / free_jobs), int(self._job_seconds / self._seconds_per_call))
-        bundle: list[Call] = []
+        if self._seconds_per_call is not None:
+            fitting = int(self._job_seconds / self._seconds_per_call)
+            count = max(1, min(math.ceil(len(self._waiting) / free_jobs), fitting, self._max_calls_of_job))
+        calls: list[Call] = []
+        parts: set[pickles.Part] = set()
         size = 0
-        while self._waiting and len(bundle) < max(1, count) and size < MAX_BUNDLE_BYTES:
-            call = self._waiting.popleft()
-            # A call that an earlier job did not reach is marked as running already.
-            if call.future.running() or call.future.set_running_or_notify_cancel():
-                bundle.append(call)
-                size += len(call.pickled)
-        return bundle
+        while self._waiting and len(calls) < count:
+            call = self._waiting[0]
+            new_parts = set(pickles.parts_of(call.pickled)) - parts
+            # The first call always fits, so that further calls can share its large arguments.
+            new_size = pickles.inline_bytes(call.pickled) + sum(len(part.content) for part in new_parts) * bool(calls)
+            is_full = size + new_size > MAX_BUNDLE_BYTES or len(parts) + len(new_parts) > MAX_BUNDLE_PARTS
+            if calls and (is_full or call.needs_own_job or calls[0].needs_own_job):
+                break
+            if _begin(self._waiting.popleft().future):
+                calls.append(call)
+                parts |= new_parts
+                size += new_size
+        return calls
 
-    async def _run(self, bundle: list[Call]) -> None:
-        """Makes calls in one job. Those that the job did not reach wait again."""
+    async def _run(self, bundle: Bundle) -> None:
+        """Makes calls in one job."""
         try:
-            outcomes = await self._outcomes(bundle)
+            launcher, is_for_old_worker = self._launcher, self._has_old_workers
+            prepare = launcher.prepare_for_old_worker if is_for_old_worker else launcher.prepare
+            calls = bundle.calls
+            command, spec = await prepare(calls[0].name, [call.pickled for call in calls], 2 * self._job_seconds)
+            if bundle.is_interrupted:
+                return
+            bundle.submit = asyncio.create_task(self._client.submit(command, **spec))
+            job = await (await bundle.submit).wait()
+            content = await _result_of(job)
+            if content and not content.startswith(MAGIC):
+                journal = self._read_old_result(job, content)
+                if not journal.outcomes:
+                    return
+            else:
+                journal = Journal(content)
+            await self._conclude(bundle, job, journal)
         except Exception as error:
-            for call in bundle:
+            for call in bundle.calls:
                 _fail(call.future, error)
-            return
-        for call, (succeeded, pickled) in zip(bundle, outcomes):
-            _settle(call.future, succeeded, pickled)
-        self._waiting.extendleft(reversed(bundle[len(outcomes) :]))
 
-    async def _outcomes(self, bundle: list[Call]) -> list[tuple[bool, bytes]]:
-        cwd, sys_path = os.getcwd(), [os.path.abspath(entry) for entry in sys.path]
-        work = {
-            "calls": [call.pickled for call in bundle],
-            "seconds": 2 * self._job_seconds,
-            "cwd": self._cwd,
-            "submitter_cwd": cwd,
-            "sys_path": sys_path,
-        }
-        # The results are read at once, so the nodes need not keep these jobs for a week.
-        spec: SpecArgs = {"name": bundle[0].name, "ttl": "1day", **self._spec}
-        spec["env"] = {**spec.get("env", {}), "FLOCKRUN_PATH": ":".join([os.fspath(self._cwd or cwd), *sys_path])}
-        content, path = pickle.dumps(work, protocol=4), "-"
-        if len(content) <= MAX_STDIN_BYTES:
-            spec["stdin"] = content
-        else:
-            path = "calls.pickle"
-            spec["files_in"] = {**spec.get("files_in", {}), path: await self._client._store(content)}
-        job = await self._client.submit([self._python, "-m", "flockrun.worker", PYTHON_VERSION, path], **spec)
-        await job.wait()
-        try:
-            version, setup, seconds, outcomes = pickle.loads(await job.result())
-        except FlockworkError:
-            stderr = "".join([line async for line in job.logs(stream="stderr")]) if job.attempts else ""
-            if "No module named" in stderr and "flockrun" in stderr:
-                stderr += "\nhint: run `pip install flockrun` on the node, or use `image`"
-            raise JobFailed(job, stderr) from None
+    def _read_old_result(self, job: AsyncJob, content: bytes) -> Journal:
+        """Reads the answer of a worker with another version of Python, or with version 0.2.0 of this package."""
+        version, import_seconds, call_seconds, outcomes = pickle.loads(content)
+        node = job.attempts[-1]["node_name"]
         if version != PYTHON_VERSION:
+            place = self._launcher.place_of_python
+            raise VersionMismatch(f"node {node} has Python {version} {place}, and this is {PYTHON_VERSION}")
+        if self._launcher.has_own_workers:
+            raise VersionMismatch(f"initializer and max_tasks_per_child need a newer flockrun on node {node}")
+        self._has_old_workers = True
+        journal = Journal()
+        journal.outcomes, journal.summary = outcomes, Summary(import_seconds, call_seconds, [])
+        return journal
+
+    async def _conclude(self, bundle: Bundle, job: AsyncJob, journal: Journal) -> None:
+        """Gives the calls of an ended job their outcomes."""
+        if journal.initializer_error is not None:
+            from concurrent.futures.process import BrokenProcessPool
+
+            cause = self._exception_in(journal.initializer_error)
+            broken = BrokenProcessPool(f"the initializer of job {job.id[:12]} raised {cause!r}")
+            broken.__cause__ = cause
+            with self._lock:
+                self._broken = broken
+            raise broken
+        if journal.summary is not None:
+            self._seconds_per_call = max(journal.summary.call_seconds / len(journal.outcomes), 1e-6)
+            # If a function imports large modules, its jobs get as much work as the imports take.
+            self._job_seconds = max(self._bundle_seconds, journal.summary.import_seconds)
+            self._warn_of_files(job, journal.summary.doomed_files)
+        for call, (succeeded, pickled) in zip(bundle.calls, journal.outcomes, strict=False):
+            self._settle(call.future, succeeded, pickled)
+        rest = bundle.calls[len(journal.outcomes) :]
+        if journal.summary is not None or bundle.is_interrupted or not rest:
+            return
+        if journal.outcomes and journal.seconds > MAX_LOST_SHARE * _seconds_until_timeout(job):
+            rest[0].needs_own_job = True
+            return
+        error = await _failure_of(job)
+        for call in rest[:1] if journal.has_begun else rest:
+            _fail(call.future, error)
+
+    def _warn_of_files(self, job: AsyncJob, files: list[str]) -> None:
+        if files and not self._has_warned_of_files:
+            self._has_warned_of_files = True
             node = job.attempts[-1]["node_name"]
-            raise VersionMismatch(f"node {node} has Python {version} at {self._python}, and this is {PYTHON_VERSION}")
-        self._seconds_per_call = max(seconds / len(outcomes), 1e-6)
-        # If a function imports large modules, its jobs get as much work as the imports take.
-        self._job_seconds = max(self._bundle_seconds, setup)
-        return list(outcomes)
+            why = "has only a copy of the project" if self._launcher.project else "lacks the directory of this program"
+            warnings.warn(
+                f"a call has written {', '.join(files)} on node {node}, which {why}, so the node will delete this: "
+                "return the content, or write to a directory that the nodes share",
+                RuntimeWarning,
+                stacklevel=1,
+            )
 
+    def _settle(self, future: Future[Any], succeeded: bool, pickled: bytes | memoryview) -> None:
+        if future.done():
+            return
+        try:
+            value = pickle.loads(pickled) if succeeded else self._exception_in(pickled)
+        except BaseException as error:
+            value, succeeded = error, False
+        if succeeded:
+            future.set_result(value)
+        else:
+            future.set_exception(value)
 
-def _results(futures: deque[Future[R]], deadline: float | None, bar: ProgressBar | None) -> Iterator[R]:
-    """Returns the results in their order. After an error, cancels the calls that still wait."""
-    try:
-        while futures:
-            left = None if deadline is None else deadline - time.monotonic()
-            result = [futures[0].result(left)]
-            futures.popleft()
-            yield result.pop()  # no reference to the result stays here
-        if bar is not None:
-            bar.wait()
-    finally:
-        for future in futures:
-            future.cancel()
-
-
-def _settle(future: Future[Any], succeeded: bool, pickled: bytes) -> None:
-    try:
-        value = pickle.loads(pickled)
-    except Exception as error:
-        future.set_exception(error)
-        return
-    if succeeded:
-        future.set_result(value)
-    else:
-        exception, text = value
+    def _exception_in(self, pickled: bytes | memoryview) -> BaseException:
+        outcome: tuple[BaseException, str] = pickle.loads(pickled)
+        exception, text = outcome
         exception.__cause__ = RemoteTraceback(text)
-        future.set_exception(exception)
+        if isinstance(exception, ModuleNotFoundError):
+            hint = 'Executor(project=".") sends the modules of your project to the nodes, and installs its dependencies'
+            if self._launcher.project is not None:
+                hint = "add the module to the project, or to the dependencies in its pyproject.toml or requirements.txt"
+            exception.msg = f"{exception}\nhint: {hint}"
+            exception.args = (exception.msg,)
+        return exception
+
+
+def _check_options(
+    initializer: object, keep_warm: float, max_tasks_per_child: int | None, max_workers: int | None
+) -> None:
+    if max_workers is not None and max_workers <= 0:
+        raise ValueError("max_workers must be greater than 0")
+    if initializer is not None and not callable(initializer):
+        raise TypeError("initializer must be a callable")
+    if max_tasks_per_child is not None and not isinstance(max_tasks_per_child, int):
+        raise TypeError("max_tasks_per_child must be an integer")
+    if max_tasks_per_child is not None and max_tasks_per_child <= 0:
+        raise ValueError("max_tasks_per_child must be greater than 0")
+    if type(keep_warm) not in (int, float) or not 0 <= keep_warm <= MAX_KEEP_WARM:
+        raise ValueError(f"keep_warm must be a number of seconds from 0 to {MAX_KEEP_WARM}, not {keep_warm!r}")
+
+
+async def _cancel_job(task: asyncio.Task[None], bundle: Bundle) -> None:
+    async def cancel(submit: asyncio.Task[AsyncJob]) -> None:
+        await (await asyncio.shield(submit)).cancel("its calls were interrupted")
+
+    if bundle.submit is not None:
+        # The job may have ended, or no node may answer.
+        with contextlib.suppress(FlockworkError, asyncio.TimeoutError):
+            await asyncio.wait_for(cancel(bundle.submit), CANCEL_TIMEOUT)
+    if all(call.future.done() for call in bundle.calls):
+        task.cancel()
+
+
+async def _result_of(job: AsyncJob) -> bytes:
+    """Returns the result of an ended job, or no bytes. A small result is a part of the answer about the job."""
+    result = job._answer.get("result")
+    if isinstance(result, dict):
+        return base64.b64decode(result["base64"])
+    try:
+        return await job.result()
+    except FlockworkError as error:
+        if error.status != 404:
+            raise
+        return b""
+
+
+async def _failure_of(job: AsyncJob) -> JobFailed:
+    stderr = ""
+    with contextlib.suppress(FlockworkError):  # the output may be lost with its node
+        stderr = "".join([line async for line in job.logs(stream="stderr")]) if job.attempts else ""
+    if "No module named" in stderr and "flockrun" in stderr.strip().rpartition("\n")[2]:
+        stderr += '\nhint: run `pip install flockrun` on the node, or use `project="."` or `image`'
+    error = JobFailed(job, stderr)
+    if UV_FAILED in stderr:
+        error.args = ("\n".join([f"{error}:", *stderr.strip().split("\n")[-16:-1]]),)
+    elif job.state == "succeeded":
+        error.args = (f"the process of job {job.id[:12]} exited during the call",)
+    return error
+
+
+def _seconds_until_timeout(job: AsyncJob) -> float:
+    """Returns for how long the job ran, if it reached its time limit. Otherwise returns infinity."""
+    attempt = job.attempts[-1]
+    if not (attempt["timed_out"] and attempt["started_at"] and attempt["ended_at"]):
+        return math.inf
+    start, end = (datetime.fromisoformat(at.rstrip("Z")) for at in (attempt["started_at"], attempt["ended_at"]))
+    return (end - start).total_seconds()
+
+
+def _begin(future: Future[Any]) -> bool:
+    """Marks a call as running. Returns false if it was cancelled, or has an outcome."""
+    if future.running() or future.done() and not future.cancelled():
+        return future.running()
+    return future.set_running_or_notify_cancel()
 
 
 def _fail(future: Future[Any], error: Exception) -> None:
-    if future.running() or future.set_running_or_notify_cancel():
+    if _begin(future):
         future.set_exception(error)
 
 
 class RemoteFunction(Generic[P, R]):
     """A function with the spec of its jobs. A normal call runs here, `submit` and `map` run on the cluster."""
 
-    def __init__(self, function: Callable[P, R], spec: SpecArgs) -> None:
+    def __init__(self, function: Callable[P, R], spec: SpecArgs, project: str | os.PathLike[str] | None = None) -> None:
         functools.update_wrapper(self, function)
         self._function = function
         self._spec = spec
+        self._project = project
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._function(*args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return RemoteFunction, (self._function, self._spec)
+        project = () if self._project is None else (self._project,)  # version 0.2.0 has no such parameter
+        return RemoteFunction, (self._function, self._spec, *project)
 
     @functools.cached_property
     def _executor(self) -> Executor:
-        return Executor(**self._spec)
+        return Executor(project=self._project, **self._spec)
 
     def submit(self, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         return self._executor.submit(self._function, *args, **kwargs)
@@ -297,6 +539,8 @@ class RemoteFunction(Generic[P, R]):
         return self._executor.map(self._function, *iterables, timeout=timeout)
 
 
-def job(**spec: Unpack[SpecArgs]) -> Callable[[Callable[P, R]], RemoteFunction[P, R]]:
+def job(
+    *, project: str | os.PathLike[str] | None = None, **spec: Unpack[SpecArgs]
+) -> Callable[[Callable[P, R]], RemoteFunction[P, R]]:
     """Lets a function run on the cluster: `@job(retries=3)`."""
-    return lambda function: RemoteFunction(function, spec)
+    return lambda function: RemoteFunction(function, spec, project)

@@ -1,51 +1,184 @@
-"""Runs the calls of one job. `Executor` starts it on a node: `python -m flockrun.worker VERSION FILE`.
+"""Runs the calls of jobs. `Executor` starts it on a node: `python -m flockrun.worker VERSION FILE`.
 
 - VERSION is the Python version of the caller. With another one, the worker runs nothing and returns its own version.
-- FILE has the calls; `-` is standard input. The result of the job has one outcome for each call that was run.
+- FILE has the work of the job; `-` is standard input. The result of the job is a `journal`.
 - Calls and outcomes are pickled one by one. So a value that cannot be read affects only its own call.
 - FLOCKRUN_PATH lists the directories of the caller. The node removes those that the jobs of other people could fill.
+- If its node allows it, the process then takes further jobs (`warm`).
+- An executor of version 0.2.0 sends its calls in the field `calls`, and gets all outcomes as one pickle.
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import pickle
 import sys
 import time
 import traceback
+from collections.abc import Mapping
+from typing import Any
 
 import cloudpickle
 
-from . import inside
+from . import inside, journal, pickles
+from .journal import Kind
+from .warm import Channel, LoadedModules
+
+PYTHON_VERSION = "{}.{}".format(*sys.version_info)
+# The node gives the files below this directory to one job, and keeps all others for the next jobs of the worker.
+INPUT_DIRECTORY = ".attempt"
+# A job with larger outcomes begins no further call.
+MAX_JOURNAL_BYTES = 64 << 20
+
+Work = dict[str, Any]
 
 
 def main(version: str, path: str) -> int:
-    own_version = "{}.{}".format(*sys.version_info)
-    outcomes: list[tuple[bool, bytes]] = []
-    setup = seconds = 0.0
-    if own_version == version:
-        with sys.stdin.buffer if path == "-" else open(path, "rb") as file:
-            work = pickle.load(file)
-        sys.path += [entry for entry in work["sys_path"] if entry not in sys.path and is_safe(entry)]
-        if work["cwd"] and not is_safe(work["cwd"]):
-            sys.exit(f"the directory {work['cwd']} does not exist here, or jobs of other people can change it")
-        if work["cwd"] or is_safe(work["submitter_cwd"]) and os.path.isdir(work["submitter_cwd"]):
-            os.chdir(work["cwd"] or work["submitter_cwd"])
+    if version != PYTHON_VERSION:
+        _write_old_result(0, 0, [])
+        return 0
+    work = _read_work(0 if path == "-" else path)
+    if "inputs" not in work:
+        return _serve_old_executor(work)
+    channel, worker = Channel.open(), Worker()
+    modules = LoadedModules(worker.own_directory)
+    inputs = [_open_and_remove(os.path.join(INPUT_DIRECTORY, name)) for name in work["inputs"]]
+    while True:
+        modules.begin_job()
+        code = worker.serve(work, dict(zip(work["inputs"], inputs, strict=True)))
+        if channel is None or worker.is_used_up:
+            return code
+        modules.end_job()
+        if not channel.end_job(code) or (received := channel.next_job()) is None:
+            return code
+        inputs, executor, work = received, work["executor"], _read_work(0)
+        # The calls of one executor keep their modules, as in a process pool.
+        if executor is None or executor != work["executor"]:
+            if modules.have_changed():
+                return 0
+            importlib.invalidate_caches()
+        if not channel.accept_job():
+            return 0
+
+
+class Worker:
+    """The state that stays between the jobs of this process."""
+
+    def __init__(self) -> None:
+        self.own_directory = os.getcwd()
+        self.is_used_up = False
+        self._pid = os.getpid()
+        self._calls = 0
+        self._new_files: NewFiles | None = None
+
+    def serve(self, work: Work, files: Mapping[str, int]) -> int:
+        """Runs the calls of a job. A failed call makes the job fail, so that `retries` works."""
+        self._enter_directory(work)
+        records = journal.Writer(os.environ["FLOCKWORK_RESULT_FILE"])
+        try:
+            if work["initializer"] is not None and self._calls == 0:
+                succeeded, outcome = run(work["initializer"], files, keeps_value=False)
+                if not succeeded:
+                    records.add(Kind.INITIALIZER_RAISED, outcome)
+                    self.is_used_up = True
+                    return 1
+            return self._run_calls(work, files, records)
+        finally:
+            records.close()
+            for file in files.values():
+                os.close(file)
+
+    def _run_calls(self, work: Work, files: Mapping[str, int], records: journal.Writer) -> int:
+        calls = work["batch"]
+        if isinstance(calls, str):
+            with open(files[calls], "rb", closefd=False) as file:
+                calls = pickle.load(file)
+        records.add(Kind.BEGUN)
         started = time.monotonic()
-        with contextlib.suppress(Exception):
-            pickle.loads(work["calls"][0])  # imports the modules of the function, which may take longer than the calls
-        begun = time.monotonic()
-        setup = begun - started
-        for inside.current_call, call in enumerate(work["calls"]):
-            outcomes.append(run(call))
-            seconds = time.monotonic() - begun
-            if seconds > work["seconds"]:
+        if self._calls == 0:
+            _import_modules_of(calls[0])
+        begun, code = time.monotonic(), 0
+        for inside.current_call, call in enumerate(calls):
+            succeeded, outcome = run(call, files)
+            if os.getpid() != self._pid:
+                os._exit(0)  # the call has forked, and its child has returned too
+            records.add(Kind.RETURNED if succeeded else Kind.RAISED, outcome)
+            code |= not succeeded
+            self._calls += 1
+            self.is_used_up = self._calls == work["max_calls"]
+            if self.is_used_up or time.monotonic() - begun > work["seconds"] or records.size > MAX_JOURNAL_BYTES:
                 break
-    with open(os.environ["FLOCKWORK_RESULT_FILE"], "wb") as file:
-        pickle.dump((own_version, setup, seconds, outcomes), file, protocol=4)
-    # A failed call makes its job fail, so that `retries` works, and `flockwork ps` shows it.
-    return 0 if all(succeeded for succeeded, _ in outcomes) else 1
+        summary = begun - started, time.monotonic() - begun, self._new_files.find() if self._new_files else []
+        records.add(Kind.ENDED, pickle.dumps(summary))
+        return code
+
+    def _enter_directory(self, work: Work) -> None:
+        """Changes to the directory of the calls, whatever an earlier call has done."""
+        os.chdir(self.own_directory)
+        is_shared = _enter_directory_of_caller(work)
+        if self._calls == 0:
+            first = [os.getcwd(), *map(os.path.abspath, work["project_path"] or [])]
+            sys.path[:] = dict.fromkeys([*first, *sys.path])
+        if is_shared or work["keeps_files"]:
+            self._new_files = None
+        elif self._new_files is None:
+            if os.environ.get("TMPDIR") == self.own_directory:
+                # Temporary files need no warning.
+                os.environ["TMPDIR"] = os.path.join(self.own_directory, ".tmp")
+                os.makedirs(os.environ["TMPDIR"], exist_ok=True)
+            self._new_files = NewFiles(self.own_directory, is_recursive=work["project_path"] is not None)
+
+
+class NewFiles:
+    """Finds the files that calls create in a directory. Leaves out hidden ones, such as the caches of libraries."""
+
+    def __init__(self, top: str, is_recursive: bool) -> None:
+        self._top = top
+        self._known: dict[str, tuple[int, set[str]]] = {}
+        for directory, below, files in os.walk(top):
+            self._known[directory] = os.stat(directory).st_mtime_ns, {*below, *files}
+            below[:] = filter(self._counts, below) if is_recursive else []
+
+    @staticmethod
+    def _counts(name: str) -> bool:
+        return not name.startswith(".") and name != "__pycache__"
+
+    def find(self) -> list[str]:
+        found: list[str] = []
+        for directory, (changed_at, names) in self._known.items():
+            with contextlib.suppress(OSError):
+                if directory == self._top or os.stat(directory).st_mtime_ns != changed_at:
+                    new = filter(self._counts, set(os.listdir(directory)) - names)
+                    found += (os.path.relpath(os.path.join(directory, name), self._top) for name in new)
+        return sorted(found)[:10]
+
+
+def _read_work(source: int | str) -> Work:
+    with open(source, "rb", closefd=source != 0) as file:
+        work: Work = pickle.load(file)
+        return work
+
+
+def _open_and_remove(path: str) -> int:
+    file = os.open(path, os.O_RDONLY)
+    with contextlib.suppress(OSError):  # in a container, the directory belongs to another user
+        os.remove(path)
+    return file
+
+
+def _enter_directory_of_caller(work: Work) -> bool:
+    """Also extends `sys.path`. Returns false if the calls stay in the directory of their job."""
+    sys.path += [entry for entry in work["sys_path"] if entry not in sys.path and is_safe(entry)]
+    directory = work["cwd"] or work["submitter_cwd"]
+    with contextlib.suppress(OSError):
+        if directory and is_safe(directory):
+            os.chdir(directory)
+            return True
+    if work["cwd"]:
+        sys.exit(f"the directory {work['cwd']} does not exist here, or jobs of other people can change it")
+    return False
 
 
 def is_safe(directory: str) -> bool:
@@ -53,20 +186,47 @@ def is_safe(directory: str) -> bool:
     return f":{directory}:" in f":{os.environ.get('FLOCKRUN_PATH', '')}:"
 
 
-def run(call: bytes) -> tuple[bool, bytes]:
+def _import_modules_of(call: pickles.SentCall) -> None:
+    """Imports may take longer than the calls, so they are measured apart."""
+    if isinstance(call, bytes):
+        with contextlib.suppress(BaseException):  # the call itself reports this
+            pickle.loads(call)
+
+
+def run(call: pickles.SentCall, files: Mapping[str, int], keeps_value: bool = True) -> tuple[bool, bytes]:
     """Returns whether a call succeeded, and its pickled result or exception."""
     try:
-        function, args, kwargs = pickle.loads(call)
-        return True, cloudpickle.dumps(function(*args, **kwargs))
+        function, args, kwargs = pickles.load(call, files)
+        value = function(*args, **kwargs)
+        return True, cloudpickle.dumps(value if keeps_value else None)
     except BaseException as error:
         text = traceback.format_exc()
-        print(text, file=sys.stderr)
+        with contextlib.suppress(OSError, ValueError):  # the call may have closed the stream
+            print(text, file=sys.stderr)
         try:
             pickled = cloudpickle.dumps((error.with_traceback(None), text))
             pickle.loads(pickled)  # some exceptions can only be written
             return False, pickled
         except Exception:
             return False, pickle.dumps((RuntimeError(f"{type(error).__name__}: {error}"), text))
+
+
+def _serve_old_executor(work: Work) -> int:
+    _enter_directory_of_caller(work)
+    started = time.monotonic()
+    _import_modules_of(work["calls"][0])
+    begun, outcomes = time.monotonic(), []
+    for inside.current_call, call in enumerate(work["calls"]):
+        outcomes.append(run(call, {}))
+        if time.monotonic() - begun > work["seconds"]:
+            break
+    _write_old_result(begun - started, time.monotonic() - begun, outcomes)
+    return 0 if all(succeeded for succeeded, _ in outcomes) else 1
+
+
+def _write_old_result(import_seconds: float, call_seconds: float, outcomes: list[tuple[bool, bytes]]) -> None:
+    with open(os.environ["FLOCKWORK_RESULT_FILE"], "wb") as file:
+        pickle.dump((PYTHON_VERSION, import_seconds, call_seconds, outcomes), file, protocol=4)
 
 
 if __name__ == "__main__":

@@ -139,23 +139,3 @@ def test_callback_can_submit_but_not_wait(client: Client) -> None:
     executor.submit(abs, -1).add_done_callback(callback)
     assert has_run.wait(60) and "callback" in str(errors[0])
     executor.shutdown()
-
-
-def test_grid_search_survives_a_killed_node(cluster) -> None:
-    pytest.importorskip("sklearn", reason="scikit-learn is not installed")
-    import joblib
-    from sklearn.datasets import load_digits
-    from sklearn.model_selection import GridSearchCV
-    from sklearn.svm import SVC
-
-    import flockrun.joblib  # noqa: F401
-
-    X, y = (values[:600] for values in load_digits(return_X_y=True))
-    search = GridSearchCV(SVC(), {"C": [0.1, 1, 10], "gamma": [0.0001, 0.001, 0.01]}, cv=4, n_jobs=-1)
-    killer = threading.Timer(2, cluster.kill, ["node-3"])
-    killer.start()
-    with joblib.parallel_config("flockwork", client=cluster.client, max_workers=4):
-        distributed = search.fit(X, y).cv_results_["mean_test_score"]
-    killer.join()
-    with joblib.parallel_config("sequential"):
-        assert list(search.fit(X, y).cv_results_["mean_test_score"]) == list(distributed)

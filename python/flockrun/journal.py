@@ -1,0 +1,77 @@
+"""The journal is the result of a job of `Executor`: a worker adds the outcome of each call as soon as it is known.
+
+The node keeps the file also if the worker is killed. So the executor learns which calls had ended, and which one was
+running. A record is a kind, the seconds since the start of the job, a length, and so many bytes.
+"""
+
+from __future__ import annotations
+
+import enum
+import pickle
+import struct
+import time
+from typing import NamedTuple
+
+MAGIC = b"flockrun"
+HEADER = struct.Struct("<BdQ")
+
+
+class Kind(enum.IntEnum):
+    BEGUN = 0  # the first call begins
+    RETURNED = 1  # with the pickled value
+    RAISED = 2  # with the pickled exception and its traceback
+    INITIALIZER_RAISED = 3  # the same
+    ENDED = 4  # with the pickled fields of `Summary`
+
+
+class Summary(NamedTuple):
+    """What a worker reports after its last call."""
+
+    import_seconds: float
+    call_seconds: float
+    # The new files in a working directory that the node will delete.
+    doomed_files: list[str]
+
+
+class Writer:
+    def __init__(self, path: str) -> None:
+        self._started = time.monotonic()
+        self._file = open(path, "wb")
+        self._file.write(MAGIC)
+        self.size = 0
+
+    def add(self, kind: Kind, content: bytes = b"") -> None:
+        self._file.write(HEADER.pack(kind, time.monotonic() - self._started, len(content)))
+        self._file.write(content)
+        self._file.flush()
+        self.size += len(content)
+
+    def close(self) -> None:
+        self._file.close()
+
+
+class Journal:
+    """The records of a job. A record that was cut off counts as missing."""
+
+    def __init__(self, content: bytes = b"") -> None:
+        self.has_begun = False
+        self.outcomes: list[tuple[bool, bytes | memoryview]] = []
+        self.initializer_error: memoryview | None = None
+        self.summary: Summary | None = None
+        # When the last record was written, in seconds since the start of the job.
+        self.seconds = 0.0
+        rest = memoryview(content)[len(MAGIC) :]
+        while len(rest) >= HEADER.size:
+            kind, seconds, length = HEADER.unpack_from(rest)
+            record, rest = rest[HEADER.size : HEADER.size + length], rest[HEADER.size + length :]
+            if len(record) < length:
+                break
+            self.seconds = seconds
+            if kind == Kind.BEGUN:
+                self.has_begun = True
+            elif kind == Kind.INITIALIZER_RAISED:
+                self.initializer_error = record
+            elif kind == Kind.ENDED:
+                self.summary = Summary(*pickle.loads(record))
+            else:
+                self.outcomes.append((kind == Kind.RETURNED, record))

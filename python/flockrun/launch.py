@@ -1,0 +1,230 @@
+"""`Launcher` turns calls into the jobs of an `Executor`: it chooses the command, and stores the inputs.
+
+All jobs of an executor differ only in their name, their standard input and their inputs below `.attempt/`. So a node
+can give them to the same worker.
+
+| the executor has | the node starts |
+|---|---|
+| `python` | that interpreter |
+| a project with `pyproject.toml` or `requirements.txt` | the interpreter of an environment that uv builds |
+| another project, or it does not run on Linux | `python3.X` or `python3` from the `PATH` |
+| none of these | the interpreter with the path of this one |
+
+A project travels with a zip file of this package and cloudpickle, so it need not depend on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import pickle
+import re
+import sys
+import time
+import uuid
+import weakref
+import zipfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import cloudpickle
+
+from . import pickles, system
+from .pickles import Part, Pickled
+from .types import SpecArgs
+from .worker import INPUT_DIRECTORY, PYTHON_VERSION
+
+if TYPE_CHECKING:
+    from .client import AsyncClient
+
+# The calls of a job are its standard input, or else a stored file, because a spec may have at most 1 MiB.
+MAX_STDIN_BYTES = 256 << 10
+# Nodes keep an unused file for at least 12 hours. After this many seconds without a use, it is stored again.
+STORED_FOR = 11 * 3600
+RUNTIME_FILE = ".flockrun.zip"
+
+# The scripts get the version of Python as `$0`, and the arguments of the interpreter.
+FIND_PYTHON = """\
+for python in "python$0" python3; do command -v "$python" >/dev/null && exec "$python" "$@"; done
+echo "node $FLOCKWORK_NODE has no python$0 in its PATH: install it, or use Executor(python=...)" >&2; exit 127"""
+UV_FAILED = "uv cannot build the environment of the project"
+WITH_UV = """\
+command -v uv >/dev/null ||
+    {{ echo "node $FLOCKWORK_NODE has no uv in its PATH: install it, or use Executor(python=...)" >&2; exit 127; }}
+export VIRTUAL_ENV="$PWD/.venv" UV_PROJECT_ENVIRONMENT="$PWD/.venv"
+{{ {build}; }} </dev/null >&2 || {{ echo "{failed}" >&2; exit 1; }}
+PATH="$VIRTUAL_ENV/bin:$PATH" exec "$VIRTUAL_ENV/bin/python" "$@"
+"""
+SYNC_PROJECT = 'uv sync --python "$0"'
+INSTALL_REQUIREMENTS = 'uv venv --no-project --python "$0" && uv pip install -r requirements.txt'
+
+StoredFile = Mapping[str, Any]
+
+
+class Launcher:
+    def __init__(
+        self,
+        client: AsyncClient,
+        spec: SpecArgs,
+        *,
+        python: str | None,
+        project: str | os.PathLike[str] | None,
+        keep_warm: float,
+        initializer: Pickled | None,
+        max_calls: int | None,
+    ) -> None:
+        self._client = client
+        self._spec = spec.copy()
+        self._cwd = self._spec.pop("cwd", None)
+        if self._cwd is not None:
+            if project is not None:
+                raise ValueError("cwd cannot be used with project: the calls start in a copy of the project")
+            self._cwd = os.path.abspath(self._cwd) if system.IS_LINUX else os.fspath(self._cwd)
+        self.project = None if project is None else Path(project).resolve()
+        if self.project is not None and not self.project.is_dir():
+            raise ValueError(f"project must be a directory, and {self.project} is none")
+        self._initializer = initializer
+        self._max_calls = max_calls
+        # With `cache`, equal calls of two programs must give equal jobs.
+        self._id = None if spec.get("cache") else uuid.uuid4().hex
+        self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}"} if keep_warm else {}
+        if self.has_own_workers:
+            # With this variable, the jobs of no other executor fit.
+            self._variables = self._variables | {"FLOCKRUN_EXECUTOR": self._id} if self._id else {}
+        self._interpreter = self._choose_interpreter(python)
+        self._project_files: dict[str, StoredFile] = {}
+        self._project_used_at = 0.0
+        self._uploads: weakref.WeakKeyDictionary[Part, tuple[float, asyncio.Task[StoredFile]]]
+        self._uploads = weakref.WeakKeyDictionary()
+
+    def _choose_interpreter(self, python: str | None) -> list[str]:
+        if python is not None:
+            python = os.fspath(python)
+            is_local = system.IS_LINUX and "/" in python and self.project is None and "image" not in self._spec
+            return [os.path.abspath(python) if is_local else python]
+        if self.project is None and system.IS_LINUX:
+            return [sys.executable]
+        build = None if self.project is None else _build_command(self.project)
+        if system.IS_LINUX and "image" not in self._spec:
+            # Nodes that have this interpreter then use it. uv looks only for one outside of a virtual environment.
+            places = dict.fromkeys(map(os.path.dirname, [sys.executable, os.path.realpath(sys.executable)]))
+            self._spec.setdefault("submitter_env", {"PATH": ":".join(places)})
+        script = FIND_PYTHON if build is None else WITH_UV.format(build=build, failed=UV_FAILED)
+        return ["sh", "-c", script, PYTHON_VERSION]
+
+    @property
+    def has_own_workers(self) -> bool:
+        """Whether the workers have state that belongs to this executor."""
+        return self._initializer is not None or self._max_calls is not None
+
+    @property
+    def place_of_python(self) -> str:
+        return f"at {self._interpreter[0]}" if len(self._interpreter) == 1 else "in its PATH"
+
+    async def store_project(self) -> None:
+        """Stores the project, unless the nodes still have it. So all calls see the same files."""
+        if self.project is None:
+            return
+        if time.time() > self._project_used_at + STORED_FOR:
+            without = [RUNTIME_FILE, INPUT_DIRECTORY, *self._spec.get("files_in", {})]
+            files = await self._client.store_project(self.project, without=without)
+            self._project_files = {"./": files, RUNTIME_FILE: await self._client.store(_runtime())}
+        self._project_used_at = time.time()
+
+    async def prepare(self, name: str, calls: Sequence[Pickled], seconds: float) -> tuple[list[str], SpecArgs]:
+        """Stores what the calls need. Returns the command and the spec of a job that begins calls for `seconds`."""
+        await self.store_project()
+        pickled = [*calls, *([self._initializer] if self._initializer else [])]
+        uploads = {part: self._upload(part) for call in pickled for part in pickles.parts_of(call)}
+        # Other jobs may wait for the same upload.
+        stored = {part: await asyncio.shield(upload) for part, upload in uploads.items()}
+        names = {part: str(file["id"]) for part, file in stored.items()}
+        inputs = {names[part]: file for part, file in stored.items()}
+        batch: list[pickles.SentCall] | str = [pickles.with_names(call, names) for call in calls]
+        if sum(map(pickles.inline_bytes, calls)) + 8 * len(calls) > MAX_STDIN_BYTES:
+            inputs["calls"] = await self._client.store(pickle.dumps(batch, protocol=4))
+            batch = "calls"
+        work, spec = self._describe(name, seconds)
+        work |= {
+            "batch": batch,
+            "inputs": sorted(inputs),
+            "initializer": self._initializer and pickles.with_names(self._initializer, names),
+            "max_calls": self._max_calls,
+            "executor": self._id,
+            "project_path": None if self.project is None else _search_path_in(self.project),
+            "keeps_files": bool(spec.get("files_out")),
+        }
+        spec["stdin"] = pickle.dumps(work, protocol=4)
+        spec["env"] = {**self._variables, **spec.get("env", {})}
+        files = {f"{INPUT_DIRECTORY}/{name}": file for name, file in inputs.items()} | self._project_files
+        # With `files_in`, even if empty, a spec has no `cwd`. So jobs with and without inputs can share a worker.
+        if files or not spec.get("files_out"):
+            spec["files_in"] = {**spec.get("files_in", {}), **files}
+        return self._command("-"), spec
+
+    async def prepare_for_old_worker(
+        self, name: str, calls: Sequence[Pickled], seconds: float
+    ) -> tuple[list[str], SpecArgs]:
+        """The same for nodes that have flockrun 0.2.0."""
+        work, spec = self._describe(name, seconds)
+        content = pickle.dumps(work | {"calls": list(map(pickles.as_one_pickle, calls))}, protocol=4)
+        if len(content) <= MAX_STDIN_BYTES:
+            spec["stdin"] = content
+            return self._command("-"), spec
+        spec["files_in"] = {**spec.get("files_in", {}), "calls.pickle": await self._client.store(content)}
+        return self._command("calls.pickle"), spec
+
+    def _describe(self, name: str, seconds: float) -> tuple[dict[str, Any], SpecArgs]:
+        """Returns the fields that all workers read. With no `calls`, one of version 0.2.0 returns no outcome."""
+        shares_paths = system.IS_LINUX and self.project is None
+        cwd = os.getcwd() if shares_paths else None
+        sys_path = [os.path.abspath(entry) for entry in sys.path] if shares_paths else []
+        work = {"calls": [], "seconds": seconds, "cwd": self._cwd, "submitter_cwd": cwd or "", "sys_path": sys_path}
+        # The results are read at once, so the nodes need not keep these jobs for a week.
+        spec: SpecArgs = {"name": name, "ttl": "1day", **self._spec}
+        if directory := self._cwd or cwd:
+            spec["env"] = {**spec.get("env", {}), "FLOCKRUN_PATH": ":".join([directory, *sys_path])}
+        return work, spec
+
+    def _command(self, file: str) -> list[str]:
+        program = ["-m", "flockrun.worker"] if self.project is None else [RUNTIME_FILE]
+        return [*self._interpreter, *program, PYTHON_VERSION, file]
+
+    def _upload(self, part: Part) -> asyncio.Task[StoredFile]:
+        begun_at, upload = self._uploads.get(part, (0.0, None))
+        has_failed = upload is not None and upload.done() and (upload.cancelled() or upload.exception() is not None)
+        if upload is None or has_failed or time.time() > begun_at + STORED_FOR:
+            upload = asyncio.create_task(self._client.store(part.content))
+            self._uploads[part] = time.time(), upload
+        return upload
+
+
+def _build_command(project: Path) -> str | None:
+    """Returns the command that builds the environment of a project, if the project describes one."""
+    settings = project / "pyproject.toml"
+    # The file may have only the settings of tools.
+    tables = rb"^\W*\[\s*(project|tool\.uv\.workspace|dependency-groups)\s*\]"
+    if settings.is_file() and re.search(tables, re.sub(rb"#.*", b"", settings.read_bytes()), re.MULTILINE):
+        return SYNC_PROJECT
+    return INSTALL_REQUIREMENTS if (project / "requirements.txt").is_file() else None
+
+
+def _search_path_in(project: Path) -> list[str]:
+    """Returns the entries of `sys.path` that lie in the project, as relative paths."""
+    entries = [Path(os.path.realpath(entry)) for entry in sys.path]
+    inside = [entry.relative_to(project) for entry in entries if entry.is_relative_to(project)]
+    return [entry.as_posix() for entry in inside if "site-packages" not in entry.parts]
+
+
+def _runtime() -> bytes:
+    """Returns a zip file that Python runs as a worker. Equal packages give equal bytes."""
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        main = "import sys\nfrom flockrun.worker import main\nsys.exit(main(*sys.argv[1:]))\n"
+        archive.writestr(zipfile.ZipInfo("__main__.py"), main)
+        for package in [Path(__file__).parent, Path(cloudpickle.__file__).parent]:
+            for source in sorted(package.rglob("*.py")):
+                archive.writestr(zipfile.ZipInfo(source.relative_to(package.parent).as_posix()), source.read_bytes())
+    return content.getvalue()

@@ -1,0 +1,427 @@
+"""Tests what happens to calls whose workers stay warm."""
+
+import json
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import threading
+import time
+import zipfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import CancelledError
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import flockrun
+from flockrun import Client, Executor, JobFailed, background, system
+from flockrun.program import find_program
+from flockrun.worker import PYTHON_VERSION
+
+is_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can run jobs as other users")
+
+
+class Node:
+    """One node, so that each job meets the workers of the jobs before it."""
+
+    def __init__(self, state: Path) -> None:
+        self.environment = os.environ | {"XDG_STATE_HOME": str(state)}
+        command = [find_program(), "up", "--nodes", "1", "--slots", "2", "-o", "json"]
+        self.process = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE, text=True)
+        assert self.process.stdout is not None
+        node = json.loads(self.process.stdout.readline())["nodes"][0]
+        self.pid, self.address = node["pid"], node["http_addr"]
+        self.client = Client(self.address)
+
+
+@contextmanager
+def started_node(state: Path) -> Iterator[Node]:
+    node = Node(state)
+    try:
+        yield node
+    finally:
+        node.process.terminate()
+        node.process.communicate()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with started_node(tmp_path_factory.mktemp("state")) as node:
+        yield node
+
+
+@pytest.fixture
+def new_executor(node: Node, request: pytest.FixtureRequest) -> Iterator[Callable[..., Executor]]:
+    """Creates executors that share no worker with those of other tests."""
+    executors = []
+
+    def create(**options: object) -> Executor:
+        options = {"name": request.node.name, "env": {"TEST": request.node.name}, "max_workers": 1} | options
+        executors.append(Executor(node.client, **options))
+        return executors[-1]
+
+    yield create
+    for executor in executors:
+        executor.shutdown()
+
+
+def await_that(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def state_of(pid: int) -> str | None:
+    try:
+        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return None
+    return None if state == "Z" else state
+
+
+def pid_in(executor: Executor) -> int:
+    return executor.submit(os.getpid).result()
+
+
+def in_one_job(executor: Executor, function: Callable[[int], object], count: int) -> list:
+    """Submits calls so that they share one job: the executor is busy until all of them wait."""
+    gate, is_busy = threading.Event(), threading.Event()
+    background.event_loop().call_soon_threadsafe(lambda: (is_busy.set(), gate.wait()))
+    is_busy.wait()
+    executor._seconds_per_call = 1e-6
+    try:
+        return [executor.submit(function, number) for number in range(count)]
+    finally:
+        gate.set()
+
+
+def test_worker_serves_later_executors_only_with_equal_options(new_executor) -> None:
+    first = pid_in(new_executor())
+    assert pid_in(new_executor(timeout="1h", name="another")) == first
+    assert pid_in(new_executor(limits={"open_files": 500})) != first
+    assert pid_in(new_executor(env={"TEST": "another"})) != first
+    cold = new_executor(keep_warm=0)
+    assert len({first, pid_in(cold), pid_in(cold)}) == 3
+
+
+def test_each_job_has_its_own_output_and_variables(node: Node, new_executor) -> None:
+    def speak(word: str) -> tuple[int, str]:
+        print(word, end="")
+        subprocess.run(["sh", "-c", f"echo {word} $FLOCKWORK_JOB_ID >&2"])
+        flockrun.progress(1, word)  # the node refuses the token of an earlier job
+        return os.getpid(), os.environ["FLOCKWORK_JOB_ID"]
+
+    executor = new_executor()
+    answers = {word: executor.submit(speak, word).result() for word in ["one", "two", "three"]}
+    assert len({pid for pid, _ in answers.values()}) == 1
+    for word, (_, id) in answers.items():
+        job = node.client.job(id)
+        assert [list(job.logs(stream=stream)) for stream in ("stdout", "stderr")] == [[word], [f"{word} {id}\n"]]
+
+
+def test_idle_worker_is_paused_and_holds_no_slot(node: Node, new_executor) -> None:
+    executor = new_executor()
+    pid = pid_in(executor)
+    node.client.run(["true"], slots=2)
+    await_that(lambda: state_of(pid) == "T")
+    assert pid_in(executor) == pid
+
+
+def test_idle_worker_ends_and_writes_its_buffers(new_executor, tmp_path: Path) -> None:
+    def write() -> int:
+        sys.kept_file = open(tmp_path / "buffered", "w")
+        sys.kept_file.write("text")
+        return os.getpid()
+
+    pid = new_executor(keep_warm=0.1).submit(write).result()
+    await_that(lambda: state_of(pid) is None)
+    assert (tmp_path / "buffered").read_text() == "text"
+
+
+def test_idle_worker_gives_way_to_a_job_that_reserves_the_memory(node: Node, new_executor) -> None:
+    pid = pid_in(new_executor(keep_warm=3600))
+    node.client.run(["test", "-e", f"/proc/{pid}"], memory="16MiB")
+    node.client.run(["test", "!", "-e", f"/proc/{pid}"], memory=node.client.nodes()[0]["capacity"]["memory"])
+
+
+def test_killed_idle_worker_fails_no_call(new_executor) -> None:
+    executor = new_executor()
+    os.kill(pid := pid_in(executor), signal.SIGKILL)
+    assert pid_in(executor) != pid
+
+
+@pytest.mark.parametrize("end", ["timeout", "crash", "exit", "cancel"])
+def test_call_ends_alone_and_no_other_runs_twice(node: Node, new_executor, tmp_path: Path, end: str) -> None:
+    def work(number: int) -> int:
+        with open(tmp_path / "calls", "a") as calls:
+            print(number, os.environ["FLOCKWORK_JOB_ID"], file=calls)
+        if number == 3:
+            {"crash": lambda: os.kill(os.getpid(), 9), "exit": lambda: os._exit(0)}.get(end, signal.pause)()
+        return number
+
+    pid_in(new_executor())  # the start of Python must not count for the time limit
+    futures = in_one_job(new_executor(timeout="5s" if end == "timeout" else "1h", bundle_seconds=100), work, 7)
+
+    def runs() -> list[list[str]]:
+        return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
+
+    if end == "cancel":
+        await_that(lambda: (tmp_path / "calls").exists() and len(runs()) == 4)
+        node.client.job(runs()[3][1]).cancel()
+    reason = {"timeout": "time", "crash": "signal 9", "exit": "exited during the call", "cancel": "cancelled"}[end]
+    with pytest.raises(JobFailed, match=reason):
+        futures.pop(3).result()
+    assert [future.result() for future in futures] == [0, 1, 2, 4, 5, 6]
+    assert len({job for _, job in runs()[:4]}) == 1, "the calls have shared a job"
+    assert [int(number) for number, _ in runs() if number != "3"] == [0, 1, 2, 4, 5, 6]
+
+
+def test_call_gets_its_whole_time_limit(new_executor, tmp_path: Path) -> None:
+    def work(number: int) -> int:
+        if number == 0:
+            time.sleep(0.5)
+        elif sys.modules["flockrun.inside"].current_call > 0:
+            signal.pause()  # the rest of the time limit is not enough
+        return number
+
+    pid_in(new_executor())
+    futures = in_one_job(new_executor(timeout="5s", bundle_seconds=100), work, 2)
+    assert [future.result() for future in futures] == [0, 1]
+
+
+def test_memory_limit_holds_for_later_calls(node: Node, new_executor) -> None:
+    if node.client.nodes()[0]["labels"].get("limits") != "enforced":
+        pytest.skip("this machine allows no control groups")
+    executor = new_executor(memory="128MiB")
+    assert pid_in(executor) == pid_in(executor)
+    with pytest.raises(JobFailed, match="out of memory"):
+        executor.submit(lambda: len(b"x" * (sys.maxsize >> 34))).result()
+    assert executor.submit(abs, -1).result() == 1
+
+
+@pytest.mark.parametrize("command", ["sleep 600", "setsid sleep 600"])
+def test_process_of_a_call_ends_with_its_job(new_executor, command: str) -> None:
+    executor = new_executor()
+    pid_in(executor)
+    script = f"{command} >/dev/null 2>&1 & echo $!"
+    pid = int(executor.submit(subprocess.check_output, ["sh", "-c", script]).result())
+    await_that(lambda: state_of(pid) is None)
+
+
+def test_call_that_keeps_or_closes_an_output_ends(new_executor) -> None:
+    executor = new_executor()
+    assert executor.submit(os.dup, 1).result() > 2
+    assert executor.submit(lambda: sys.stdout.close()).result() is None
+    assert executor.submit(print, "text").result() is None
+
+
+def test_next_executor_sees_an_edited_module(new_executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    for value in [1, 22]:
+        (tmp_path / "edited.py").write_text(f"value = {value}")
+        assert new_executor().submit(lambda: __import__("edited").value).result() == value
+
+
+@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
+def test_no_worker_outlives_its_node(tmp_path: Path, end: signal.Signals) -> None:
+    with started_node(tmp_path) as node, Executor(node.client, keep_warm=3600) as executor:
+        pid = pid_in(executor)
+        assert pid_in(executor) == pid
+        os.kill(node.pid, end)
+        await_that(lambda: state_of(pid) is None)
+
+
+@is_root
+def test_isolated_workers_stay_warm_and_apart(node: Node, new_executor, tmp_path: Path) -> None:
+    version = "python{}.{}".format(*sys.version_info)
+    python = f"/usr/bin/{version}"
+    if not os.path.exists(python):
+        pytest.skip(f"other users have no {python}")
+
+    def look(content: bytes) -> tuple[int, int, int]:
+        return os.getpid(), os.getuid(), len(content)
+
+    options = {"user": "isolated", "python": python, "project": tmp_path}
+    first, second = new_executor(**options), new_executor(**options, env={"TEST": "second"})
+    pid, uid, _ = first.submit(look, b"").result()
+    assert second.submit(look, b"").result()[1] not in (0, uid)
+    assert first.submit(look, bytes(1 << 20)).result() == (pid, uid, 1 << 20)
+    assert first.submit(bytes, 1 << 20).result() == bytes(1 << 20)
+    with pytest.raises(PermissionError):
+        second.submit(os.kill, pid, 0).result()
+
+
+def test_equal_large_arguments_travel_once(node: Node, new_executor, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, store = [], node.client._async.store
+    monkeypatch.setattr(node.client._async, "store", lambda content: sizes.append(len(content)) or store(content))
+    content, numbers = bytearray(os.urandom(1 << 20)), list(range(200_000))
+
+    def change(label: str, content: bytearray, same: bytearray, numbers: list[int]) -> tuple:
+        content[0] ^= 1
+        return os.getpid(), content is same, content[:9], sum(numbers)
+
+    executor = new_executor()
+    pid = pid_in(executor)
+    futures = [executor.submit(change, "x" * n, content, content, numbers=numbers) for n in range(8)]
+    expected = pid, True, bytes([content[0] ^ 1]) + content[1:9], sum(numbers)
+    content[1] ^= 1
+    changed = executor.submit(lambda content: content[1], content)
+    assert [future.result() for future in futures] == [expected] * 8
+    assert changed.result() == content[1]
+    assert len(sizes) == 3
+
+
+def test_many_large_and_medium_arguments_arrive(new_executor) -> None:
+    executor, parts = new_executor(), [os.urandom(300_000) for _ in range(40)]
+    assert executor.submit(lambda parts: parts[-1], parts).result() == parts[-1]
+    medium = os.urandom(100_000)
+    assert [future.result() for future in in_one_job(executor, lambda at: medium[at], 9)] == list(medium[:9])
+
+
+def test_arguments_of_the_process_pool_work(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLOCKWORK_ADDR", node.address)
+
+    def prepare(word: str) -> None:
+        sys.words = [*getattr(sys, "words", []), word]
+
+    for word in ["one", "two"]:
+        with Executor(1, None, prepare, [word]) as executor:
+            assert [executor.submit(lambda: sys.words).result() for _ in range(2)] == [[word]] * 2
+    with Executor(max_workers=1, max_tasks_per_child=2) as executor:
+        pids = list(executor.map(lambda _: os.getpid(), range(5)))
+    assert [pids.count(pid) for pid in pids] == [2, 2, 2, 2, 1]
+    with Executor(1, initializer=lambda: 1 / 0) as executor:
+        with pytest.raises(BrokenProcessPool, match="ZeroDivisionError"):
+            executor.submit(abs, -1).result()
+        pytest.raises(BrokenProcessPool, executor.submit, abs, -1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"keep_warm": "1m"}, {"keep_warm": -1}, {"max_tasks_per_child": 0}, {"initializer": 1}, {"project": "/no/such"},
+     {"cwd": "/", "project": "."}],
+)  # fmt: skip
+def test_invalid_option_is_named(node: Node, options: dict) -> None:
+    with pytest.raises((TypeError, ValueError), match=next(iter(options))):
+        Executor(node.client, **options)
+
+
+@pytest.mark.parametrize(
+    "use", ["with executor: list(executor.map(work, range(9)))", "executor.submit(work, 0).result()"]
+)
+def test_first_ctrl_c_cancels_the_jobs(node: Node, tmp_path: Path, use: str) -> None:
+    program = f"""
+import flockrun, pathlib, signal, time
+signal.signal(signal.SIGINT, signal.default_int_handler)
+def work(number):
+    pathlib.Path("{tmp_path}/begun").touch()
+    time.sleep(600)
+executor = flockrun.Executor(flockrun.Client("{node.address}"), name="{tmp_path.name}")
+{use}"""
+    with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE, text=True) as process:
+        await_that((tmp_path / "begun").exists)
+        process.send_signal(signal.SIGINT)
+        assert process.communicate(timeout=120)[1].endswith("KeyboardInterrupt\n")
+    assert {job.wait(120).state for job in node.client.jobs(name=tmp_path.name)} == {"cancelled"}
+
+
+def test_interrupt_spares_other_calls_of_the_job(new_executor, tmp_path: Path) -> None:
+    def work(number: int) -> int:
+        if number == 0:
+            (tmp_path / "begun").touch()
+            signal.pause()
+        return number
+
+    executor = new_executor(bundle_seconds=100)
+    futures = in_one_job(executor, work, 3)
+    await_that((tmp_path / "begun").exists)
+    executor._interrupt(futures[:1])
+    assert isinstance(futures[0].exception(), CancelledError) and [future.result() for future in futures[1:]] == [1, 2]
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src" / "own_module.py").write_text("value = 1")
+    (tmp_path / "input.txt").write_text("input")
+    return tmp_path
+
+
+def test_missing_module_names_the_option(new_executor) -> None:
+    with pytest.raises(ModuleNotFoundError, match=r'(?s)own_module.*project="\."') as raised:
+        new_executor().submit(__import__, "own_module").result()
+    assert raised.value.name == "own_module"
+
+
+def test_calls_run_in_a_copy_of_the_project(new_executor, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def look() -> tuple[int, bool, str, int]:
+        module = __import__("own_module")
+        return module.value, module.__file__.startswith(str(project)), Path("input.txt").read_text(), os.getpid()
+
+    monkeypatch.syspath_prepend(project / "src")
+    executor = new_executor(project=project)
+    (project / "src" / "own_module.py").write_text("value = 2")
+    first = executor.submit(look).result()
+    assert first[:3] == (1, False, "input") and executor.submit(look).result() == first
+    assert new_executor(project=project).submit(look).result()[0] == 2
+
+
+@pytest.mark.parametrize("file", ["pyproject.toml", "requirements.txt"])
+def test_uv_builds_the_environment(new_executor, project: Path, file: str) -> None:
+    with zipfile.ZipFile(project / "extra-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("extra.py", "value = 7")
+        wheel.writestr("extra-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: extra\nVersion: 1\n")
+        wheel.writestr("extra-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("extra-1.dist-info/RECORD", "")
+    text = '[project]\nname = "p"\nversion = "1"\ndependencies = ["{}"]' if file == "pyproject.toml" else "{}"
+    options = {"project": project, "env": {"UV_FIND_LINKS": str(project), "UV_OFFLINE": "1"}}
+    (project / file).write_text(text.format("extra"))
+    (project / "decorated.py").write_text("import extra, flockrun\nvalue = flockrun.job()(lambda: extra.value)")
+    executor = new_executor(**options)
+    assert executor.submit(lambda: __import__("decorated").value()).result() == 7
+    assert pid_in(executor) == pid_in(executor)
+    (project / file).write_text(text.format("misspelt"))
+    with pytest.raises(JobFailed, match="(?s)uv cannot build.*misspelt"):
+        pid_in(new_executor(**options))
+
+
+def test_file_that_will_be_deleted_gets_a_warning(new_executor, project: Path, recwarn) -> None:
+    executor = new_executor(project=project)
+    executor.submit(lambda: __import__("tempfile").mkdtemp()).result()
+    assert not [warning for warning in recwarn if "delete" in str(warning.message)]
+    with pytest.warns(RuntimeWarning, match="src/model.bin"):
+        executor.submit(Path("src/model.bin").touch).result()
+
+
+def test_other_systems_send_no_paths(node: Node, new_executor, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(system, "IS_LINUX", False)
+    executor = new_executor()
+    with pytest.warns(RuntimeWarning, match="out.txt .* lacks the directory"):
+        executor.submit(Path("out.txt").touch).result()
+    sent = repr(background.run(executor._launcher.prepare("f", [b""], 1)))
+    assert os.getcwd() not in sent and sys.prefix not in sent
+
+
+def test_versions_of_the_package_work_together(node: Node, new_executor, tmp_path: Path, monkeypatch) -> None:
+    """Runs the worker of 0.2.0 for this executor, and the executor of 0.2.0 with this worker."""
+    old = tmp_path / "flockrun"
+    old.mkdir()
+    release = (Path(__file__).parents[2] / "tests/releases/0.2.0/commit").read_text().strip()
+    for name in ["__init__", "inside", "worker"]:
+        show = ["git", "show", f"{release}:python/flockrun/{name}.py"]
+        (old / f"{name}.py").write_bytes(subprocess.check_output(show, cwd=Path(__file__).parent))
+    monkeypatch.chdir(tmp_path)
+    executor = new_executor(env={"PYTHONPATH": str(tmp_path)})
+    assert executor.submit(lambda: sys.modules["flockrun"].__file__).result() == str(old / "__init__.py")
+    assert executor.submit(len, bytes(1 << 20)).result() == 1 << 20
+    with pytest.raises(flockrun.VersionMismatch, match="initializer"):
+        pid_in(new_executor(env={"PYTHONPATH": str(tmp_path)}, initializer=print))
+    calls = [pickle.dumps((abs, [-1], {}))]
+    work = {"calls": calls, "seconds": 1, "cwd": None, "submitter_cwd": "/", "sys_path": []}
+    job = node.client.submit([sys.executable, "-m", "flockrun.worker", PYTHON_VERSION, "-"], stdin=pickle.dumps(work))
+    assert [(ok, pickle.loads(value)) for ok, value in pickle.loads(job.wait().result())[3]] == [(True, 1)]
