@@ -8,17 +8,44 @@
 
 from __future__ import annotations
 
+import mmap
+import sys
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from joblib.parallel import ParallelBackendBase, register_parallel_backend
+import cloudpickle
+from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
 from .client import Client
 from .executor import Executor
 
 
-class FlockworkBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
+class _MemmapPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
+    """Sends a mapped array as a read-only copy. Writes to a copy would be lost, unlike with the default backend."""
+
+    def reducer_override(self, value: object) -> Any:
+        numpy: Any = sys.modules.get("numpy")
+        if numpy is None or type(value) not in (numpy.ndarray, numpy.memmap) or not _writes_to_file(value):
+            return super().reducer_override(value)
+        copy = numpy.array(value, order="A")
+        copy.flags.writeable = False
+        return numpy.asarray, (copy,)
+
+
+def _writes_to_file(array: Any) -> bool:
+    while (base := getattr(array, "base", None)) is not None:
+        if isinstance(base, mmap.mmap):
+            return getattr(array, "mode", None) != "c"  # this mode keeps changes in memory
+        array = base
+    return False
+
+
+class _BatchExecutor(Executor):
+    _pickler_type = _MemmapPickler
+
+
+class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
     """Runs the batches of joblib with an `Executor`. Parameters of `parallel_config` are passed on to it."""
 
     supports_retrieve_callback = True
@@ -29,36 +56,66 @@ class FlockworkBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has
         self._client = client or Client()
         self._options = options
         self._executor: Executor | None = None
+        self._max_workers: int | None = None
+        # A callback reads the input of the user, which must not block the thread of all clients.
+        self._callbacks = ThreadPoolExecutor(1, thread_name_prefix="flockrun-joblib")
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
+        if n_jobs == 0:
+            raise ValueError("n_jobs == 0 in Parallel has no meaning")
+        if n_jobs is not None and n_jobs > 0:
+            return n_jobs
         slots = sum(node["slots"]["total"] for node in self._client.nodes() if node["state"] == "alive")
-        return slots if n_jobs is None or n_jobs < 0 else n_jobs
+        # With 1, joblib would make the calls in this process.
+        return max(2, slots + 1 + (n_jobs or -1))
 
-    def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
-        # The executor makes bundles of all calls that wait. By default, joblib lets only a few wait.
-        parallel.pre_dispatch = "all"
-        self._executor = Executor(self._client, **self._options)
-        return self.effective_n_jobs(n_jobs)
+    def configure(self, n_jobs: int | None = 1, parallel: Any = None, **_: Any) -> int:
+        self.parallel = parallel
+        count = self.effective_n_jobs(n_jobs)
+        limits = [self._options.get("max_workers"), None if n_jobs in (None, -1) else count]
+        self._max_workers = min((limit for limit in limits if limit is not None), default=None)
+        if count > 1:
+            self._start_executor()
+        return count
+
+    def _start_executor(self) -> None:
+        # joblib has bundled the calls already.
+        options = {"bundle_seconds": 0, **self._options, "max_workers": self._max_workers}
+        self._executor = _BatchExecutor(self._client, **options)
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Future[Any]], Any] | None = None) -> Future[Any]:
         assert self._executor is not None
-        future = self._executor.submit(func)
+        try:
+            future = self._executor.submit(func)
+        except Exception as error:
+            # A batch that cannot be pickled may be submitted by a callback, whose exceptions get lost.
+            future = Future()
+            future.set_exception(error)
         if callback is not None:
-            future.add_done_callback(callback)
+            future.add_done_callback(lambda _: self._call_back(callback, future))
         return future
+
+    apply_async = submit  # the name before joblib 1.5
+
+    def _call_back(self, callback: Callable[[Future[Any]], Any], future: Future[Any]) -> None:
+        try:
+            self._callbacks.submit(callback, future)
+        except RuntimeError:  # Python is exiting
+            callback(future)
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        assert self._executor is not None
-        self._executor.shutdown(wait=False, cancel_futures=True)
+        if self._executor is not None:
+            self._executor._abort()
         if ensure_ready:
-            self._executor = Executor(self._client, **self._options)
+            self._start_executor()
 
     def terminate(self) -> None:
         if self._executor is not None:
             self._executor.shutdown(wait=False)
+        self.reset_batch_stats()
 
 
 register_parallel_backend("flockwork", FlockworkBackend)
