@@ -148,7 +148,7 @@ async fn run_handler(core: &Core, pod: &Pod, start: &PodStart) -> PodEnd {
 /// Collects the pod's result, log tails and usage, and deletes its other files. Blocks if there may be files.
 fn collect_artifacts(pool: &WorkDirPool, pod: &Pod, key: AttemptKey, has_files: bool) -> (PodArtifacts, Circumstances) {
     let (progress, sent_result) = pod.session.revoke();
-    let usage = pod.facts.usage.get().copied();
+    let usage = pod.facts.usage.get().map(|usage| pod.worker.own_part_of(*usage));
     let (result, tails) = (sent_result.map(Blob::new), pod.log.tails());
     let mut left = PodArtifacts { progress, result, tails, usage, files: None, remark: String::new() };
     let mut known = Circumstances::default();

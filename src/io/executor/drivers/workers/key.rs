@@ -57,6 +57,11 @@ impl WorkerKey {
         Some(Self { spec: of_process(spec), gpus: start.gpus.clone(), secrets })
     }
 
+    pub(super) fn is_revoked(&self, core: &Core) -> bool {
+        let token = self.spec.token_id.zip(core.config.credentials.as_ref());
+        token.is_some_and(|(token, credentials)| credentials.was_revoked(token))
+    }
+
     /// Whether the worker may still hold something that its job had reserved, apart from memory.
     pub(super) fn has_devices(&self) -> bool {
         needs_devices(&self.spec)

@@ -19,6 +19,7 @@ mod worker;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rustix::process::Pid;
@@ -35,7 +36,7 @@ use crate::io::executor::files::work_dirs::WorkDir;
 use crate::io::executor::launch::failure::{could_not_start, node_cannot_start};
 use crate::io::executor::pod::Pod;
 use crate::io::executor::supervision::pod_deadlines::Cause;
-use crate::model::attempt::Exit;
+use crate::model::attempt::{Exit, Usage};
 use crate::protocol::effect::{PodEnd, PodStart};
 
 /// The variable with the number of the worker's end of its socket.
@@ -43,7 +44,11 @@ pub(crate) const SOCKET_VARIABLE: &str = "FLOCKWORK_WORKER_FD";
 
 /// The connection between a pod and its worker. It stays empty for other pods.
 #[derive(Debug, Default)]
-pub(crate) struct WorkerLink(Mutex<LinkState>);
+pub(crate) struct WorkerLink {
+    state: Mutex<LinkState>,
+    /// The processor time that the worker has used for earlier attempts, in milliseconds.
+    earlier_cpu_ms: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 struct LinkState {
@@ -57,13 +62,19 @@ struct LinkState {
 impl WorkerLink {
     /// The descriptor that the new process must inherit.
     pub(crate) fn far_end(&self) -> Option<RawFd> {
-        self.0.lock().far_end.as_ref().map(AsRawFd::as_raw_fd)
+        self.state.lock().far_end.as_ref().map(AsRawFd::as_raw_fd)
+    }
+
+    /// Returns the part of the usage of a process that belongs to this pod.
+    pub(crate) fn own_part_of(&self, usage: Usage) -> Usage {
+        let earlier = self.earlier_cpu_ms.load(Ordering::Relaxed);
+        Usage { cpu_ms: usage.cpu_ms.map(|total| total.saturating_sub(earlier)), ..usage }
     }
 
     /// Returns the exit code that the worker reports. Never returns if the pod has no worker, or if that exits instead.
     pub(super) async fn reported_exit(&self) -> Exit {
         let channel = {
-            let mut state = self.0.lock();
+            let mut state = self.state.lock();
             state.far_end = None;
             state.channel.clone()
         };
@@ -77,22 +88,23 @@ impl WorkerLink {
 
     /// Takes over the process after [`reported_exit`](Self::reported_exit).
     pub(super) fn keep(&self, group: Pid, control: Option<PodCgroup>) {
-        self.0.lock().waiting = Some((group, control));
+        self.state.lock().waiting = Some((group, control));
     }
 
     fn open(&self) -> io::Result<()> {
         let (channel, far_end) = Channel::pair()?;
-        *self.0.lock() = LinkState { channel: Some(Arc::new(channel)), far_end: Some(far_end), waiting: None };
+        *self.state.lock() = LinkState { channel: Some(Arc::new(channel)), far_end: Some(far_end), waiting: None };
         Ok(())
     }
 
-    fn attach(&self, channel: Arc<Channel>) {
-        self.0.lock().channel = Some(channel);
+    fn attach(&self, channel: Arc<Channel>, earlier_cpu_ms: u64) {
+        self.earlier_cpu_ms.store(earlier_cpu_ms, Ordering::Relaxed);
+        self.state.lock().channel = Some(channel);
     }
 
     /// Empties the link. Returns the process if it waits for another attempt.
     fn detach(&self) -> Option<WaitingProcess> {
-        let LinkState { channel, waiting, .. } = std::mem::take(&mut *self.0.lock());
+        let LinkState { channel, waiting, .. } = std::mem::take(&mut *self.state.lock());
         let (group, control) = waiting?;
         Some(WaitingProcess { group, control, channel: channel? })
     }

@@ -3,6 +3,7 @@
 //! | an idle worker ends if | the node checks this |
 //! |---|---|
 //! | its idle limit has passed | regularly |
+//! | its token was revoked, or its cache directory was retired | regularly |
 //! | the node has more than [`MAX_IDLE_PER_SLOT`] for each slot | when a worker becomes idle |
 //! | its memory and the reservations of jobs exceed what the node offers | before a job starts, and regularly |
 //! | less than a tenth of the machine's memory would stay available | the same |
@@ -22,7 +23,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 
 use super::key::{WorkerKey, needs_devices};
-use super::worker::IdleWorker;
+use super::worker::{IdleWorker, Worker};
 use crate::io::executor::Executor;
 use crate::io::executor::context::Core;
 use crate::io::executor::launch::account::Identity;
@@ -174,7 +175,8 @@ async fn end_and_wait(core: &Arc<Core>, workers: Vec<IdleWorker>) {
 async fn keep_checking(core: Arc<Core>) {
     while timeout(CHECK_INTERVAL, core.tasks.closing.cancelled()).await.is_err() {
         let (workers, now) = (&core.workers, Instant::now());
-        let mut due = workers.take_where(|idle| idle.ends_at <= now);
+        let is_obsolete = |worker: &Worker| worker.key.is_revoked(&core) || !worker.has_current_cache(&core);
+        let mut due = workers.take_where(|idle| idle.ends_at <= now || is_obsolete(&idle.worker));
         due.extend(workers.take_for_memory(0, None));
         end_and_wait(&core, due).await;
         let mut state = workers.state.lock();

@@ -32,7 +32,7 @@ use crate::protocol::effect::PodStart;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an idle worker may take to exit, for example to write its buffers. Then it is killed.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// If the memory runs out, the kernel kills processes with this `oom_score_adj` first.
 const IDLE_OOM_SCORE: &str = "1000";
@@ -102,8 +102,11 @@ impl Worker {
 
     /// Whether the next job would get the same shared data and the same cache directory. Blocks.
     fn is_up_to_date(&self, core: &Core) -> bool {
-        !self.linked_files.iter().any(|file| file.was_written())
-            && self.first_pod.cache_dir.get().is_none_or(|dir| core.caches.people.is_current(dir))
+        self.has_current_cache(core) && !self.linked_files.iter().any(|file| file.was_written())
+    }
+
+    pub(super) fn has_current_cache(&self, core: &Core) -> bool {
+        self.first_pod.cache_dir.get().is_none_or(|dir| core.caches.people.is_current(dir))
     }
 
     /// Pauses the process, and stores what the attempt has used. Blocks.
@@ -115,8 +118,8 @@ impl Worker {
         write_setting(leader, "oom_score_adj", IDLE_OOM_SCORE);
         let stat = Stat::of(leader);
         let ticks = stat.as_ref().and_then(Stat::cpu_ticks_with_children);
-        let total_ms = ticks.map(|ticks| ticks * 1_000 / rustix::param::clock_ticks_per_second());
-        let cpu_ms = total_ms.map(|total| total.saturating_sub(std::mem::replace(&mut self.used_cpu_ms, total)));
+        let cpu_ms = ticks.map(|ticks| ticks * 1_000 / rustix::param::clock_ticks_per_second());
+        self.used_cpu_ms = cpu_ms.unwrap_or(self.used_cpu_ms);
         let peak_memory_bytes = Status::of(leader).and_then(|status| status.peak_resident_bytes());
         // Otherwise `usage` is set only when the process has ended.
         let _ = pod.facts.usage.set(Usage { cpu_ms, peak_memory_bytes });
@@ -202,7 +205,7 @@ impl IdleWorker {
             // No process was started for this pod, so `memory_kills` is not set yet.
             let _ = pod.facts.memory_kills.set(count);
         }
-        pod.worker.attach(channel);
+        pod.worker.attach(channel, worker.used_cpu_ms);
         pod.session.mark_started();
         let mut spawned = Spawned::new(group, None, outputs, control);
         spawned.watched = watched;
