@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from . import pickles, system
+from .errors import FlockworkError
 from .pickles import Part, Pickled
 from .types import SpecArgs
 from .worker import INPUT_DIRECTORY, PYTHON_VERSION
@@ -128,6 +129,10 @@ class Launcher:
         if self.project is None:
             return
         if time.time() > self._project_used_at + STORED_FOR:
+            for node in await self._client.nodes():
+                if node["state"] == "alive" and node["version"].startswith(("0.1.", "0.2.")):
+                    name, version = node["name"], node["version"]
+                    raise FlockworkError(f"project needs nodes of version 0.3.0, and {name} has {version}: upgrade it")
             without = [RUNTIME_FILE, INPUT_DIRECTORY, *self._spec.get("files_in", {})]
             files = await self._client.store_project(self.project, without=without)
             self._project_files = {"./": files, RUNTIME_FILE: await self._client.store(_runtime())}

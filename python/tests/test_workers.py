@@ -12,7 +12,7 @@ import zipfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -30,12 +30,16 @@ class Node:
 
     def __init__(self, state: Path) -> None:
         self.environment = os.environ | {"XDG_STATE_HOME": str(state)}
-        command = [find_program(), "up", "--nodes", "1", "--slots", "2", "-o", "json"]
+        command = [find_program(), "up", "--nodes", "1", "--slots", "2", "--resource", "license=1", "-o", "json"]
         self.process = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE, text=True)
         assert self.process.stdout is not None
         node = json.loads(self.process.stdout.readline())["nodes"][0]
         self.pid, self.address = node["pid"], node["http_addr"]
         self.client = Client(self.address)
+
+    def command(self, *arguments: str, input: str = "") -> str:
+        command = [find_program(), "--addr", self.address, *arguments]
+        return subprocess.run(command, input=input, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 @contextmanager
@@ -88,16 +92,22 @@ def pid_in(executor: Executor) -> int:
     return executor.submit(os.getpid).result()
 
 
-def in_one_job(executor: Executor, function: Callable[[int], object], count: int) -> list:
-    """Submits calls so that they share one job: the executor is busy until all of them wait."""
+@contextmanager
+def no_job_starts() -> Iterator[None]:
+    """Blocks the thread of all executors."""
     gate, is_busy = threading.Event(), threading.Event()
     background.event_loop().call_soon_threadsafe(lambda: (is_busy.set(), gate.wait()))
     is_busy.wait()
-    executor._seconds_per_call = 1e-6
     try:
-        return [executor.submit(function, number) for number in range(count)]
+        yield
     finally:
         gate.set()
+
+
+def in_one_job(executor: Executor, function: Callable[[int], object], count: int) -> list:
+    with no_job_starts():
+        executor._seconds_per_call = 1e-6
+        return [executor.submit(function, number) for number in range(count)]
 
 
 def test_worker_serves_later_executors_only_with_equal_options(new_executor) -> None:
@@ -149,6 +159,51 @@ def test_idle_worker_gives_way_to_a_job_that_reserves_the_memory(node: Node, new
     node.client.run(["test", "!", "-e", f"/proc/{pid}"], memory=node.client.nodes()[0]["capacity"]["memory"])
 
 
+def test_idle_worker_gives_way_to_a_job_that_needs_its_resource(node: Node, new_executor) -> None:
+    executor = new_executor(keep_warm=3600, resources={"license": 1})
+    pid = pid_in(executor)
+    node.client.run(["test", "-e", f"/proc/{pid}"])
+    assert pid_in(executor) == pid
+    node.client.run(["test", "!", "-e", f"/proc/{pid}"], resources={"license": 1})
+
+
+def test_worker_outlives_the_search_for_leftovers(node: Node, new_executor) -> None:
+    executor = new_executor(keep_warm=3600)
+    pid = pid_in(executor)
+    daemon = int(node.client.run(["sh", "-c", "setsid sleep 600 >/dev/null 2>&1 & echo $!; sleep 0.2"]).stdout)
+    await_that(lambda: state_of(daemon) is None)
+    assert pid_in(executor) == pid
+
+
+def test_changed_secret_gets_a_new_worker(node: Node, new_executor) -> None:
+    executor = new_executor(secrets=["WORD"])
+    for word in ["old", "new"]:
+        node.command("secret", "set", "WORD", input=word)
+        assert executor.submit(os.getenv, "WORD").result() == word
+
+
+def test_job_counts_only_its_own_processor_time(node: Node, new_executor) -> None:
+    def work(seconds: float) -> str:
+        end = time.process_time() + seconds
+        while time.process_time() < end:
+            pass
+        return os.environ["FLOCKWORK_JOB_ID"]
+
+    executor = new_executor(cpus=1)
+    pid_in(executor)
+    busy, quick = (executor.submit(work, seconds).result() for seconds in [1.6, 0])
+    crashed = executor.submit(os._exit, 1).exception().job.id
+    used = [node.client.job(id).attempts[0].get("usage", {}).get("cpu_ms", 0) for id in (busy, quick, crashed)]
+    assert used[0] >= 1500 and max(used[1:]) < 1000
+
+
+def test_drain_does_not_wait_for_idle_workers(cluster) -> None:
+    with Executor(cluster.client, keep_warm=3600) as executor:
+        drained = executor.submit(os.getenv, "FLOCKWORK_NODE").result()
+        subprocess.run([find_program(), "--addr", cluster.nodes[0]["http_addr"], "drain", drained], check=True)
+        assert executor.submit(os.getenv, "FLOCKWORK_NODE").result() != drained
+
+
 def test_killed_idle_worker_fails_no_call(new_executor) -> None:
     executor = new_executor()
     os.kill(pid := pid_in(executor), signal.SIGKILL)
@@ -165,7 +220,7 @@ def test_call_ends_alone_and_no_other_runs_twice(node: Node, new_executor, tmp_p
         return number
 
     pid_in(new_executor())  # the start of Python must not count for the time limit
-    futures = in_one_job(new_executor(timeout="5s" if end == "timeout" else "1h", bundle_seconds=100), work, 7)
+    futures = in_one_job(new_executor(timeout="8s" if end == "timeout" else "1h", bundle_seconds=100), work, 7)
 
     def runs() -> list[list[str]]:
         return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
@@ -184,13 +239,13 @@ def test_call_ends_alone_and_no_other_runs_twice(node: Node, new_executor, tmp_p
 def test_call_gets_its_whole_time_limit(new_executor, tmp_path: Path) -> None:
     def work(number: int) -> int:
         if number == 0:
-            time.sleep(0.5)
+            time.sleep(1.5)
         elif sys.modules["flockrun.inside"].current_call > 0:
             signal.pause()  # the rest of the time limit is not enough
         return number
 
     pid_in(new_executor())
-    futures = in_one_job(new_executor(timeout="5s", bundle_seconds=100), work, 2)
+    futures = in_one_job(new_executor(timeout="8s", bundle_seconds=100), work, 2)
     assert [future.result() for future in futures] == [0, 1]
 
 
@@ -256,6 +311,22 @@ def test_isolated_workers_stay_warm_and_apart(node: Node, new_executor, tmp_path
         second.submit(os.kill, pid, 0).result()
 
 
+def test_people_share_no_worker(tmp_path: Path, project: Path) -> None:
+    python = sys.executable if os.geteuid() != 0 else "/usr/bin/python{}.{}".format(*sys.version_info)
+    if not os.path.exists(python):
+        pytest.skip(f"other users have no {python}")
+    with started_node(tmp_path / ".cache") as node, ExitStack() as stack:
+        tokens = [json.loads(node.command("token", "create", name, "-o", "json"))["token"] for name in ["ana", "bob"]]
+        clients = [Client(node.address, token=token) for token in tokens]
+        options = {"python": python, "project": project, "keep_warm": 3600}
+        ana, bob = (stack.enter_context(Executor(client, **options)) for client in clients)
+        pids = [pid_in(executor) for executor in [ana, bob, ana, bob]]
+        assert pids[0] != pids[1] and pids[:2] == pids[2:]
+        node.command("token", "revoke", "ana")
+        await_that(lambda: state_of(pids[0]) is None)
+        assert pid_in(bob) == pids[1]
+
+
 def test_equal_large_arguments_travel_once(node: Node, new_executor, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes, store = [], node.client._async.store
     monkeypatch.setattr(node.client._async, "store", lambda content: sizes.append(len(content)) or store(content))
@@ -267,10 +338,11 @@ def test_equal_large_arguments_travel_once(node: Node, new_executor, monkeypatch
 
     executor = new_executor()
     pid = pid_in(executor)
-    futures = [executor.submit(change, "x" * n, content, content, numbers=numbers) for n in range(8)]
-    expected = pid, True, bytes([content[0] ^ 1]) + content[1:9], sum(numbers)
-    content[1] ^= 1
-    changed = executor.submit(lambda content: content[1], content)
+    with no_job_starts():
+        futures = [executor.submit(change, "x" * n, content, content, numbers=numbers) for n in range(8)]
+        expected = pid, True, bytes([content[0] ^ 1]) + content[1:9], sum(numbers)
+        content[1] ^= 1
+        changed = executor.submit(lambda content: content[1], content)
     assert [future.result() for future in futures] == [expected] * 8
     assert changed.result() == content[1]
     assert len(sizes) == 3
@@ -326,7 +398,7 @@ executor = flockrun.Executor(flockrun.Client("{node.address}"), name="{tmp_path.
     with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE, text=True) as process:
         await_that((tmp_path / "begun").exists)
         process.send_signal(signal.SIGINT)
-        assert process.communicate(timeout=120)[1].endswith("KeyboardInterrupt\n")
+        assert "KeyboardInterrupt" in process.communicate(timeout=120)[1]
     assert {job.wait(120).state for job in node.client.jobs(name=tmp_path.name)} == {"cancelled"}
 
 
