@@ -790,12 +790,13 @@ async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
     let mut cluster = Cluster::of(1).await;
     let eve = create_token(&cluster, "eve", "submit").await;
     let roster = cluster.node(0).data_dir().join("roster");
-    let (before, obstacle) =
-        (std::fs::read(&roster).unwrap(), roster.with_extension(format!("{}.new", cluster.pid(0))));
+    let obstacle = roster.with_extension(format!("{}.new", cluster.pid(0)));
     // The node may write the roster once more at this moment, under the name of the obstacle.
     let block = async || std::fs::create_dir(&obstacle).map_err(|error| error.to_string());
     eventually("the name is free", seconds(20), block).await;
     assert_eq!(send_request(cluster.request(0, Method::DELETE, "/v1/tokens/eve")).await.0, 507);
+    // Earlier writes have ended now, so the next change of the file has the revocation.
+    let before = std::fs::read(&roster).unwrap();
     std::fs::remove_dir(&obstacle).unwrap();
     eventually("the roster is written", seconds(20), async || {
         (std::fs::read(&roster).unwrap() != before).then_some(()).ok_or_else(String::new)
