@@ -36,9 +36,19 @@ impl Scale {
         self.0 <= SMALL_CLUSTER
     }
 
+    /// Whether every node may probe every other one. The first probe of a member costs a handshake.
+    pub fn is_quick(self) -> bool {
+        self.0 <= QUICK_CLUSTER
+    }
+
     /// Stretches the time between two actions whose cost, for one node or for all together, grows with the members.
     pub fn pace(self, interval: Duration) -> Duration {
         interval.mul_f64((self.0 as f64 / SMALL_CLUSTER as f64).max(1.0))
+    }
+
+    /// Stretches the time between two calls to one member, which all nodes may make at once.
+    pub fn for_calls(self, gap: Duration) -> Duration {
+        gap.mul_f64((self.0 as f64 / QUICK_CLUSTER as f64).max(1.0))
     }
 
     /// The time between two comparisons of all gossip, if it is `round` in a small cluster.
@@ -48,7 +58,7 @@ impl Scale {
 
     /// Stretches a wait for urgent news, which passes a logarithmic number of nodes.
     pub fn for_news(self, wait: Duration) -> Duration {
-        if self.0 <= QUICK_CLUSTER { wait } else { wait.mul_f64((self.0 as f64).log(QUICK_CLUSTER as f64)) }
+        if self.is_quick() { wait } else { wait.mul_f64((self.0 as f64).log(QUICK_CLUSTER as f64)) }
     }
 
     /// Stretches a wait for gossip that is not urgent.

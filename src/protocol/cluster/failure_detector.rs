@@ -3,7 +3,8 @@
 //! This is the probing part of SWIM (Das, Gupta and Motivala, DSN 2002):
 //!
 //! 1. In each probe interval, the detector pings the next member of a shuffled list. All members are pinged once before
-//!    any is pinged twice, which bounds the time to detection (section 4.3).
+//!    any is pinged twice, which bounds the time to detection (section 4.3). In a large cluster the list has only this
+//!    node's `successors`.
 //! 2. If the member does not answer within its usual time, the detector pings it over the peer connection too. It also
 //!    asks `HELPER_COUNT` other members to ping it (section 3.1).
 //! 3. A helper that gets no answer either reports that by a *nack* (Lifeguard, arXiv 1707.00788, section IV-A). If
@@ -22,6 +23,7 @@ mod blocked;
 mod congestion;
 mod local_health;
 mod round_trip;
+mod successors;
 #[cfg(test)]
 mod tests;
 
@@ -35,7 +37,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::model::config::Timing;
 use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::scale::{QUICK_CLUSTER, Scale};
+use crate::model::scale::Scale;
 use crate::model::time::Moment;
 use crate::model::wire::{Probe, ProbeBody};
 use crate::protocol::counters::DetectorCounters;
@@ -45,10 +47,13 @@ use self::blocked::ProtocolHistory;
 use self::congestion::Congestion;
 use self::local_health::LocalHealth;
 use self::round_trip::RoundTrip;
+use self::successors::successors;
 use crate::protocol::histogram::Histogram;
 
 /// How many other members are asked to ping a member that did not answer (k in SWIM).
 const HELPER_COUNT: usize = 3;
+/// How many nodes of a large cluster probe a suspect at once, on average. Their votes confirm the suspicion.
+const FIRST_CHECKERS: usize = 10;
 /// The maximum number of members that are asked at once which process they follow.
 const MAX_ASKED_MEMBERS: usize = 32;
 /// How many trusted members an apparently isolated node probes at once.
@@ -62,6 +67,8 @@ const MAX_RELAYS: usize = 256;
 const MAX_ANSWER_AGE_INTERVALS: u32 = 10;
 /// The longest wait for an answer, in probe intervals, however slow the member was before.
 const MAX_WAIT_INTERVALS: u32 = 3;
+/// The shortest wait for an answer in a large cluster, in the slowest recent round trips with any member.
+const CONGESTED_ROUND_TRIPS: u32 = 12;
 /// A protocol counts as blocked if it has failed for this many probe intervals, while it was tried repeatedly.
 const BLOCKED_AFTER_INTERVALS: u32 = 20;
 /// The time between two probes of down members, in probe intervals. Each time, one of them is probed.
@@ -82,7 +89,7 @@ pub(crate) struct Target {
 pub(crate) enum Trust {
     /// The member is probed in turn, and asked for help.
     Trusted,
-    /// The member is suspected: it is probed in turn, but not asked for help.
+    /// The member is suspected: it is probed, but not asked for help.
     Suspected,
     /// The member is down: it is probed rarely.
     Down,
@@ -277,6 +284,10 @@ impl FailureDetector {
             protocols: ProtocolHistory::default(),
         };
         self.watched.insert(node, fresh);
+        if !self.scale().is_quick() {
+            // The next round has only the successors.
+            return self.round.truncate(successors::COUNT);
+        }
         // The first probe of a new member is at a random position of the round (SWIM, section 4.3).
         let position = self.rng.random_range(0..=self.round.len());
         self.round.insert(position, node);
@@ -290,7 +301,8 @@ impl FailureDetector {
         self.sent.retain(|_, sent| sent.node != node);
     }
 
-    /// Probes `node` out of turn: now, or when `gap` has passed since its last probe began. With `by_link`, the ping
+    /// Probes `node` out of turn: now, or when `gap` has passed since its last probe began. A large cluster stretches
+    /// the gap, because all nodes may probe one member that is merely busy. With `by_link`, the ping
     /// also uses the peer connection from the beginning, which shows at once whether the machine refuses connections.
     pub(super) fn look(&mut self, now: Moment, node: NodeId, gap: Duration, by_link: bool) {
         let Some(watched) = self.watched.get(&node) else { return };
@@ -306,23 +318,27 @@ impl FailureDetector {
             }
             return;
         }
-        let due = watched.last_probed.map_or(now, |last| now.max(last + gap));
+        let due = watched.last_probed.map_or(now, |last| now.max(last + self.scale().for_calls(gap)));
         let scheduled = self.scheduled.entry(node).or_insert(ScheduledProbe { due, by_link });
         scheduled.due = scheduled.due.min(due);
         scheduled.by_link |= by_link;
         self.begin_scheduled(now);
     }
 
-    /// Probes a member that other nodes suspect. In a large cluster only some nodes do this at once, and the others at a
-    /// random time unless the member has refuted by then. Otherwise a busy member would get busier.
-    pub(super) fn check_suspicion(&mut self, now: Moment, node: NodeId, scale: Scale) {
-        if scale.0 <= QUICK_CLUSTER || self.rng.random_range(0..scale.0) < QUICK_CLUSTER {
+    /// Probes a member that other nodes suspect. In a large cluster only a few nodes do this at once. The others wait for
+    /// the refutation: shortly if their votes have confirmed the suspicion, and otherwise for most of the grace period. All
+    /// these probes need handshakes, so they would make a busy member busier.
+    pub(super) fn check_suspicion(&mut self, now: Moment, node: NodeId, is_confirmed: bool) {
+        let scale = self.scale();
+        if scale.is_quick() || !is_confirmed && self.rng.random_range(0..scale.0) < FIRST_CHECKERS {
             return self.look(now, node, Duration::ZERO, true);
         }
-        let due =
-            now + (self.timing.suspicion_min + self.slowest_round_trip() * 4).mul_f64(self.rng.random_range(0.3..1.0));
-        if self.watched.contains_key(&node) {
-            self.scheduled.entry(node).or_insert(ScheduledProbe { due, by_link: true });
+        let longest = scale.for_news(self.timing.suspicion_max);
+        let wait = if is_confirmed { self.timing.suspicion_min / 2 + self.slowest_round_trip() * 8 } else { longest };
+        let due = now + wait.min(longest).mul_f64(self.rng.random_range(0.3..0.9));
+        if self.watched.contains_key(&node) && !self.active_probes.contains_key(&node) {
+            let scheduled = self.scheduled.entry(node).or_insert(ScheduledProbe { due, by_link: true });
+            scheduled.due = scheduled.due.min(due);
         }
     }
 
@@ -392,8 +408,14 @@ impl FailureDetector {
             }
             self.begin_probe(now, node, false);
         }
+        let patience = self.patience(node) * self.health.multiplier();
+        let is_large = !self.scale().is_quick();
         if let Some(active) = self.active_probes.get_mut(&node) {
             active.refused_since.get_or_insert(now);
+            if is_large && let Stage::Direct { until } = &mut active.stage {
+                // A busy process does not refuse connections.
+                *until = (*until).min(now.max(active.started + patience));
+            }
         }
         self.report_refusal(node);
         self.end_if_unanswerable(now, node);
@@ -445,11 +467,10 @@ impl FailureDetector {
         self.end_relays(now);
         self.begin_scheduled(now);
         if now >= self.next_probe_at {
-            // The first probe of a member costs a handshake, so a busy cluster probes less often.
-            let interval = self.timing.probe_interval * self.health.multiplier();
-            self.next_probe_at = now + interval.max(self.slowest_round_trip() * 2);
+            self.next_probe_at = now + self.timing.probe_interval * self.health.multiplier();
             self.begin_next_in_round(now);
-            let oldest = now - self.timing.probe_interval * MAX_ANSWER_AGE_INTERVALS * self.health.multiplier();
+            let age = self.timing.probe_interval * MAX_ANSWER_AGE_INTERVALS * self.health.multiplier();
+            let oldest = now - age.max(self.scale().for_calls(self.timing.probe_interval * MAX_ANSWER_AGE_INTERVALS));
             self.sent.retain(|_, sent| sent.at >= oldest);
         }
         if now >= self.next_retry_at {
@@ -463,7 +484,14 @@ impl FailureDetector {
         let relays = self.relays.values().map(|relay| relay.nack_at.unwrap_or(relay.until));
         let has_capacity = self.active_probes.len() < MAX_PROBES;
         let scheduled = self.scheduled.values().filter(|_| has_capacity).map(|scheduled| scheduled.due);
-        active_probes.chain(relays).chain(scheduled).fold(self.next_probe_at.min(self.next_retry_at), Moment::min)
+        // In a large cluster a retry waits for the next call, because each wake-up costs more than its work.
+        let retry = self.scale().is_quick().then_some(self.next_retry_at);
+        active_probes.chain(relays).chain(scheduled).chain(retry).fold(self.next_probe_at, Moment::min)
+    }
+
+    /// Whether [`handle_timeout`](Self::handle_timeout) would probe the next member of the round.
+    pub(super) fn is_turn_due(&self, now: Moment) -> bool {
+        now >= self.next_probe_at
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<DetectorOutput> {
@@ -475,6 +503,7 @@ impl FailureDetector {
         self.active_probes.clear();
         self.sent.clear();
         self.relays.clear();
+        self.congestion.observe(late_by);
         let intervals = late_by.as_nanos() / self.timing.probe_interval.as_nanos().max(1);
         self.health.worsen(1 + intervals.min(3) as u32);
     }
@@ -524,10 +553,37 @@ impl FailureDetector {
 
     // Choosing the next probe.
 
+    fn scale(&self) -> Scale {
+        Scale(1 + self.watched.len())
+    }
+
+    fn with_standing(&self, standing: Trust) -> impl Iterator<Item = NodeId> + '_ {
+        self.watched.iter().filter(move |(_, watched)| watched.target.standing == standing).map(|(node, _)| *node)
+    }
+
+    /// The trusted members that this node probes in turn, and asks for help.
+    fn trusted_partners(&self) -> Vec<NodeId> {
+        let trusted = self.with_standing(Trust::Trusted);
+        if self.scale().is_quick() { trusted.collect() } else { successors(self.me, trusted) }
+    }
+
+    fn begin_round(&mut self, now: Moment) {
+        if self.scale().is_quick() {
+            self.round = self.watched.keys().copied().collect();
+        } else {
+            self.round = self.trusted_partners();
+            // Suspects take no turns, because many of them would delay the probes that find further ones.
+            for node in self.with_standing(Trust::Suspected).collect::<Vec<_>>() {
+                let due = now + self.timing.suspicion_max;
+                self.scheduled.entry(node).or_insert(ScheduledProbe { due, by_link: false });
+            }
+        }
+        self.round.shuffle(&mut self.rng);
+    }
+
     fn begin_next_in_round(&mut self, now: Moment) {
         if self.round.is_empty() {
-            self.round = self.watched.keys().copied().collect();
-            self.round.shuffle(&mut self.rng);
+            self.begin_round(now);
         }
         while let Some(node) = self.round.pop() {
             let in_turn = self.watched.get(&node).is_some_and(|watched| watched.target.standing != Trust::Down);
@@ -568,7 +624,7 @@ impl FailureDetector {
     // Running a probe.
 
     fn begin_probe(&mut self, now: Moment, node: NodeId, by_link: bool) {
-        let patience = self.patience(node) * self.health.multiplier();
+        let patience = (self.patience(node) * self.health.multiplier()).max(self.congested_patience());
         let Some(watched) = self.watched.get_mut(&node) else { return };
         watched.last_probed = Some(now);
         self.scheduled.remove(&node);
@@ -593,13 +649,18 @@ impl FailureDetector {
     /// The longest of the latest round trips with any members. Zero with few members, because the round trips with each
     /// member are recent enough.
     pub(super) fn slowest_round_trip(&self) -> Duration {
-        if self.watched.len() < QUICK_CLUSTER { Duration::ZERO } else { self.congestion.slowest() }
+        if self.scale().is_quick() { Duration::ZERO } else { self.congestion.slowest() }
+    }
+
+    /// The shortest wait for an answer in a large cluster. If most members answer slowly, the busiest ones are many times slower.
+    fn congested_patience(&self) -> Duration {
+        let longest = self.scale().for_calls(self.timing.probe_interval * MAX_WAIT_INTERVALS);
+        (self.slowest_round_trip() * CONGESTED_ROUND_TRIPS).min(longest)
     }
 
     /// When an answer of `node` is overdue, by the measured round trips.
     fn overdue_after(&self, node: NodeId) -> Duration {
-        let of_node = self.watched.get(&node).map_or(Duration::ZERO, |watched| watched.round_trip.overdue_after());
-        of_node.max(self.slowest_round_trip() * 2)
+        self.watched.get(&node).map_or(Duration::ZERO, |watched| watched.round_trip.overdue_after())
     }
 
     /// How long a healthy node waits for a direct answer of `node`.
@@ -651,7 +712,9 @@ impl FailureDetector {
     fn ask_helpers(&mut self, now: Moment, node: NodeId) {
         let is_down = self.watched.get(&node).is_none_or(|watched| watched.target.standing == Trust::Down);
         let helpers: Vec<(NodeId, SocketAddr)> = if is_down { Vec::new() } else { self.choose_helpers(node) };
-        let until = now + self.helper_patience(node) * self.health.multiplier();
+        let is_refused = self.active_probes.get(&node).is_some_and(|active| active.refused_since.is_some());
+        let least = if is_refused { Duration::ZERO } else { self.congested_patience() };
+        let until = now + (self.helper_patience(node) * self.health.multiplier()).max(least);
         let seq = self.take_seq();
         let Some(active) = self.active_probes.get_mut(&node) else { return };
         let target_addr = active.addr;
@@ -676,7 +739,9 @@ impl FailureDetector {
             let is_trusted = *other != node && watched.target.standing == Trust::Trusted;
             is_trusted.then_some((*other, watched.target.addr))
         };
-        let mut helpers = self.watched.iter().filter_map(trusted).sample(&mut self.rng, HELPER_COUNT);
+        let partners = self.trusted_partners().into_iter();
+        let partners = partners.filter_map(|other| trusted((&other, self.watched.get(&other)?)));
+        let mut helpers = partners.sample(&mut self.rng, HELPER_COUNT);
         let last_helper = self.watched.get(&node).and_then(|watched| watched.last_helper);
         let preferred = last_helper.and_then(|other| trusted((&other, self.watched.get(&other)?)));
         if let Some(preferred) = preferred.filter(|preferred| !helpers.contains(preferred)) {
@@ -752,7 +817,7 @@ impl FailureDetector {
     fn handle_answered(&mut self, now: Moment, seq: u64, generation: Generation, incarnation: Incarnation) {
         let Some(sent) = self.sent.remove(&seq) else { return };
         let node = sent.node;
-        let is_late = now.since(sent.at) > self.patience(node);
+        let is_late = now.since(sent.at) > self.patience(node).max(self.congested_patience());
         let mut needs_confirmation = false;
         // When to try both protocols again, if one of them did not work.
         let mut try_both_after = None;

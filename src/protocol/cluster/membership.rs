@@ -178,6 +178,8 @@ pub struct Membership {
     /// When the next tick is due. The delay of a tick is measured against it.
     next_tick: Moment,
     latest_tick: Moment,
+    /// When a tick of a large cluster next reads all members.
+    next_review: Moment,
     /// Before this time, this node declares no member down.
     no_verdicts_before: Moment,
     /// When this node last received anything from a member.
@@ -273,6 +275,7 @@ impl Membership {
             duplicates: Duplicates::new(own_start),
             next_tick: now.moment + timing.probe_interval,
             latest_tick: now.moment,
+            next_review: now.moment,
             no_verdicts_before: now.moment,
             last_contact_at: now.moment,
             is_isolated: false,
@@ -408,16 +411,25 @@ impl Membership {
 
     pub fn handle_timeout(&mut self, now: Now) {
         self.notice_pause(now);
+        // In a large cluster the tick follows the probes, so that both need one wake-up.
+        let is_turn = !self.scale.is_quick() && self.detector.is_turn_due(now.moment);
         self.detector.handle_timeout(now.moment);
-        if now.moment >= self.next_tick {
+        if now.moment >= self.next_tick || is_turn {
             self.next_tick = now.moment + self.timing.probe_interval;
             self.latest_tick = now.moment;
-            self.merge_departed_members(now);
-            self.merge_forgotten_members(now);
-            self.forget_absent_members(now);
-            self.send_absent_members(now);
+            // These steps read all members, so a large cluster leaves them out in most ticks.
+            let reviews_members = self.scale.is_quick() || now.moment >= self.next_review;
+            if reviews_members {
+                self.next_review = now.moment + self.scale.for_calls(self.timing.probe_interval);
+                self.merge_departed_members(now);
+                self.merge_forgotten_members(now);
+                self.forget_absent_members(now);
+                self.send_absent_members(now);
+            }
             self.ask_duplicates(now);
-            self.fetch_refutations(now);
+            if reviews_members {
+                self.fetch_refutations(now);
+            }
             self.detect_isolation(now);
         }
         self.process_findings(now);

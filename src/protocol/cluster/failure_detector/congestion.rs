@@ -1,7 +1,7 @@
 //! Estimates for the failure detector how slow answers are at present, from the round trips with all members.
 //!
-//! In a large cluster, minutes pass between two probes of one member. Its own round trips then say nothing about a network
-//! or machines that have become busy since. Each false suspicion would make them busier.
+//! In a large cluster, a false suspicion causes work on hundreds of nodes. If the network or the machines are busy, that work
+//! would cause further suspicions. So slow answers of any member make a node more patient with all of them.
 
 use std::time::Duration;
 

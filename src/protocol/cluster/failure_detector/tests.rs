@@ -231,3 +231,31 @@ fn timeout_is_longer_for_a_slow_member() {
     assert!(detector.patience(NodeId(2)) > Duration::from_millis(300));
     assert!(detector.patience(NodeId(2)) <= Timing::default().probe_interval * MAX_WAIT_INTERVALS);
 }
+
+#[test]
+fn node_of_a_large_cluster_probes_few_members_and_passes_over_suspects() {
+    let mut detector = watching(&(2..200).collect::<Vec<_>>());
+    let mut now = Moment::START;
+    let mut probed_in = |detector: &mut FailureDetector, turns: usize| {
+        let mut probed = std::collections::BTreeSet::new();
+        for _ in 0..turns {
+            now = detector.next_probe_at;
+            detector.handle_timeout(now);
+            for (node, seq) in pings(&outputs(detector)) {
+                detector.handle_probe(now, addr(node), ack(node, seq), false);
+                probed.insert(node);
+            }
+        }
+        probed
+    };
+    probed_in(&mut detector, successors::COUNT);
+    let first = probed_in(&mut detector, 10 * successors::COUNT);
+    assert_eq!(first.len(), successors::COUNT);
+    for node in first.iter().copied() {
+        let target = Target { addr: addr(node), generation: GENERATION, standing: Trust::Suspected, suspected: None };
+        detector.set_target(node, target);
+    }
+    let second = probed_in(&mut detector, successors::COUNT);
+    assert!(second.len() == successors::COUNT && second.is_disjoint(&first), "{first:?} {second:?}");
+    assert!(probed_in(&mut detector, 10 * successors::COUNT).is_superset(&first), "suspects are probed too");
+}

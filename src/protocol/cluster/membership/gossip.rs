@@ -188,7 +188,9 @@ impl Membership {
     /// Gossips directly with members whose newer incarnation is known only from their answers, and not from gossip.
     /// Perhaps few other nodes reach them, and the votes against them stand until the incarnation is known.
     pub(super) fn fetch_refutations(&mut self, now: Now) {
-        let patience = self.timing.probe_interval / 4;
+        // In a large cluster, hundreds of nodes may have got such an answer, and news is about to arrive.
+        let interval = self.timing.probe_interval;
+        let patience = if self.scale.is_quick() { interval / 4 } else { self.scale.pace(interval) };
         for (node, known) in &mut self.known {
             if known.ahead_of_gossip.is_some_and(|since| now.moment >= since + patience)
                 && let Some(member) = self.view.get(node)

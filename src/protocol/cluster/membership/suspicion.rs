@@ -46,6 +46,11 @@ impl Suspicion {
         self.refused_since = None;
     }
 
+    /// Whether so many members vote against the suspect that its grace period is the shortest.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.voters.len() > MAX_CONFIRMATIONS
+    }
+
     /// The reason why the member is down, as text for people. Valid after the grace period.
     pub(super) fn explain(&self) -> String {
         match (self.cause, self.refused_since) {

@@ -229,13 +229,17 @@ impl Membership {
             Opinion::Trusted => {
                 let mut suspicion = Suspicion::new(Cause::Votes, now.moment);
                 suspicion.voters = voters;
+                let is_confirmed = suspicion.is_confirmed();
                 self.start_suspicion(now, node, suspicion, "suspected by other nodes");
-                self.detector.check_suspicion(now.moment, node, self.scale);
+                self.detector.check_suspicion(now.moment, node, is_confirmed);
                 true
             }
             Opinion::Suspected(suspicion) => {
-                let had_voters = !suspicion.voters.is_empty();
+                let (had_voters, was_confirmed) = (!suspicion.voters.is_empty(), suspicion.is_confirmed());
                 suspicion.voters = voters;
+                if !self.scale.is_quick() && !was_confirmed && suspicion.is_confirmed() && !suspicion.silent {
+                    self.detector.check_suspicion(now.moment, node, true);
+                }
                 if suspicion.voters.is_empty() && suspicion.cause == Cause::Votes {
                     self.set_opinion(now, node, Opinion::Trusted, "no node suspects it any more");
                     true
