@@ -10,6 +10,8 @@
 //! Rules:
 //!
 //! - At most one round with each peer is in progress. Further requests wait for the next round.
+//! - In a large cluster only a few questions are open at a time. Each may need a handshake, and hundreds of them at once
+//!   would all time out.
 //! - A round has a [`Purpose`]: routine, or a takeover before this node becomes the owner of the partition. In a
 //!   takeover, the peer stops deciding for the partition.
 //! - Sealed records that expire before the *horizon*, the present hour, are ignored. If the peer's horizon is later, it
@@ -23,11 +25,13 @@
 //!
 //! See Demers et al., "Epidemic Algorithms for Replicated Database Maintenance", PODC 1987.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::id::{Generation, NodeId, ObjectId, Partition};
 use crate::model::job::Version;
+use crate::model::scale::Scale;
 use crate::model::time::Moment;
 use crate::model::wire::{MAX_COMPARE_PARTITIONS, MAX_FETCH_JOBS, Message};
 
@@ -39,6 +43,10 @@ use crate::protocol::sequence_numbers::SequenceNumbers;
 const MAX_REQUESTS_PER_ROUND: u32 = 4;
 /// The timeout for requested records is this many times longer than the timeout for the first answer.
 const FETCH_TIMEOUT_FACTOR: u32 = 4;
+/// The most questions that wait for their answers in a large cluster.
+const MAX_OPEN_QUESTIONS: usize = 2;
+/// A question no longer counts as open when it was sent this often, because its peer may be down.
+const OPEN_UNTIL_REQUESTS: u32 = 3;
 
 /// Why partitions are compared. If there are two reasons, the higher one counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,6 +70,9 @@ pub struct Comparison {
     to_repeat: BTreeSet<NodeId>,
     /// The latest horizon that each peer has used.
     horizons: BTreeMap<NodeId, u32>,
+    /// Whether the open questions are limited, and the peer of the latest one. Peers take turns then.
+    is_limited: bool,
+    last_asked: NodeId,
 }
 
 #[derive(Debug)]
@@ -152,7 +163,41 @@ impl Comparison {
             fetches: BTreeMap::new(),
             to_repeat: BTreeSet::new(),
             horizons: BTreeMap::new(),
+            is_limited: false,
+            last_asked: NodeId(0),
         }
+    }
+
+    pub(crate) fn set_scale(&mut self, scale: Scale) {
+        self.is_limited = !scale.is_quick();
+    }
+
+    /// Withdraws the questions for a takeover that were not sent yet, because they would stop the present owner. They
+    /// become routine ones if this node `has_records` of the partition.
+    pub(crate) fn withdraw_takeover(&mut self, partition: Partition, has_records: bool) {
+        self.wanted.retain(|_, wanted| {
+            if wanted.get(&partition) == Some(&Purpose::Takeover) {
+                wanted.remove(&partition);
+                wanted.extend(has_records.then_some((partition, Purpose::Routine)));
+            }
+            !wanted.is_empty()
+        });
+    }
+
+    /// The peer of the next new round. If questions are limited, takeovers come first.
+    fn next_peer(&self) -> Option<NodeId> {
+        let mut free = self.wanted.iter().filter(|(peer, _)| !self.rounds.contains_key(peer));
+        if !self.is_limited {
+            return free.next().map(|(peer, _)| *peer);
+        }
+        let open = self.rounds.values().filter(|round| !round.fetching && round.requests_sent < OPEN_UNTIL_REQUESTS);
+        if open.count() >= MAX_OPEN_QUESTIONS {
+            return None;
+        }
+        let turn = |(peer, wanted): &(&NodeId, &BTreeMap<Partition, Purpose>)| {
+            (Reverse(wanted.values().copied().max()), **peer <= self.last_asked)
+        };
+        free.min_by_key(turn).map(|(peer, _)| *peer)
     }
 
     pub fn request(&mut self, peer: NodeId, partition: Partition, purpose: Purpose) {
@@ -181,7 +226,8 @@ impl Comparison {
                 return Some((peer, round.question()));
             }
         }
-        let peer = *self.wanted.keys().find(|peer| !self.rounds.contains_key(peer))?;
+        let peer = self.next_peer()?;
+        self.last_asked = peer;
         let wanted = self.wanted.get_mut(&peer)?;
         let purpose = wanted.values().copied().max()?;
         let horizon = self.horizons.get(&peer).copied().unwrap_or(0).max(hour);
@@ -506,5 +552,23 @@ mod tests {
         comparison.handle_timeout(late);
         assert!(comparison.fetches.is_empty() && comparison.is_pending(B, ALL) && comparison.is_pending(C, ALL));
         assert!(comparison.poll_message(late, 0, &records).is_some());
+    }
+
+    #[test]
+    fn node_of_a_large_cluster_asks_few_peers_at_once_and_waits_for_no_silent_one() {
+        let (mut comparison, records) = (Comparison::new(Generation(1), ANSWER_TIMEOUT), Records::new(2));
+        comparison.set_scale(Scale(200));
+        for peer in 1..=5 {
+            comparison.request(NodeId(peer), ALL, if peer == 4 { Purpose::Takeover } else { Purpose::Routine });
+        }
+        comparison.request(NodeId(6), Partition(1), Purpose::Takeover);
+        comparison.withdraw_takeover(Partition(1), false);
+        let mut asked_at = |now: Moment| {
+            comparison.handle_timeout(now);
+            std::iter::from_fn(|| comparison.poll_message(now, 0, &records)).map(|(peer, _)| peer.0).collect::<Vec<_>>()
+        };
+        assert_eq!(asked_at(Moment::START), [4, 5]);
+        assert_eq!(asked_at(Moment::START + ANSWER_TIMEOUT), [4, 5]);
+        assert_eq!(asked_at(Moment::START + ANSWER_TIMEOUT * 3), [4, 5, 1, 2]);
     }
 }

@@ -31,6 +31,7 @@ impl Peer {
         let is_concerned = |job: &ObjectId| change.has_majority_changed || has_run(job);
         self.jobs_to_reconcile.extend(self.records.open().iter().copied().filter(is_concerned));
         self.scheduler.handle_view_change();
+        self.comparison.set_scale(self.membership.scale());
         if let Some(former) = change.former {
             self.handle_ring_change(now, &former);
         }
@@ -129,7 +130,7 @@ impl Peer {
     pub(super) fn update_owner(&mut self, now: Moment, partition: Partition, before: &Placement) {
         if !self.may_own(partition) {
             if self.ownership.release(partition) {
-                self.reconcile_partition(partition);
+                self.end_takeover(partition);
             }
             return;
         }
@@ -191,7 +192,12 @@ impl Peer {
     pub(super) fn step_down(&mut self, now: Moment, partition: Partition, to: NodeId) {
         let until = now + self.membership.scale().for_news(self.config.timing.gossip_interval * 4);
         if self.ownership.step_down(partition, to, until) {
-            self.reconcile_partition(partition);
+            self.end_takeover(partition);
         }
+    }
+
+    fn end_takeover(&mut self, partition: Partition) {
+        self.comparison.withdraw_takeover(partition, self.records.count_in(partition) > 0);
+        self.reconcile_partition(partition);
     }
 }

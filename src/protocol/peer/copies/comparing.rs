@@ -84,9 +84,23 @@ impl Peer {
             ring.other_replicas(partition).filter(move |node| ring.should_keep(*node, partition))
         };
         let partners: BTreeSet<NodeId> = held.iter().flat_map(keepers).collect();
+        if !self.membership.scale().is_small() {
+            self.compare_differing_again(&partners);
+        }
         let Some(peer) = self.random_member(|member| partners.contains(&member.info.node)) else { return };
         for partition in held.into_iter().filter(|partition| self.ring.should_keep(peer, *partition)) {
             self.comparison.request(peer, partition, Purpose::Routine);
+        }
+    }
+
+    /// Repeats the comparisons that found a difference in a partition without open jobs. With many partners, it would take
+    /// minutes until chance selects each of them.
+    fn compare_differing_again(&mut self, partners: &BTreeSet<NodeId>) {
+        for (partition, peer) in self.in_sync_replicas.differing().filter(|(_, peer)| partners.contains(peer)) {
+            let are_keepers = [self.me.node, peer].into_iter().all(|node| self.ring.should_keep(node, partition));
+            if are_keepers && self.records.open_in(partition) == 0 {
+                self.comparison.request(peer, partition, Purpose::Routine);
+            }
         }
     }
 
