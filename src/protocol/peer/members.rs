@@ -31,8 +31,8 @@ const MIN_CPU_CHANGE_PERMILLE: u16 = 100;
 const MIN_MEMORY_CHANGE_DIVISOR: u64 = 16;
 /// How often the number of waiting jobs is gossiped while it stays above zero.
 const BACKLOG_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node of a large cluster collects changes of the members before it saves them.
-const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(5);
+/// How long a node of a large cluster collects changes of the members before it saves them, at least.
+const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(3);
 
 impl Peer {
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
@@ -181,7 +181,7 @@ impl Peer {
                 MembershipOutput::LateTick { by } => {
                     // A member must be silent for a whole grace period before others take over its decisions. A short
                     // pause therefore changes nothing, and busy machines often cause one.
-                    if by < self.config.timing.suspicion_min / 2 || self.sabotage.has(Bug::TrustViewAfterPause) {
+                    if by < self.membership.timing().suspicion_min / 2 || self.sabotage.has(Bug::TrustViewAfterPause) {
                         continue;
                     }
                     // This process was paused. Other nodes may have taken over its decisions.
@@ -204,7 +204,7 @@ impl Peer {
         if self.membership.scale().is_small() {
             self.save_changed_members();
         } else {
-            self.save_members_at.get_or_insert(now.moment + MEMBERS_SAVE_DELAY);
+            self.save_members_at.get_or_insert(now.moment + self.membership.scale().for_calls(MEMBERS_SAVE_DELAY));
         }
     }
 

@@ -558,7 +558,10 @@ impl Peer {
 
     /// Returns the latest time for the next call of [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Moment> {
-        let gossip = self.published.as_ref().map(|(at, _)| *at + self.config.timing.gossip_interval);
+        // An idle node of a large cluster does its periodic work when a probe wakes it.
+        let is_idle = !self.membership.scale().is_quick() && self.records.open().is_empty();
+        let pause = self.config.timing.gossip_interval * if is_idle { 2 } else { 1 };
+        let gossip = self.published.as_ref().map(|(at, _)| *at + pause);
         [
             self.membership.poll_timeout(),
             self.replication.poll_timeout(),
