@@ -119,6 +119,14 @@ pub(super) struct CheckedMessage {
     pub(super) is_first_call: bool,
 }
 
+/// The number of runs that a message names if it begins a comparison. 0 for all other messages.
+pub(super) fn digest_entries_of_call(message: &[u8]) -> usize {
+    match message.strip_prefix(&MAGIC.to_le_bytes()) {
+        Some([0, 0, low, high, ..]) => u16::from_le_bytes([*low, *high]).into(),
+        Some(_) | None => 0,
+    }
+}
+
 /// A run with all its keys.
 pub(super) type Introduction = (NodeRun, Vec<(String, VersionedValue)>);
 

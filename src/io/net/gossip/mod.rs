@@ -63,6 +63,7 @@ use self::view::{EPOCH_BITS, GossipView, ListedRun};
 pub use self::wire::Traffic;
 use self::wire::{AddressQueue, Sockets, Wire};
 use super::datagram::{Datagrams, GossipPacket};
+use super::pause::pause_until;
 use super::transport::{GossipFrame, Transport};
 use crate::io::limits::throttle::Throttle;
 
@@ -77,9 +78,8 @@ const INTERVALS_PER_ROUND: u32 = 4;
 const LIBRARY_ROUND: Duration = Duration::from_secs(30);
 /// Changes that arrive within this time are reported together.
 const COALESCE_DELAY: Duration = Duration::from_millis(2);
-/// For how long a large cluster collects changed infos, for each member, and for how much longer on a busy machine.
+/// For how long a large cluster collects changed infos, for each member.
 const INFOS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
-const MAX_INFOS_DELAY: Duration = Duration::from_secs(2);
 /// How often a node of a small cluster reads all of the library's state. The library does not report which nodes it
 /// forgets.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -216,6 +216,9 @@ struct Shared {
     has_news: Notify,
     /// The view has infos that `infos` lacks.
     has_changed_infos: Notify,
+    /// The news, and the infos, have a change that ends the delay of a busy machine.
+    has_pressing_news: Notify,
+    has_pressing_infos: Notify,
     /// Other nodes know more of this run of the node than it has published.
     overtaken: Notify,
     contacts: Mutex<BTreeSet<SocketAddr>>,
@@ -267,6 +270,8 @@ impl Gossip {
             own_change: Notify::new(),
             has_news: Notify::new(),
             has_changed_infos: Notify::new(),
+            has_pressing_news: Notify::new(),
+            has_pressing_infos: Notify::new(),
             overtaken: Notify::new(),
             contacts: Mutex::default(),
             restarts: AtomicU64::new(0),
@@ -549,8 +554,10 @@ impl Shared {
         // one read here.
         let reported_run = self.wire.check().reported_run();
         let chitchat = handle.chitchat();
+        let came_as_news;
         let (listed, own) = {
             let mut chitchat = chitchat.lock().await;
+            came_as_news = self.wire.has_got_news.swap(false, Ordering::Relaxed);
             for introduction in std::mem::take(&mut *lock(&self.wire.introduced)) {
                 news::introduce(&mut chitchat, introduction);
             }
@@ -572,12 +579,19 @@ impl Shared {
         let others = listed.into_iter().filter(|listed| !is_this(&listed.run));
         let was_small = self.scale().is_small();
         let changes = lock(&self.view).update(others, Instant::now());
+        lock(&self.view).confirm_joins(came_as_news);
+        if changes.pressing {
+            self.has_pressing_news.notify_one();
+            self.has_pressing_infos.notify_one();
+        }
         if changes.urgent {
             *lock(&self.wire.reading_compressed) = lock(&self.view).reading_compressed();
             self.wire.refers_newcomers.store(!self.scale().is_small(), Ordering::Relaxed);
-            if was_small {
-                // All nodes of a large cluster are new to a node that joins, but not to the others.
+            if was_small && self.scale().is_quick() {
                 self.compare_with_some();
+            } else if was_small {
+                // This node is new in a large cluster. One comparison may not have brought all members.
+                self.compare_with_neighbour();
             } else {
                 self.has_news.notify_one();
             }
@@ -600,7 +614,8 @@ impl Shared {
                 self.update_copies();
                 let scale = self.scale();
                 if !scale.is_small() {
-                    spreading::pause(INFOS_PAUSE_PER_MEMBER * scale.0 as u32, MAX_INFOS_DELAY).await;
+                    let time = INFOS_PAUSE_PER_MEMBER * scale.0 as u32;
+                    pause_until(time, self.delay_of_joins(time), self.has_pressing_infos.notified()).await;
                 }
             }
         };

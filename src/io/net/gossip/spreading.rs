@@ -11,14 +11,16 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::{IndexedRandom, IteratorRandom};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 use super::message_check::NodeRun;
 use super::{Shared, lock, news};
+use crate::io::net::pause::{pause, pause_until};
 use crate::model::id::NodeId;
 use crate::model::scale::{SMALL_CLUSTER, Scale};
 
@@ -28,24 +30,17 @@ const FANOUT: usize = 3;
 const DISTANT_NEIGHBOURS: usize = 2;
 /// For how long a node collects news after it has sent some, for each member. More members cause more news.
 const NEWS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
-/// A [`pause`] lasts longer by this multiple of the time by which its timer was late.
-const DELAY_PER_LATENESS: u32 = 20;
 /// The number of members to which a new node is referred.
 const REFERRALS: usize = 2;
-
-/// Waits for `time`, and for up to `most_delay` longer if a late timer shows that the machine is busy. Probes need it more.
-pub(super) async fn pause(time: Duration, most_delay: Duration) {
-    let due = Instant::now() + time;
-    sleep_until(due).await;
-    let delay = (due.elapsed() * DELAY_PER_LATENESS).min(most_delay);
-    if delay > time / 4 {
-        sleep(delay).await;
-    }
-}
 
 impl Shared {
     pub(super) fn scale(&self) -> Scale {
         lock(&self.view).scale()
+    }
+
+    /// For how much longer than `time` a node collects joins and changes of load: on an idle machine, and on a busy one.
+    pub(super) fn delay_of_joins(&self, time: Duration) -> RangeInclusive<Duration> {
+        if self.scale().is_quick() { Duration::ZERO..=time * 10 } else { time * 4..=time * 10 }
     }
 
     /// Sends an urgent change of this node's own run now, because the node may be about to stop.
@@ -79,7 +74,8 @@ impl Shared {
                 let runs = lock(&self.view).take_news();
                 if !runs.is_empty() {
                     self.send_news_of(runs, &self.neighbours()).await;
-                    sleep(NEWS_PAUSE_PER_MEMBER * self.scale().0 as u32).await;
+                    let time = NEWS_PAUSE_PER_MEMBER * self.scale().0 as u32;
+                    pause_until(time, self.delay_of_joins(time), self.has_pressing_news.notified()).await;
                 }
             }
         };
@@ -146,7 +142,7 @@ impl Shared {
         self.stop.run_until_cancelled(comparing).await;
     }
 
-    fn compare_with_neighbour(&self) {
+    pub(super) fn compare_with_neighbour(&self) {
         self.call(self.neighbours().choose(&mut rand::rng()).copied().into_iter().collect());
     }
 

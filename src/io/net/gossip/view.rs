@@ -30,6 +30,17 @@ const FORGET_DELAY: Duration = super::FORGET_NODE_DELAY;
 /// bits above hold the node's generation.
 pub(super) const EPOCH_BITS: u32 = 20;
 
+/// The most joins that a node sends on if it has learned them in one comparison.
+const MAX_JOINS_OF_COMPARISON: usize = 4;
+
+/// Whether the only urgent change is that a node has appeared, or has begun to serve for the first time.
+fn is_join(before: Option<&NodeInfo>, after: &NodeInfo) -> bool {
+    let is_plain = after.incarnation == Incarnation(0) && after.suspicions.is_empty();
+    is_plain
+        && matches!(after.status, Status::Joining | Status::Serving)
+        && before.is_none_or(|before| before.generation == after.generation && before.status == Status::Joining)
+}
+
 /// One run of a node, as the library lists it.
 pub(super) struct ListedRun {
     pub(super) run: NodeRun,
@@ -85,6 +96,8 @@ pub(super) struct Changes {
     pub(super) info: bool,
     /// An urgent key has changed and should be sent on at once.
     pub(super) urgent: bool,
+    /// The change is more than a join, so it cannot wait even on a busy machine.
+    pub(super) pressing: bool,
     /// Addresses of nodes that were silent for so long that they were forgotten. They are worth a call now and then.
     pub(super) forgotten: Vec<SocketAddr>,
 }
@@ -95,6 +108,8 @@ pub(super) struct GossipView {
     seen: BTreeMap<(NodeId, SocketAddr), KnownNode>,
     /// The runs with changes that other nodes need at once, until they are taken.
     news: BTreeSet<NodeRun>,
+    /// The runs that have joined in the latest update. They become news by `confirm_joins`.
+    joins: Vec<NodeRun>,
     /// The number of entries in `seen` whose nodes have left.
     left: usize,
     /// For each suspect, its latest suspected incarnation and the number of votes against it that have arrived.
@@ -164,7 +179,10 @@ impl GossipView {
         }
         changes.urgent = !urgent_changes.is_empty();
         for (run, before, after) in urgent_changes {
-            if self.is_news(before.as_deref(), &after) {
+            if is_join(before.as_deref(), &after) {
+                self.joins.push(run);
+            } else if self.is_news(before.as_deref(), &after) {
+                changes.pressing = true;
                 self.news.insert(run);
             }
         }
@@ -199,6 +217,14 @@ impl GossipView {
             is_news |= accused == latest && *votes <= MAX_VOTES_PER_SUSPECT;
         }
         is_news
+    }
+
+    /// Makes the joins of the latest update news, unless a comparison has brought many. Then only this node was behind.
+    pub(super) fn confirm_joins(&mut self, came_as_news: bool) {
+        let joins = std::mem::take(&mut self.joins);
+        if came_as_news || joins.len() <= MAX_JOINS_OF_COMPARISON {
+            self.news.extend(joins);
+        }
     }
 
     /// Returns the runs with changes that other nodes need at once, each change once.
@@ -265,7 +291,7 @@ mod tests {
     fn latest_complete_run_of_a_node_is_reported() {
         let (mut view, now) = (GossipView::default(), Instant::now());
         let both = [listed(run(5, 0), 6, 3, keys(5)), listed(run(6, 0), 6, 3, keys(6))];
-        assert_eq!(view.update(both, now), Changes { info: true, urgent: true, forgotten: Vec::new() });
+        assert_eq!(view.update(both, now), Changes { info: true, urgent: true, ..Changes::default() });
         assert_eq!(view.node_infos()[0].generation, Generation(6));
         // A later run that is incomplete does not hide the info that is known.
         let mut half = keys(7);
@@ -324,6 +350,7 @@ mod tests {
             let info = NodeInfo { suspicions: vote.into_iter().collect(), ..some_info(voter, 5, addr()) };
             let run = NodeRun { node: NodeId(voter), ..run(5, 0) };
             view.update([listed(run, version, version, node_info::encode(&info).unwrap())], now);
+            view.confirm_joins(false);
             view.take_news().contains(&run)
         };
         assert!((1..=20).all(|voter| is_news(voter, 1, None)), "a new run is news");
@@ -338,7 +365,7 @@ mod tests {
         view.update([listed(run(5, 0), 6, 3, keys(5))], now);
         assert_eq!(view.update([], now + FORGET_DELAY / 2), Changes::default());
         let changes = view.update([], now + FORGET_DELAY);
-        assert_eq!(changes, Changes { info: true, urgent: false, forgotten: vec![addr()] });
+        assert_eq!(changes, Changes { info: true, forgotten: vec![addr()], ..Changes::default() });
         assert!(view.node_infos().is_empty());
     }
 }

@@ -8,12 +8,14 @@
 //!   can neither add members nor make a node call addresses other than that of the sender.
 //! - Sending only puts a message into a queue, because the library sends and receives in one task. If the queue is
 //!   full, the message is lost, and the next round repeats its content.
+//! - A node of a large cluster that is behind with its messages answers few comparisons. Their callers have other partners.
 //! - Every received message passes the [`MessageCheck`] first.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use chitchat::transport::Socket;
@@ -27,9 +29,13 @@ use crate::io::datagram::{self, Datagrams, GossipPacket};
 use crate::io::limits::throttle::Throttle;
 use crate::io::transport::{GossipFrame, Transport};
 use crate::model::id::NodeId;
+use crate::model::scale::QUICK_CLUSTER;
 use crate::model::wire::Frame;
 
-use super::message_check::{CheckedMessage, Introduction, MAX_MESSAGE_BYTES, MessageCheck, NodeRun};
+use super::message_check::{
+    CheckedMessage, Introduction, MAX_MESSAGE_BYTES, MessageCheck, NodeRun, digest_entries_of_call,
+};
+use super::news;
 use super::view::EPOCH_BITS;
 
 /// The first byte of a datagram's payload.
@@ -37,6 +43,11 @@ const PLAIN: u8 = 0;
 const COMPRESSED: u8 = 1;
 /// Shorter messages are not compressed, because that gains too little.
 const MIN_COMPRESSED_BYTES: usize = 256;
+
+/// The shortest time between two answers to comparisons, while other messages wait.
+const BUSY_ANSWER_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest time between two answers with all keys of a large cluster. Further new nodes are referred to others.
+const LONE_ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connection of the gossip library to the network. It outlives restarts of the library.
 pub(super) struct Wire {
@@ -46,6 +57,10 @@ pub(super) struct Wire {
     inbox: tokio::sync::Mutex<Inbox>,
     packer: Mutex<Packer>,
     refusals: Throttle,
+    busy_answers: Throttle,
+    lone_answers: Throttle,
+    /// Whether news has arrived since the view was updated.
+    pub(super) has_got_news: AtomicBool,
     /// The runs that read compressed messages on links.
     pub(super) reading_compressed: Mutex<BTreeSet<NodeRun>>,
     /// The runs that news has introduced, until the library is told.
@@ -174,6 +189,9 @@ impl Wire {
             }),
             packer: Mutex::default(),
             refusals: Throttle::default(),
+            busy_answers: Throttle::new(BUSY_ANSWER_INTERVAL),
+            lone_answers: Throttle::new(LONE_ANSWER_INTERVAL),
+            has_got_news: AtomicBool::new(false),
             reading_compressed: Mutex::default(),
             introduced: Mutex::default(),
             changed: Notify::new(),
@@ -244,9 +262,11 @@ impl Wire {
     /// The next message that is safe for the library. Never returns after the node has stopped.
     async fn receive(&self) -> (SocketAddr, ChitchatMessage) {
         loop {
+            let is_behind;
             let (from, by_link, message) = {
                 let mut inbox = self.inbox.lock().await;
                 let Inbox { datagrams, frames, unpacker } = &mut *inbox;
+                is_behind = datagrams.len() + frames.len() > 1;
                 tokio::select! {
                     Some((from, payload)) = datagrams.recv() => {
                         if !self.transport.accepts_datagrams_from(from) {
@@ -272,9 +292,15 @@ impl Wire {
                     else => std::future::pending().await,
                 }
             };
+            let named = message.as_deref().map_or(0, digest_entries_of_call);
+            if is_behind && named > QUICK_CLUSTER && self.busy_answers.admit().is_none() {
+                continue;
+            }
+            let calls_alone = named == 1;
             let admitted = match message {
                 Some(message) => {
                     let Some(message) = self.check().without_old_news(message) else { continue };
+                    self.has_got_news.fetch_or(news::operations_in(&message).is_some(), Ordering::Relaxed);
                     let is_confirmed = |run: &NodeRun| by_link || self.has_greeted(run);
                     let admitted = self.check().admit(&message, latest_generation(), is_confirmed);
                     admitted.map_err(|reason| reason.to_string())
@@ -290,7 +316,9 @@ impl Wire {
                     introduced,
                     is_first_call,
                 }) => {
-                    if is_first_call && self.refers_newcomers.load(Ordering::Relaxed) {
+                    // A new node repeats its call if the seed is slow. Nodes of version 0.2.0 need the library's answer.
+                    let is_repeated = || calls_alone && self.lone_answers.admit().is_none();
+                    if self.refers_newcomers.load(Ordering::Relaxed) && (is_first_call || is_repeated()) {
                         self.newcomers.add(from);
                         continue;
                     }

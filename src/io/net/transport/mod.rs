@@ -112,7 +112,7 @@ pub struct TransportConfig {
     /// How long a link without a connection and without queued frames is kept. Default: 10 min.
     pub dismantle_after: Duration,
     /// In a large cluster, an encrypted connection that carries no frame for this time, or for at most twice as long, is
-    /// closed. Default: 30 s.
+    /// closed. Default: 2 min, in which a node compares its records with most other replicas.
     pub close_unused_after: Duration,
     /// The simulated network faults.
     pub faults: Faults,
@@ -136,7 +136,7 @@ impl TransportConfig {
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(2),
             dismantle_after: Duration::from_secs(600),
-            close_unused_after: Duration::from_secs(30),
+            close_unused_after: Duration::from_secs(120),
             faults: Faults::disarmed(),
             credentials: None,
         }

@@ -15,6 +15,7 @@ use rand::seq::IteratorRandom;
 use super::connection;
 use super::link::LinkHandle;
 use super::{Shared, Transport};
+use crate::io::net::pause::pause;
 use crate::io::security::roster_editor::{RosterEditor, RosterError};
 use crate::model::id::NodeId;
 use crate::model::invite::{Invite, Token};
@@ -27,13 +28,14 @@ use crate::model::wire::{Frame, MAX_ROSTER_STATEMENTS};
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two writes of what other nodes of a large cluster have sent.
 const STORE_INTERVAL: Duration = Duration::from_secs(5);
+/// How much longer both times are on a busy machine in a large cluster.
+const MAX_BUSY_DELAY: Duration = Duration::from_secs(10);
 
 /// Compares the roster with one random peer again and again, until the node stops.
 pub(super) async fn compare_regularly(shared: Arc<Shared>) {
-    if shared.config.credentials.is_none() {
-        return;
-    }
-    while tokio::time::timeout(COMPARE_INTERVAL, shared.stop.cancelled()).await.is_err() {
+    let Some(credentials) = &shared.config.credentials else { return };
+    let most_delay = || if credentials.scale().is_quick() { Duration::ZERO } else { MAX_BUSY_DELAY };
+    while shared.stop.run_until_cancelled(pause(COMPARE_INTERVAL, most_delay())).await.is_some() {
         let peer = shared.peers().values().filter(|peer| peer.is_open()).choose(&mut rand::rng()).cloned();
         if let Some(peer) = peer {
             shared.compare_roster_with(&peer);
@@ -58,7 +60,7 @@ pub(super) async fn keep_stored(shared: Arc<Shared>) {
             has_warned = false;
             if !is_small {
                 // The next write follows at once if the node stops.
-                let _ = tokio::time::timeout(STORE_INTERVAL, shared.stop.cancelled()).await;
+                shared.stop.run_until_cancelled(pause(STORE_INTERVAL, MAX_BUSY_DELAY)).await;
             }
             continue;
         };
