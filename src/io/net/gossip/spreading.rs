@@ -127,7 +127,7 @@ impl Shared {
             loop {
                 let scale = self.scale();
                 let round = scale.round(self.round);
-                pause(round, if scale.is_small() { Duration::ZERO } else { round }).await;
+                pause(round, if scale.is_small() { Duration::ZERO } else { round * 2 }).await;
                 let (live, down) = self.live_and_down();
                 if self.scale().is_small() {
                     self.call(live.sample(&mut rand::rng(), FANOUT).map(|(_, addr)| *addr).collect());
