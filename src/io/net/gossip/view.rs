@@ -291,7 +291,7 @@ mod tests {
     fn latest_complete_run_of_a_node_is_reported() {
         let (mut view, now) = (GossipView::default(), Instant::now());
         let both = [listed(run(5, 0), 6, 3, keys(5)), listed(run(6, 0), 6, 3, keys(6))];
-        assert_eq!(view.update(both, now), Changes { info: true, urgent: true, ..Changes::default() });
+        assert_eq!(view.update(both, now), Changes { info: true, urgent: true, pressing: true, forgotten: Vec::new() });
         assert_eq!(view.node_infos()[0].generation, Generation(6));
         // A later run that is incomplete does not hide the info that is known.
         let mut half = keys(7);
