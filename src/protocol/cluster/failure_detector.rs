@@ -58,6 +58,8 @@ const FIRST_CHECKERS: usize = 10;
 const MAX_ASKED_MEMBERS: usize = 32;
 /// How many trusted members an apparently isolated node probes at once.
 const SELF_CHECK_PROBES: usize = 2;
+/// With at most this many other members, the probes out of turn show in time that a node is cut off.
+const FEW_MEMBERS: usize = 4;
 /// The maximum number of probes in progress. Further probes wait until one has ended.
 const MAX_PROBES: usize = 64;
 /// The maximum number of pings in progress for other members. Further requests are ignored. The requester then counts a
@@ -467,7 +469,7 @@ impl FailureDetector {
         self.end_relays(now);
         self.begin_scheduled(now);
         if now >= self.next_probe_at {
-            self.next_probe_at = now + self.timing.probe_interval * self.health.multiplier();
+            self.next_probe_at = now + self.time_between_turns();
             self.begin_next_in_round(now);
             let age = self.timing.probe_interval * MAX_ANSWER_AGE_INTERVALS * self.health.multiplier();
             let oldest = now - age.max(self.scale().for_calls(self.timing.probe_interval * MAX_ANSWER_AGE_INTERVALS));
@@ -565,6 +567,15 @@ impl FailureDetector {
     fn trusted_partners(&self) -> Vec<NodeId> {
         let trusted = self.with_standing(Trust::Trusted);
         if self.scale().is_quick() { trusted.collect() } else { successors(self.me, trusted) }
+    }
+
+    /// A node with bad local health probes less often, unless it suspects members. It may be cut off then, and must find
+    /// out that it has no majority before other nodes start its exclusive jobs again.
+    fn time_between_turns(&self) -> Duration {
+        let multiplier = self.health.multiplier();
+        let may_be_cut_off =
+            || self.watched.len() > FEW_MEMBERS && self.with_standing(Trust::Suspected).next().is_some();
+        self.timing.probe_interval * if multiplier > 1 && may_be_cut_off() { 1 } else { multiplier }
     }
 
     fn begin_round(&mut self, now: Moment) {

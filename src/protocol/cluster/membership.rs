@@ -44,6 +44,8 @@ mod votes;
 mod duplicate_stories;
 #[cfg(test)]
 mod firewall_stories;
+#[cfg(test)]
+mod large_stories;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 #[cfg(any(test, feature = "simulation"))]
