@@ -47,6 +47,8 @@ mod running_work;
 mod sabotage;
 #[path = "../tests/simulation/saved_work.rs"]
 mod saved_work;
+#[path = "../tests/simulation/sharing.rs"]
+mod sharing;
 #[path = "../tests/simulation/world.rs"]
 mod world;
 

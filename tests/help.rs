@@ -230,6 +230,7 @@ fn every_example_succeeds() {
                 "fetch" => "flockwork run --out plots -- sh -c 'mkdir -p plots && echo > plots/a.png'",
                 "import" => "flockwork export jobs.backup",
                 "pause" | "resume" | "trigger" => "flockwork submit --every 1h -- true",
+                "update" => "flockwork submit --hold -- true",
                 _ => "flockwork run -- true",
             });
             let example = example.replace("127.0.0.1:7080", here).replace("127.0.0.1:40001", here);

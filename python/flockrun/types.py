@@ -41,6 +41,9 @@ class SpecArgs(TypedDict, total=False):
     delay: Duration
     ttl: Duration
     priority: int
+    hold: bool
+    preemptible: bool
+    stop_grace: Duration
     durability: Literal["one", "majority", "all"]
     on_partition: Literal["run", "pause"]
     driver: Literal["process", "container", "handler"]

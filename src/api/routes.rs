@@ -8,12 +8,12 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::app::App;
-use super::cluster::{autoscale, impact, invites, nodes, secrets, tokens};
+use super::cluster::{autoscale, impact, invites, nodes, secrets, shares, tokens};
 use super::console;
 use super::diagnostics::{debug, faults, health};
 use super::http::errors::ApiError;
 use super::http::{input, openapi};
-use super::jobs::{backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit};
+use super::jobs::{backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, updates};
 use super::status::{merges, summary, timeline};
 
 /// Returns the OpenAPI document that `/openapi.json` serves.
@@ -63,13 +63,15 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(submit::retry))
         .routes(routes!(bulk::cancel))
         .routes(routes!(bulk::retry))
-        .routes(routes!(read::pause))
+        .routes(routes!(updates::pause))
+        .routes(routes!(updates::update))
         .routes(routes!(schedules::trigger))
         .routes(routes!(schedules::retire))
-        .routes(routes!(read::resume))
+        .routes(routes!(updates::resume))
         .routes(routes!(read::locate))
         .routes(routes!(read::explain))
         .routes(routes!(queues::list))
+        .routes(routes!(shares::list))
         .routes(routes!(services::list))
         .routes(routes!(nodes::list))
         .routes(routes!(autoscale::autoscale))

@@ -129,6 +129,7 @@ Examples:
   flockwork ps --state failed --all             # all failed jobs
   flockwork ps --name 'get *'                   # * and ? are wildcards
   flockwork ps --node node-2                    # jobs that node-2 runs or ran
+  flockwork ps --mine -o wide                   # your jobs, with all columns
   flockwork ps --watch                          # again after each change
   flockwork logs $(flockwork ps -n 3 -o id)     # ids for other commands";
 
@@ -164,8 +165,24 @@ Examples:
   flockwork submit --cron '30 2 * * *' --name backup -- ./backup
   flockwork pause last     # no more runs; a running one continues
   flockwork resume last    # from the next planned time on
+  flockwork resume $(flockwork submit --hold -- true)
 
-Times that pass during the pause are left out.";
+Jobs and tasks that run continue. A schedule leaves out the times that pass during the pause. Time limits such as --total-timeout keep counting.";
+
+pub(crate) const UPDATE: &str = "\
+Examples:
+  flockwork update last --timeout 12h      # also for the attempt that runs
+  flockwork update last --priority 10 --total-timeout none
+  flockwork update --parallel 2 $(flockwork submit --array 1-9 -- true)
+
+The job keeps its id and its attempts. The change of an array applies to its tasks, and that of a flow to its steps. A time limit that has already passed ends the job.";
+
+pub(crate) const USAGE: &str = "\
+Examples:
+  flockwork usage              # all jobs that the cluster still has
+  flockwork usage --since 24h -o json
+
+SHARE is the part of all recent use, which halves in a day. Among people with waiting jobs, the one with the smallest share goes first.";
 
 pub(crate) const JOB: &str = "\
 Examples:
@@ -242,6 +259,7 @@ Examples:
   flockwork drain node-2                 # wait until it has drained
   flockwork drain node-2 --deadline 10m  # exit code 1 if that takes longer
   flockwork drain node-2 --no-wait       # return at once
+  flockwork drain node-2 --now           # its jobs continue elsewhere
   flockwork undrain node-2               # let it take jobs again";
 
 pub(crate) const IMPACT: &str = "\

@@ -39,7 +39,9 @@ use futures_util::future::LocalBoxFuture;
 use self::access::{invites, login, secrets};
 use self::cluster::{autoscale, cut, merges, nodes, status};
 use self::compat::{hints, parallel, slurm};
-use self::jobs::{backup, cancel_and_retry, events, fetch, logs, queue, results, services, traces, trigger};
+use self::jobs::{
+    backup, cancel_and_retry, events, fetch, logs, queue, results, services, traces, trigger, update, usage,
+};
 use self::local::{background_cluster, demo, up};
 use self::node::{options, serve, show_config};
 use self::output::error::{Failure, Kind, Outcome, exit, print_failure};
@@ -148,10 +150,13 @@ enum ClusterCommand {
     /// Cancel jobs
     #[command(after_help = help::CANCEL, aliases = ["stop", "kill"])]
     Cancel(cancel_and_retry::CancelArgs),
-    /// Begin no more runs of a schedule, until it is resumed
+    /// Change the priority or the limits of a job that has not ended
+    #[command(after_help = help::UPDATE, override_usage = "flockwork update [OPTIONS] <ID>")]
+    Update(update::UpdateArgs),
+    /// Hold back a waiting job, an array, a flow or a schedule
     #[command(after_help = help::PAUSE)]
     Pause(jobs::JobArgs),
-    /// Let a paused schedule begin runs again
+    /// Let a paused job, array, flow or schedule run
     #[command(after_help = help::PAUSE)]
     Resume(jobs::JobArgs),
     /// Begin a run of a schedule now
@@ -166,6 +171,9 @@ enum ClusterCommand {
     /// Explain why a job is running or waiting
     #[command(after_help = help::EXPLAIN)]
     Explain(jobs::JobArgs),
+    /// Show how much each person has used the cluster
+    #[command(after_help = help::USAGE)]
+    Usage(usage::UsageArgs),
     /// List the nodes, their state, and the resources that jobs reserve
     #[command(after_help = help::NODES)]
     Nodes(nodes::NodesArgs),
@@ -446,9 +454,11 @@ fn perform<'a>(
         ClusterCommand::Results(args) => until_ctrl_c(results::results(session, args).boxed_local()).boxed_local(),
         ClusterCommand::Wait(args) => until_ctrl_c(jobs::wait(session, args).boxed_local()).boxed_local(),
         ClusterCommand::Cancel(args) => cancel_and_retry::cancel(session, args).boxed_local(),
-        ClusterCommand::Pause(args) => jobs::pause(session, args, true).boxed_local(),
+        ClusterCommand::Pause(args) => update::pause(session, args, true).boxed_local(),
+        ClusterCommand::Update(args) => update::update(session, args).boxed_local(),
+        ClusterCommand::Usage(args) => until_ctrl_c(usage::usage(session, *args).boxed_local()).boxed_local(),
         ClusterCommand::Trigger(args) => trigger::trigger(session, args).boxed_local(),
-        ClusterCommand::Resume(args) => jobs::pause(session, args, false).boxed_local(),
+        ClusterCommand::Resume(args) => update::pause(session, args, false).boxed_local(),
         ClusterCommand::Retry(args) => cancel_and_retry::retry(session, args).boxed_local(),
         ClusterCommand::Where(args) => jobs::locate(session, args).boxed_local(),
         ClusterCommand::Explain(args) => jobs::explain(session, args).boxed_local(),

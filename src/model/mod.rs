@@ -21,6 +21,8 @@ mod version;
 #[expect(deprecated, reason = "exports the old name")]
 pub use self::deprecated::record;
 
+#[doc(hidden)]
+pub use self::capacity::sharing;
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, ring, roster, scale};
 #[doc(hidden)]

@@ -15,7 +15,7 @@ use crate::model::export::records::ExportedJob;
 use crate::model::file::FileContent;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::invite::{Invite, Token};
-use crate::model::job::Version;
+use crate::model::job::{Update, Version};
 use crate::model::member::PartitionSet;
 use crate::model::queue::QueueStatus;
 use crate::model::request::{
@@ -65,6 +65,10 @@ pub enum Command {
     ReadBlob(BlobRef, Vec<NodeId>, ReplySender<Blob>),
     /// Start to drain this node (`true`), or stop draining it (`false`).
     Drain(bool, ReplySender<()>),
+    /// Start to drain this node, and return its running jobs.
+    DrainNow(ReplySender<()>),
+    /// Let this node take jobs (`true`), or return its jobs and take none (`false`).
+    SetOpen(bool, ReplySender<()>),
     /// Forget a member that is down or has left.
     Forget(NodeId, ReplySender<()>),
     /// Make an invite that is valid for this time. The answer also has its end.
@@ -226,6 +230,14 @@ impl Handle {
         self.ask_about_job(Request::Pause { job: prefix, is_paused }).await
     }
 
+    /// Changes, holds or releases a job or an array that has not ended.
+    ///
+    /// # Errors
+    /// As [`job`](Self::job). Also if the update cannot apply to the job, or if a member is too old.
+    pub async fn update(&self, prefix: JobIdPrefix, update: Update) -> Result<JobSnapshot, RequestError> {
+        self.ask_about_job(Request::Update { job: prefix, update }).await
+    }
+
     /// Triggers or retires a schedule. Returns the new run, or the changed schedule.
     ///
     /// # Errors
@@ -340,6 +352,22 @@ impl Handle {
     /// The node is too busy, or shutting down.
     pub async fn drain(&self, on: bool) -> Result<(), RequestError> {
         self.send(|answer| Command::Drain(on, answer)).await
+    }
+
+    /// Starts to drain this node, and stops its jobs so that they continue elsewhere. They use no retry.
+    ///
+    /// # Errors
+    /// The node is too busy, or shutting down.
+    pub async fn drain_now(&self) -> Result<(), RequestError> {
+        self.send(Command::DrainNow).await
+    }
+
+    /// Sets whether this node takes jobs. If not, it stops its jobs so that they continue elsewhere, and keeps its records.
+    ///
+    /// # Errors
+    /// The node is too busy, or shutting down.
+    pub async fn set_open(&self, is_open: bool) -> Result<(), RequestError> {
+        self.send(|answer| Command::SetOpen(is_open, answer)).await
     }
 
     /// Counts the jobs and records that would be affected if `node` went down.

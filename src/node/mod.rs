@@ -20,6 +20,7 @@ pub mod options;
 mod publisher;
 mod reminders;
 mod results;
+mod saved_shares;
 mod seeds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -269,7 +270,10 @@ impl Node {
         let (executor, previous_run) = start_executor(executor_config, &mut config, pod_events, &tracker).await?;
 
         let http_addr = SocketAddr::new(client_ip(cluster_addr.ip(), options.http_addr.ip()), options.http_addr.port());
-        let node_info = initial_node_info(&config, identity.node, identity.generation, &name, cluster_addr, http_addr);
+        let mut node_info =
+            initial_node_info(&config, identity.node, identity.generation, &name, cluster_addr, http_addr);
+        let (saved_shares, earlier_shares) = saved_shares::SavedShares::load(&options.data_dir).await;
+        node_info.load.sharing = earlier_shares;
         let (incoming_to, incoming) = mpsc::channel(MAX_WAITING_INCOMING);
         let (transport, gossip_frames) =
             Transport::start(tcp, transport_config.clone(), incoming_to, tracker.clone(), stop.clone());
@@ -319,7 +323,8 @@ impl Node {
             node_info,
         };
         let now = clock.now();
-        let peer = Peer::new(now, start);
+        let mut peer = Peer::new(now, start);
+        peer.set_open(now, options.starts_open);
         let (commands_to, commands) = mpsc::channel(MAX_WAITING_COMMANDS);
         let (snapshots_to, snapshots) = watch::channel(Arc::new(peer.snapshot(now)));
         let (events, _) = broadcast::channel(MAX_EVENT_LAG);
@@ -339,6 +344,7 @@ impl Node {
             tracker: tracker.clone(),
             faults: options.faults.clone(),
             quarantined,
+            saved_shares,
         };
         let inputs = Inputs {
             revoked_tokens: credentials

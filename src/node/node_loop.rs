@@ -47,6 +47,7 @@ use super::info_changes::InfoChanges;
 use super::log_requests::LogRequests;
 use super::publisher::Publisher;
 use super::reminders::Reminders;
+use super::saved_shares::SavedShares;
 use super::seeds::Seeds;
 
 /// The maximum number of inputs of one kind that one round handles.
@@ -83,6 +84,7 @@ pub(super) struct IoServices {
     pub(super) faults: Faults,
     /// Records on the disk that were invalid or damaged at the start.
     pub(super) quarantined: Vec<QuarantinedRecord>,
+    pub(super) saved_shares: SavedShares,
 }
 
 /// The inputs of the loop.
@@ -412,6 +414,14 @@ impl NodeLoop {
                 self.peer.drain(now, on);
                 send_reply(answer, Ok(()));
             }
+            Command::DrainNow(answer) => {
+                self.peer.drain_now(now);
+                send_reply(answer, Ok(()));
+            }
+            Command::SetOpen(is_open, answer) => {
+                self.peer.set_open(now, is_open);
+                send_reply(answer, Ok(()));
+            }
             Command::Forget(node, answer) => send_reply(answer, self.peer.forget(now, node)),
             Command::Invite(valid_for, answer) => {
                 self.change_roster(answer, move |transport| transport.invite(valid_for));
@@ -549,6 +559,7 @@ impl NodeLoop {
                     tracing::debug!(job = %key.job, "stopping a pod");
                     self.services.executor.stop_pod(key);
                 }
+                Effect::SetPodTimeout { key, timeout } => self.services.executor.set_timeout(key, timeout),
                 Effect::RevokePodAccess(key) => self.services.executor.silence(key),
                 Effect::AnswerPod { answer, result } => self.services.executor.answer_pod(answer, result),
                 Effect::FetchBlob { from, blob } => self.fetch_blob(from, blob),
@@ -689,6 +700,7 @@ impl NodeLoop {
             }
             self.conflict = conflict;
         }
+        self.services.saved_shares.save(snapshot.node_info.load.sharing.as_deref(), false, &self.services.tracker);
         self.snapshots.send_replace(Arc::new(snapshot));
     }
 
@@ -696,7 +708,7 @@ impl NodeLoop {
         tracing::info!("leaving the cluster");
         let now = self.services.clock.now();
         self.peer.leave(now);
-        self.leave_deadline = Some(now.moment + LEAVE_TIMEOUT);
+        self.leave_deadline = Some(now.moment + LEAVE_TIMEOUT + self.peer.longest_stop_grace());
     }
 
     /// Whether the node must stop at once, because another process with its id is the member, or because its key was
@@ -762,7 +774,9 @@ impl NodeLoop {
         self.refused.take().map_or(Stopped::Left, Stopped::Refused)
     }
 
-    async fn close(self) {
+    async fn close(mut self) {
+        let sharing = self.peer.membership().me().load.sharing.as_deref();
+        self.services.saved_shares.save(sharing, true, &self.services.tracker);
         self.services.executor.shut_down().await;
         let store = self.services.store;
         let closing = tokio::task::spawn_blocking(move || store.close());

@@ -58,6 +58,8 @@ pub struct NodeOptions {
     pub docker: Option<PathBuf>,
     /// Simulated faults, for tests. Disarmed by default.
     pub faults: Faults,
+    /// If false, the node takes no jobs until [`Handle::set_open`](super::handle::Handle::set_open) allows it.
+    pub starts_open: bool,
 }
 
 impl NodeOptions {
@@ -78,6 +80,7 @@ impl NodeOptions {
             cache_limit_bytes: DEFAULT_CACHE_LIMIT_BYTES,
             docker: None,
             faults: Faults::disarmed(),
+            starts_open: true,
         }
     }
 

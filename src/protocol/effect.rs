@@ -57,6 +57,8 @@ pub enum Effect {
     StartSequence(Vec<PodStart>),
     /// End a pod: send SIGTERM, and SIGKILL after the grace period.
     StopPod(AttemptKey),
+    /// Replace the time limit of a pod. It counts from the start of the pod.
+    SetPodTimeout { key: AttemptKey, timeout: Option<Duration> },
     /// Revoke the pod's token for the pod API, because its job was stopped or continues elsewhere. The pod's later
     /// reports are rejected.
     RevokePodAccess(AttemptKey),

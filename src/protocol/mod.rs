@@ -33,8 +33,8 @@ pub use self::cluster::{absences, failure_detector, membership, ownership, ring}
 pub use self::copies::{agreement, blobs, comparison, convergence, handoff, old_copies, replication, unlisted_holders};
 #[doc(hidden)]
 pub use self::jobs::{
-    arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, lifecycle, pending_reason,
-    review_batch, scheduler, schedules, task_plan,
+    arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, lifecycle, order,
+    pending_reason, preemption, review_batch, scheduler, schedules, shares, task_plan,
 };
 pub(crate) use self::metrics::counters;
 #[doc(hidden)]

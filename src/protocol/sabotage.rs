@@ -80,11 +80,17 @@ pub enum Bug {
     TrustMinority,
     /// A node that is stopped deletes the copies that other nodes have confirmed.
     DropCopiesAtStop,
+    /// A node gives its free capacity away without looking at the jobs that wait on other owners.
+    IgnoreOtherOwners,
+    /// A node orders the jobs of all people by their ranks alone.
+    IgnoreShares,
+    /// An executor preempts a job before its minimum run time is over.
+    PreemptAtOnce,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 36] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -118,6 +124,9 @@ impl Bug {
         Self::DropFilesAtStart,
         Self::TrustMinority,
         Self::DropCopiesAtStop,
+        Self::IgnoreOtherOwners,
+        Self::IgnoreShares,
+        Self::PreemptAtOnce,
     ];
 }
 

@@ -196,7 +196,7 @@ impl StorageQueue {
                 Some(held) => {
                     *revision = held.revision;
                     let record = held.record();
-                    if record.spec().waits_for_a_time() {
+                    if record.waits_for_a_time() {
                         commit.known_at.insert(*job, now.wall_at(held.known_since));
                     }
                     commit.put.push(record);

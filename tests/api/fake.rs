@@ -382,6 +382,12 @@ impl State {
                 self.records.get_mut(&id).expect("it was found above").set_paused(dot, is_paused, at);
                 self.find(job).map(Response::Job)
             }
+            Request::Update { job, update } => {
+                let id = self.find(job)?.record.id;
+                let (dot, at) = self.next_dot(A);
+                self.records.get_mut(&id).expect("it was found above").update(dot, at, &update);
+                self.find(job).map(Response::Job)
+            }
             Request::Schedule { job, .. } => self.find(job).map(Response::Job),
             Request::Explain(job) => self.explain(job).map(Response::Explanation),
             Request::List { filter, after, limit, .. } => Ok(Response::Jobs(self.list(&filter, after, limit))),
@@ -487,6 +493,9 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                 }
                 Command::Drain(on, answer) => {
                     lock().draining = on;
+                    let _ = answer.send(Ok(()));
+                }
+                Command::DrainNow(answer) | Command::SetOpen(_, answer) => {
                     let _ = answer.send(Ok(()));
                 }
                 Command::Forget(_, answer) => {

@@ -64,6 +64,7 @@ mod service_manager;
 mod services;
 mod settings;
 mod shared_home;
+mod sharing;
 mod slurm;
 mod specs;
 mod sweeps;

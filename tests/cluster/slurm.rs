@@ -144,7 +144,7 @@ async fn dependencies_signals_and_cancel_work_by_number() {
     for (arguments, message) in [
         (&["sbatch", "-N", "2", "--wrap", "x"][..], "flockwork runs a job on one node"),
         (&["sbatch", "--licenses=a", "--wrap", "x"], "no node has the resource or license `a`"),
-        (&["sbatch", "--hold", "--wrap", "x"], "--hold is not possible"),
+        (&["sbatch", "--nodefile=f", "--wrap", "x"], "--nodefile is not possible"),
         (&["sbatch", "missing.sh"], "missing.sh"),
         (&["scancel", "12345"], "12345"),
         (&["sacct", "-o", "Nonsense"], "Nonsense"),

@@ -282,6 +282,28 @@ async fn large_checkpoint_is_refused_while_a_node_of_the_previous_release_is_a_m
     assert_eq!(output.matches("node-1 runs 0.2.0, which does not support large checkpoints").count(), 2, "{output}");
 }
 
+#[tokio::test]
+async fn mixed_cluster_runs_jobs_in_both_directions_and_refuses_changes() {
+    let mut cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 1").await;
+    cluster.leave(0).await;
+    cluster.use_program(0, None);
+    cluster.restart(&[0]).await;
+    cluster.agree().await;
+    // Both nodes own some of these jobs, and the priorities make the new node compare them.
+    let spec =
+        |at: usize| json!({"command": ["true"], "priority": at % 3, "require": {"node": format!("node-{}", at % 2)}});
+    let ids = cluster.submit_all(0, &(0..40).map(spec).collect::<Vec<_>>(), true).await;
+    assert!(cluster.all_ended(1, &ids).await.iter().all(|job| job["state"] == "succeeded"));
+    let id = cluster.submit(0, json!({"command": ["true"], "delay": "1h"})).await;
+    for refused in [&["update", &id, "--priority", "1"][..], &["pause", &id]] {
+        let result = cluster.flockwork(&[0], refused).await;
+        assert!(
+            result.code != Some(0) && result.err.contains("node-1 runs 0.2.0, which does not support"),
+            "{result:?}"
+        );
+    }
+}
+
 /// Version 0.1.0 knows no encryption.
 const INSECURE: &str = "--slots 8 --insecure";
 

@@ -15,7 +15,7 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 58] = [
+const CHECKERS: [(&str, f64); 59] = [
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
     ("a checkpoint is on disk before its attempt starts", 0.0),
@@ -48,6 +48,7 @@ const CHECKERS: [(&str, f64); 58] = [
     ("an attempt continues from the newest checkpoint", 2.0),
     ("an attempt has one pod", 0.0),
     ("an ended array starts no task", 5.0),
+    ("an update sets its values", 0.0),
     ("attempts on down nodes are marked lost", 0.0),
     ("attempts stay within their limits", 2.0),
     ("every job ends", 2.0),

@@ -114,6 +114,7 @@ impl World {
         loop {
             // Nodes do not learn at once that a fault has ended.
             self.run_for(Duration::from_secs(1));
+            self.resume_held_jobs();
             self.check_free_capacity_is_used(&mut waited_seconds);
             if self.now + RECOVERY_TIMEOUT / 2 >= until {
                 self.start_awaited_nodes();
@@ -197,7 +198,7 @@ impl World {
         let time_needed = |record: &Arc<Job>| {
             let spec = record.spec();
             // In the worst case, all jobs with a limit are in one queue.
-            let limits = [spec.parallel, spec.queue.as_ref().map(|queue| queue.limit)];
+            let limits = [record.parallel(), spec.queue.as_ref().map(|queue| queue.limit)];
             slot_time_needed(spec) / limits.into_iter().flatten().fold(slots, u32::min).max(1)
         };
         open.values().map(time_needed).sum()

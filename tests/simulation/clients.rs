@@ -1,4 +1,4 @@
-//! Simulates clients that submit, read, watch, list and cancel jobs through random nodes.
+//! Simulates clients that submit, read, watch, list, change and cancel jobs through random nodes.
 //!
 //! - The clients remember every answer, because that is what the cluster has promised.
 //! - If a submit with a key fails, or its coordinator dies, the clients repeat it through another node until it is
@@ -161,7 +161,8 @@ impl World {
                 self.submit_drafts(node, vec![draft]);
                 return;
             }
-            (52..70, Some(job)) => Request::Job(JobIdPrefix::from(job)),
+            (52..64, Some(job)) => Request::Job(JobIdPrefix::from(job)),
+            (64..70, Some(job)) => self.random_update(job),
             (70..82, Some(job)) => Request::Watch { job, known: None, patience: Duration::from_secs(3) },
             (82..90, Some(job)) => Request::Cancel { job: job.into(), reason: "no longer wanted".into() },
             (90..94, Some(job)) => Request::Explain(JobIdPrefix::from(job)),
@@ -252,6 +253,7 @@ impl World {
             // With a short wait, both sides of a network partition replace attempts.
             spec.lost_after = Some(Duration::from_millis(500));
         }
+        self.share_at_random(&mut spec);
         if self.rng.chance(60.0) {
             self.clients.next_key += 1;
             let key = format!("key-{}", self.clients.next_key);
@@ -315,6 +317,9 @@ impl World {
             }
             (ClientRequest::Other(request), Response::Job(answer)) => {
                 self.handle_job_answer(node, answer, matches!(request, Request::Cancel { .. }));
+                if let Request::Update { update, .. } = request {
+                    self.check_update(&answer.record, update);
+                }
             }
             (
                 ClientRequest::Other(

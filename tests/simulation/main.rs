@@ -17,6 +17,7 @@ mod pods;
 mod queues;
 mod running_work;
 mod saved_work;
+mod sharing;
 mod stories;
 mod world;
 

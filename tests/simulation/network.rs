@@ -491,6 +491,10 @@ pub fn describe(packet: &Packet) -> String {
         Message::CancelOffer { job } => format!("cancel offer of {}", short(job.0)),
         Message::Start { record, claim } => format!("start {} by claim {claim}", short(record.id.0)),
         Message::RequestWork { free } => format!("request work: {} free slots", free.slots),
+        Message::RequestTurn { until, jobs, .. } => format!("request {jobs} jobs until {until:?}"),
+        Message::Heads { has_offered, heads, .. } => format!("{} heads, offered: {has_offered}", heads.len()),
+        Message::Preempt { job, .. } => format!("preempt for {}", short(job.0)),
+        Message::CannotPreempt { job } => format!("cannot preempt for {}", short(job.0)),
         Message::Request { call, request } => {
             let text = format!("{request:?}");
             format!("request {}: {}", numbered(*call), text.split([' ', '(', '{']).next().unwrap_or_default())

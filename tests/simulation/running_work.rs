@@ -3,7 +3,7 @@
 //! - An attempt is *protected* if its node has reached a majority since before the attempt began. The world decides
 //!   this by its network and its processes, not by the view of any node.
 //! - *Wasted work* is the time of attempts that were stopped although their node lived. Stops that users asked for do
-//!   not count: a cancel, a time limit, or the shutdown of the node.
+//!   not count: a cancel, a time limit, a preemption, or the shutdown of the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +31,8 @@ pub struct RunningWork {
     held_at_stop: BTreeMap<usize, BTreeSet<ObjectId>>,
     /// The runs that were told to end.
     stopped: BTreeSet<usize>,
+    /// The nodes whose operators have told them to return their jobs.
+    pub returning: BTreeSet<usize>,
     pub wasted: Duration,
 }
 
@@ -68,7 +70,12 @@ impl World {
         let held = self.peer(node).and_then(|peer| peer.records().get(job));
         let (Some(started), Some(record)) = (started, held.map(|held| held.record())) else { return };
         let is_leaving = self.process(node).is_some_and(|process| process.leave_until.is_some());
-        if record.stop.is_some() || is_leaving || !self.running_work.stopped.insert(run) {
+        let is_asked_for = is_leaving || self.running_work.returning.contains(&node);
+        if record.stop.is_some()
+            || is_asked_for
+            || !self.running_work.stopped.insert(run)
+            || self.check_preemption(&record, run)
+        {
             return;
         }
         self.running_work.wasted += self.now - started;

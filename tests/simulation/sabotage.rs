@@ -18,6 +18,7 @@ use flockwork::protocol::sabotage::Bug;
 
 use crate::explore::{Run, explore};
 use crate::pods::work;
+use crate::sharing;
 use crate::world::{Options, Trace, World};
 
 /// The distance between the first seeds of two trials.
@@ -121,7 +122,10 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 8] = [
+    const SCENARIOS: [(Bug, Scenario); 11] = [
+        (Bug::IgnoreOtherOwners, |bug, seed| sharing::urgent_jobs_behind_a_backlog(Some(bug), seed)),
+        (Bug::IgnoreShares, |bug, seed| sharing::two_people_with_backlogs(Some(bug), seed, [false, false])),
+        (Bug::PreemptAtOnce, |bug, seed| sharing::job_meets_preemptible_ones(Some(bug), seed)),
         (Bug::IgnoreLateReports, executor_returns_after_its_jobs_were_replaced),
         (Bug::LeaveWithoutHandoff, node_with_the_only_copy_is_stopped),
         (Bug::TrustMinority, node_is_cut_off_while_others_run_long_jobs),

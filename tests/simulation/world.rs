@@ -673,7 +673,7 @@ impl World {
             Effect::StartPod(start) => self.start_pod(node, start),
             Effect::StartSequence(starts) => self.start_sequence(node, starts),
             Effect::StopPod(key) => self.stop_pod(node, key),
-            Effect::RevokePodAccess(_) => {}
+            Effect::RevokePodAccess(_) | Effect::SetPodTimeout { .. } => {}
             Effect::AnswerPod { answer, result } => self.handle_pod_answer(node, answer, result),
             Effect::FetchBlob { from, blob } => self.fetch_blob(node, from, blob),
             Effect::Reply { request, response } => self.handle_reply(node, request, response),

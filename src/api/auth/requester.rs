@@ -55,6 +55,14 @@ impl Requester {
         }
     }
 
+    /// The name of the token. Empty without a token.
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Token(permission) => &permission.name,
+            Self::Trusted | Self::Stranger => "",
+        }
+    }
+
     fn owns(&self, spec: &Spec) -> bool {
         match self {
             Self::Trusted => true,

@@ -5,4 +5,5 @@ pub(super) mod impact;
 pub(super) mod invites;
 pub(super) mod nodes;
 pub(super) mod secrets;
+pub(super) mod shares;
 pub(super) mod tokens;

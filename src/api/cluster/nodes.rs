@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::api::app::App;
 use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{NoQuery, NodePath};
+use crate::api::http::input::{NoQuery, NodePath, Query};
 use crate::api::http::json::Json;
 use crate::api::jobs::views::NodeRef;
 use crate::model::id::{Generation, Incarnation, NodeId};
@@ -182,7 +182,7 @@ impl NodeView {
             memory: gpu.memory.map(|memory| memory.to_string()),
             free: f64::from(free.gpus.share(position).millis) / 1_000.0,
         });
-        let Load { used, backlog, cpu_permille, memory_available_bytes } = load;
+        let Load { used, backlog, cpu_permille, memory_available_bytes, .. } = load;
         Self {
             id: node,
             name,
@@ -277,16 +277,24 @@ pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<Node
 ///
 /// The node finishes its jobs, hands off its job records to other nodes, and takes no new work. Send the request to the
 /// node itself. Any other node answers 409, and `hint` has the right address.
-#[utoipa::path(post, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "drain_node", security(("token" = ["admin"])),
-    params(("id" = String, Path, description = "ID or name of the node")),
+#[utoipa::path(post, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "drain_node",
+    security(("token" = ["admin"])),
+    params(("id" = String, Path, description = "ID or name of the node"),
+        ("now" = Option<bool>, Query, description = "`true`: the node stops its jobs, and they continue elsewhere without using a retry")),
     responses((status = 200, description = "The node is draining", body = NodeView),
         (status = 409, description = "This is another node. `hint` has the address of the right one", body = ErrorBody)))]
 pub(crate) async fn drain(
     State(app): State<App>,
     NodePath(text): NodePath,
-    _: NoQuery,
+    mut query: Query,
 ) -> Result<Json<NodeView>, ApiError> {
-    set_draining(&app, &text, true).await
+    let is_now = query.take_flag("now")?;
+    query.finish()?;
+    let node = set_draining(&app, &text, true).await?;
+    if is_now {
+        app.answer(app.handle().drain_now()).await?;
+    }
+    Ok(node)
 }
 
 /// Stop draining a node

@@ -95,7 +95,8 @@ pub(super) async fn page_of_steps(
             && filter.node.is_none_or(|wanted| node == Some(wanted))
             && filter.queue.as_ref().is_none_or(|name| spec.queue.as_ref().is_some_and(|queue| queue.name == *name))
             && (!filter.overlapped || !step.overlaps().is_empty())
-            && (!filter.dependent || !spec.after.is_empty());
+            && (!filter.dependent || !spec.after.is_empty())
+            && filter.accepts_person_of(spec);
         if is_accepted && page.records.len() == limit as usize {
             page.more = true;
             break;

@@ -75,6 +75,7 @@ enum Fields {
     All,
     Short,
     Row,
+    Usage,
 }
 
 /// Jobs as JSON, each followed by a comma.
@@ -96,7 +97,8 @@ struct WrittenJobs {
         ("exact" = Option<bool>, Query, description = "`true`: `name` is the exact name, so `*` and `?` are no wildcards"),
         ("node" = Option<String>, Query, description = "Only jobs whose latest attempt is on this node (id or name)"),
         ("overlapped" = Option<bool>, Query, description = "Only jobs with attempts that ran, or may have run, at the same time, also tasks of arrays"),
-        ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest"),
+        ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest. `usage` adds to `row` what each attempt has used"),
+        ("mine" = Option<bool>, Query, description = "`true`: only jobs that were submitted with a token of the same name as that of this request, or likewise without a token"),
         ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first, or the steps of this flow. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
         ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs, and the steps of retried flows"),
@@ -138,6 +140,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         queue: query.take("queue", |text| Ok(text.to_owned()))?,
         dependent: query.take_flag("dependent")?,
         unfinished: false,
+        person: query.take_flag("mine")?.then(|| Requester::current().name().to_owned()),
     };
     // Each name matches itself as a pattern. So the nodes search for the pattern, and this one leaves out other names.
     let exact_name: Option<Arc<str>> = match (query.take_flag("exact")?, &filter.name) {
@@ -147,9 +150,10 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let fields = query.take("fields", |text| match text {
         "short" => Ok(Fields::Short),
         "row" => Ok(Fields::Row),
-        _ => Err(format!("`{text}` is invalid: use `short` or `row`, or leave it out")),
+        "usage" => Ok(Fields::Usage),
+        _ => Err(format!("`{text}` is invalid: use `short`, `row` or `usage`, or leave it out")),
     })?;
-    let max_limit = if fields == Some(Fields::Row) { MAX_LIMIT_OF_ROWS } else { MAX_LIMIT };
+    let max_limit = if matches!(fields, Some(Fields::Row | Fields::Usage)) { MAX_LIMIT_OF_ROWS } else { MAX_LIMIT };
     let limit = query.take("limit", |text| match text.parse::<u32>() {
         Ok(limit) if (1..=max_limit).contains(&limit) => Ok(limit),
         _ => Err(format!("must be a number from 1 to {max_limit}")),
@@ -178,8 +182,10 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             && jobs.json.len() < MAX_LIST_BYTES / 2
             && Instant::now() < until;
         let following = OptionFuture::from(part.next().filter(|_| goes_on).map(|after| read(Some(after), left)));
-        let (following, written) =
-            tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All), exact_name.as_ref()));
+        let (following, written) = tokio::join!(
+            following,
+            write_page(&part, &snapshot, fields.unwrap_or(Fields::All), exact_name.as_ref(), filter.person.is_some())
+        );
         let WrittenJobs { json, count } = written?;
         jobs.json.extend(json);
         jobs.count += count;
@@ -205,11 +211,13 @@ async fn write_page(
     snapshot: &Arc<Snapshot>,
     fields: Fields,
     exact_name: Option<&Arc<str>>,
+    is_mine: bool,
 ) -> Result<WrittenJobs, ApiError> {
     let write = async |range: Range<usize>| {
         let (page, snapshot, requester) = (Arc::clone(page), Arc::clone(snapshot), Requester::current());
         let name = exact_name.cloned();
-        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, name.as_deref()));
+        let writing =
+            move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, name.as_deref(), is_mine));
         tokio::task::spawn_blocking(writing).await.map_err(cannot_write)?
     };
     let count = page.records.len();
@@ -230,16 +238,23 @@ fn write_jobs(
     snapshot: &Snapshot,
     fields: Fields,
     exact_name: Option<&str>,
+    is_mine: bool,
 ) -> Result<WrittenJobs, ApiError> {
+    // Nodes of version 0.2.0 send the jobs of all people.
+    let filter = JobFilter { person: is_mine.then(|| Requester::current().name().to_owned()), ..JobFilter::default() };
     let mut written = WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0 };
     while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
         let record = record.decode()?;
         written.count += 1;
-        if !record.is_listed() || exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name)) {
+        if !record.is_listed()
+            || !filter.accepts_person_of(record.spec())
+            || exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name))
+        {
             continue;
         }
         let view = match fields {
             Fields::Row => ListedJobView::Short(Box::new(ShortJobView::without_reason(&record, snapshot))),
+            Fields::Usage => ListedJobView::Short(Box::new(ShortJobView::with_usage(&record, snapshot))),
             Fields::Short => ListedJobView::Short(Box::new(ShortJobView::new(&record, snapshot))),
             Fields::All => ListedJobView::Full(Box::new(JobView::of_listed(&record, snapshot))),
         };
@@ -284,34 +299,6 @@ pub(crate) async fn cancel(
     let reason = reason_in(query)?;
     let answer = app.answer(app.handle().cancel(app.job_to_change(prefix).await?, reason)).await?;
     Ok(Json(view(&app, &answer)))
-}
-
-/// Pause a schedule
-///
-/// No run begins until the schedule is resumed. Runs that have begun continue.
-#[utoipa::path(post, path = "/v1/jobs/{id}/pause", tag = "jobs", operation_id = "pause_schedule", security(("token" = ["submit"])),
-    params(("id" = String, Path, description = "ID of the schedule, or its first digits")),
-    responses((status = 200, body = JobView), (status = 409, description = "The job is no schedule", body = crate::api::http::errors::ErrorBody)))]
-pub(crate) async fn pause(
-    State(app): State<App>,
-    JobPath(prefix): JobPath,
-    _: NoQuery,
-) -> Result<Json<JobView>, ApiError> {
-    Ok(Json(view(&app, &app.answer(app.handle().pause(app.job_to_change(prefix).await?, true)).await?)))
-}
-
-/// Resume a schedule
-///
-/// The next run begins at the next planned time. The times that have passed since the pause are left out.
-#[utoipa::path(post, path = "/v1/jobs/{id}/resume", tag = "jobs", operation_id = "resume_schedule", security(("token" = ["submit"])),
-    params(("id" = String, Path, description = "ID of the schedule, or its first digits")),
-    responses((status = 200, body = JobView), (status = 409, description = "The job is no schedule", body = crate::api::http::errors::ErrorBody)))]
-pub(crate) async fn resume(
-    State(app): State<App>,
-    JobPath(prefix): JobPath,
-    _: NoQuery,
-) -> Result<Json<JobView>, ApiError> {
-    Ok(Json(view(&app, &app.answer(app.handle().pause(app.job_to_change(prefix).await?, false)).await?)))
 }
 
 /// Returns the parameter `reason` of a query that has no other parameters.

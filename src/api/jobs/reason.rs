@@ -114,7 +114,10 @@ fn running(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> 
             format!("stopping ({}): attempt {number} is being stopped on {node}", with_reason(why, &stop.reason))
         }
         (None, Phase::Claimed) => format!("attempt {number} is about to start on {node}"),
-        (None, _) => format!("attempt {number} runs on {node}"),
+        (None, _) => match attempt.reason_for_stopping() {
+            Some(why) => format!("stopping ({why}): attempt {number} is being stopped on {node}"),
+            None => format!("attempt {number} runs on {node}"),
+        },
     }
 }
 

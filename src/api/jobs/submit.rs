@@ -211,7 +211,12 @@ pub(super) async fn retry_draft(
         .with_hint("cancel it first, or wait until it ends"));
     }
     // With `cache`, the retry of a job that has succeeded would reuse that job.
-    let mut spec = Spec { key: None, cache: old.spec().cache && state != JobState::Succeeded, ..old.spec().clone() };
+    let mut spec = Spec {
+        key: None,
+        cache: old.spec().cache && state != JobState::Succeeded,
+        hold: false,
+        ..old.current_spec().into_owned()
+    };
     if let Some(array) = &mut spec.array {
         let succeeded = successful_tasks(app, old.id).await?;
         if succeeded.len() < array.numbers()?.len() {

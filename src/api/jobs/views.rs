@@ -4,6 +4,7 @@
 //! - Views are only written, never read.
 //! - Long parts are left out, and a field says so: old attempts, and in lists also large standard input.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -80,9 +81,12 @@ pub(crate) struct JobView {
     pub(crate) reason: String,
     /// The condition that a pending job waits for. Null in every other state.
     pub(crate) waiting_for: Option<WaitingFor>,
-    /// The spec of the job as it was submitted: what runs, and under which conditions.
+    /// The spec of the job: what runs, and under which conditions. The fields in `changed` have their new values.
     #[schema(value_type = Spec)]
     pub(crate) spec: SpecView,
+    /// The fields of the spec that were changed after the submit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) changed: Vec<&'static str>,
     /// Size of the standard input in bytes, if the list leaves it out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) stdin_omitted_bytes: Option<usize>,
@@ -108,7 +112,7 @@ pub(crate) struct JobView {
     /// True if the job was cancelled because a job in `after` ended in another way than required.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) skipped: bool,
-    /// True if the job is a schedule that is paused.
+    /// True if the job starts no attempt, task or run until it is resumed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) paused: bool,
     /// Present while the node of the running attempt does not answer.
@@ -232,7 +236,7 @@ pub(crate) struct ShortJobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     retry_of: Option<ObjectId>,
-    /// True if the job is a schedule that is paused.
+    /// True if the job starts no attempt, task or run until it is resumed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     paused: bool,
     /// The next planned time of a schedule.
@@ -250,9 +254,50 @@ pub(crate) struct ShortJobView {
     #[schema(value_type = Option<String>, format = DateTime)]
     #[serde(skip_serializing_if = "Option::is_none")]
     ended_at: Option<Timestamp>,
+    /// Name of the token with which the job was submitted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    submitted_by: Option<String>,
+    /// With `fields=usage`: the attempts that have started for this job.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    used: Vec<UsedView>,
+}
+
+/// What one attempt has reserved and used.
+#[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
+pub(crate) struct UsedView {
+    /// Start of the attempt.
+    #[schema(value_type = String, format = DateTime)]
+    started_at: Timestamp,
+    /// End of the attempt. Null while it runs.
+    #[schema(value_type = Option<String>, format = DateTime)]
+    ended_at: Option<Timestamp>,
+    /// The slots that it has reserved.
+    slots: u32,
+    /// The GPUs that it has reserved.
+    gpus: f64,
+    /// Processor time in milliseconds, if it was measured.
+    cpu_ms: Option<u64>,
+    /// Largest amount of memory at one time in bytes, if it was measured.
+    peak_memory_bytes: Option<u64>,
 }
 
 impl ShortJobView {
+    pub(super) fn with_usage(record: &Job, snapshot: &Snapshot) -> Self {
+        let own = record.attempts.iter().filter(|(claim, _)| record.reuse_of(**claim).is_none());
+        let used = own.filter_map(|(_, attempt)| {
+            let usage = attempt.usage.as_deref().copied().unwrap_or_default();
+            Some(UsedView {
+                started_at: attempt.started_at?,
+                ended_at: (!attempt.is_live()).then_some(attempt.outcome.at),
+                slots: record.spec().slots,
+                gpus: f64::from(record.spec().gpus.millis) / 1_000.0,
+                cpu_ms: usage.cpu_ms,
+                peak_memory_bytes: usage.peak_memory_bytes,
+            })
+        });
+        Self { used: used.collect(), ..Self::without_reason(record, snapshot) }
+    }
+
     pub(crate) fn new(record: &Job, snapshot: &Snapshot) -> Self {
         let (names, now) = (Names(&snapshot.view), snapshot.now.wall);
         let pending = pending_reason(record, names.0, now, None);
@@ -284,11 +329,13 @@ impl ShortJobView {
             input: input_of(record),
             reused_from: record.representative_reuse().map(Reuse::shown_origin),
             retry_of: record.submission.retry_of,
-            paused: record.is_paused(),
+            paused: record.is_paused() || record.is_held(),
             next_run: record.next_runs(now, 1).first().copied(),
             submitted_at: record.submission.submitted_at,
             started_at: started_at(record),
             ended_at: record.ended_at(),
+            submitted_by: record.spec().submitted_by.clone(),
+            used: Vec::new(),
         }
     }
 }
@@ -447,8 +494,7 @@ pub(crate) struct AttemptView {
     /// A note from the node, for instance that the result was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) remark: Option<String>,
-    /// Processor time and memory that the attempt used. Only for jobs that reserve processors or memory, on nodes that
-    /// can measure it.
+    /// Processor time and memory that the attempt used, once it has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) usage: Option<UsageView>,
     /// Other attempts of the job that ran, or may have run, at the same time.
@@ -485,6 +531,14 @@ pub(crate) struct SpecView {
     submission: Arc<Submission>,
     without_stdin: bool,
     without_lines: bool,
+}
+
+/// Returns the submission with the values that count now.
+fn current_submission(record: &Job) -> Arc<Submission> {
+    match record.current_spec() {
+        Cow::Borrowed(_) => Arc::clone(&record.submission),
+        Cow::Owned(spec) => Arc::new(Submission { spec, ..Submission::clone(&record.submission) }),
+    }
 }
 
 /// Whether the spec has input that the sender of the request must not see.
@@ -587,7 +641,8 @@ impl JobView {
             reused_from: record.representative_reuse().map(Reuse::shown_origin),
             reason: reason::of(record, pending.as_ref(), snapshot, now),
             waiting_for: pending.map(|reason| reason.waiting_for),
-            spec: SpecView { submission: Arc::clone(&record.submission), without_stdin: false, without_lines: false },
+            spec: SpecView { submission: current_submission(record), without_stdin: false, without_lines: false },
+            changed: record.changes.as_ref().map(|changes| changes.names()).unwrap_or_default(),
             stdin_omitted_bytes: None,
             lines_omitted: None,
             submitted_at: record.submission.submitted_at,
@@ -597,7 +652,7 @@ impl JobView {
             signal: exit.signal,
             timed_out: ended && (exit.timed_out || ended_by_limit),
             skipped: state == JobState::Cancelled && record.stop.as_ref().is_some_and(|stop| stop.skipped),
-            paused: record.is_paused(),
+            paused: record.is_paused() || record.is_held(),
             silent_node: SilentNodeView::of(record, snapshot),
             progress: ProgressView::of(record),
             checkpoint: record.checkpoint.as_ref().map(|checkpoint| CheckpointView {

@@ -83,7 +83,7 @@ pub(crate) struct JobNumbersView {
 /// Number of pending jobs for each condition that they wait for.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub(crate) struct WaitingNumbersView {
-    /// They wait for a time: the end of their delay, or of the pause before a retry.
+    /// They wait for a time: the end of their delay, or of the pause before a retry. Paused jobs count here too.
     time: usize,
     /// They wait for free resources.
     resources: usize,
@@ -113,7 +113,7 @@ impl JobNumbersView {
             *numbers.by_state.entry(job.state).or_default() += 1;
             let waiting = &mut numbers.waiting_for;
             match job.waiting_for {
-                Some(WaitingFor::Time) => waiting.time += 1,
+                Some(WaitingFor::Time | WaitingFor::Resume) => waiting.time += 1,
                 Some(WaitingFor::Resources) => waiting.resources += 1,
                 Some(WaitingFor::FittingNode) => waiting.fitting_node += 1,
                 Some(WaitingFor::Jobs) => waiting.jobs += 1,

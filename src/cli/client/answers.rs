@@ -84,7 +84,7 @@ pub(crate) struct Job {
     /// True if the job never ran, because another one did not end as required.
     #[serde(default)]
     pub(crate) skipped: bool,
-    /// True if the job is a schedule that is paused.
+    /// True if the job waits until it is resumed.
     #[serde(default)]
     pub(crate) paused: bool,
     /// The next planned times, if the job is a schedule.
@@ -243,6 +243,8 @@ pub(crate) struct ListedJob {
     pub(crate) submitted_at: Option<Timestamp>,
     pub(crate) started_at: Option<Timestamp>,
     pub(crate) ended_at: Option<Timestamp>,
+    #[serde(default)]
+    pub(crate) submitted_by: Option<String>,
 }
 
 /// The wait for the node of a running job, which does not answer.
@@ -274,6 +276,7 @@ impl From<Job> for ListedJob {
             next_run: job.next_runs.first().copied(),
             silent_node: job.silent_node,
             input: None,
+            submitted_by: job.spec["submitted_by"].as_str().map(str::to_owned),
             reused_from: job.reused_from,
             id: job.id,
             state: job.state,

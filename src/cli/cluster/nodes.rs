@@ -53,6 +53,9 @@ pub(crate) struct DrainArgs {
     /// Return at once, without waiting for the end
     #[arg(long)]
     no_wait: bool,
+    /// Stop the running jobs, so that they continue elsewhere from their checkpoints; they use no retry
+    #[arg(long)]
+    now: bool,
 }
 
 /// How often `drain` reads the progress of the draining node.
@@ -279,7 +282,8 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
         None => find_local(session).await?,
     };
     let path = format!("/v1/nodes/{}/drain", node.id);
-    let answer = itself.ask(&Request::post(path.clone(), RetrySafety::Freely)).await?;
+    let request = Request::post(path.clone(), RetrySafety::Freely);
+    let answer = itself.ask(&if args.now { request.query("now", true) } else { request }).await?;
     let name = printable(&node.name);
     if !args.no_wait {
         let until = args.deadline.map(|deadline| tokio::time::Instant::now() + deadline);
@@ -302,7 +306,8 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
     }
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide if args.no_wait => {
-            session.printer.message(&format!("{name} is draining: it finishes its jobs and takes no new ones"))?;
+            let verb = if args.now { "stops" } else { "finishes" };
+            session.printer.message(&format!("{name} is draining: it {verb} its jobs and takes no new ones"))?;
         }
         OutputForm::Table | OutputForm::Wide => {
             session

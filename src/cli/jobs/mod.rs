@@ -13,6 +13,8 @@ pub(super) mod results;
 pub(super) mod services;
 pub(super) mod traces;
 pub(super) mod trigger;
+pub(super) mod update;
+pub(super) mod usage;
 
 use std::time::Duration;
 
@@ -30,7 +32,7 @@ use super::client::job_status::show_status;
 use super::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
 use super::client::task_names::with_task_names;
 use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
-use super::client::{Client, Request, RetrySafety, unexpected_answer};
+use super::client::{Client, Request, unexpected_answer};
 use super::output::error::{Failure, Kind, Outcome, exit};
 use super::output::json_array::JsonArrayOption;
 use super::output::json_tables;
@@ -71,6 +73,9 @@ pub(crate) struct PsArgs {
     /// List only jobs in this queue
     #[arg(long, value_name = "QUEUE")]
     queue: Option<String>,
+    /// List only the jobs that were submitted with your token's name, or like you without a token
+    #[arg(long)]
+    mine: bool,
     /// List at most this many jobs, newest first
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50, conflicts_with = "all")]
     limit: usize,
@@ -162,11 +167,13 @@ async fn list(
     };
     missing.sort();
     missing.dedup();
-    let mut header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME", "JOB"];
+    let mut header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME"];
+    header.extend((form == OutputForm::Wide).then_some("PERSON"));
+    header.push("JOB");
     if entries.iter().any(|entry| entry.row.split('\t').count() > header.len()) {
         header.push("INPUT");
     }
-    Ok((List { header, texts: &["NODE", "JOB", "INPUT"], entries }, missing))
+    Ok((List { header, texts: &["NODE", "PERSON", "JOB", "INPUT"], entries }, missing))
 }
 
 /// Reads up to `wanted` tasks that match the options, from one array or schedule after the other, the newest first.
@@ -218,6 +225,7 @@ async fn read_entries(
             ("node", args.node.as_deref()),
             ("array", array),
             ("queue", args.queue.as_deref()),
+            ("mine", args.mine.then_some("true")),
             ("fields", is_short.then_some("row")),
             ("cursor", cursor),
         ] {
@@ -286,6 +294,9 @@ fn read_page<T: DeserializeOwned>(
 fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Entry {
     let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
+        (Some(tasks), _, _) if job.paused && job.started_at.is_some() => {
+            format!("{}/{} {what}, paused", tasks.ended(), tasks.total())
+        }
         _ if job.paused => "paused".to_owned(),
         _ if job.reused_from.is_some() => "(reused)".to_owned(),
         (_, _, Some(next)) => format!("next in {}", span(next.since(now))),
@@ -315,8 +326,9 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
         job.attempt.map(|number| number.to_string()).unwrap_or_default(),
         job.submitted_at.map(|at| span(now.since(at))).unwrap_or_default(),
         span_between(job.started_at, ran_until),
-        shown(&job.title),
     ];
+    row.extend((printer.form == OutputForm::Wide).then(|| shown(job.submitted_by.as_deref().unwrap_or("-"))));
+    row.push(shown(&job.title));
     row.extend(job.input.as_deref().map(shown));
     Entry { id: job.id, raw, row: row.join("\t"), state }
 }
@@ -329,7 +341,8 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let reason = with_task_names(&client, &job, job.reason.as_deref().unwrap_or_default()).await;
-            print_job(session, &Job { reason: Some(reason), ..job }, &answer.body)?;
+            let of_tasks = usage::of_tasks(&client, &job).await;
+            print_job(session, &Job { reason: Some(reason), ..job }, &answer.body, &of_tasks)?;
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&job.id)?,
@@ -345,29 +358,13 @@ pub(crate) async fn inspect(session: &Session, args: &JobArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// Pauses or resumes a schedule.
-pub(crate) async fn pause(session: &Session, args: &JobArgs, is_paused: bool) -> Outcome {
-    let client = session.client()?;
-    let (id, action) = (session.name_in_path(&args.job)?, if is_paused { "pause" } else { "resume" });
-    let answer = client.ask(&Request::post(format!("/v1/jobs/{id}/{action}"), RetrySafety::Freely)).await?;
-    let job: Job = answer.read()?;
-    match session.printer.form {
-        OutputForm::Table | OutputForm::Wide => {
-            session.printer.line(&format!("{}  {}", job.id, job.reason.unwrap_or_default()))?;
-        }
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => session.printer.line(&job.id)?,
-    }
-    Ok(exit::SUCCESS)
-}
-
 /// The longest result that `job` prints, in characters.
 const MAX_RESULT_CHARS: usize = 200;
 
 /// The width of the longest field name that `job` prints.
 const NAME_WIDTH: usize = 10;
 
-fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
+fn print_job(session: &Session, job: &Job, raw: &Value, used_by_tasks: &[String]) -> Result<(), Failure> {
     let printer = session.printer;
     let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let mut state = printer.paint(job.state.as_str(), Tone::of_job(job.state));
@@ -413,6 +410,11 @@ fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
         ("retry of", job.retry_of.clone().unwrap_or_default()),
         ("next runs", job.next_runs.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
         ("submitted", time(job.submitted_at)),
+        ("person", printable(job.spec["submitted_by"].as_str().unwrap_or_default()).into_owned()),
+        (
+            "changed",
+            raw["changed"].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>().join(", "),
+        ),
         ("started", time(job.started_at)),
         ("ended", time(job.ended_at)),
         ("ended with", ended),
@@ -430,11 +432,14 @@ fn print_job(session: &Session, job: &Job, raw: &Value) -> Result<(), Failure> {
         text.push_str(&printer.format_field("spec", NAME_WIDTH, &printable(&spaced_json(spec)?)));
     }
     printer.line(text.trim_end())?;
+    for used in used_by_tasks {
+        printer.line(&printer.format_field("used", NAME_WIDTH, used))?;
+    }
     if job.attempts.is_empty() {
         return Ok(());
     }
     for (attempt, usage) in job.attempts.iter().filter_map(|attempt| Some((attempt, attempt.usage.as_ref()?))) {
-        let used = format!("{} by attempt {}", usage.text(), attempt.number);
+        let used = format!("{} by attempt {}{}", usage.text(), attempt.number, usage::compared_with_spec(job, attempt));
         printer.line(&printer.format_field("used", NAME_WIDTH, &used))?;
     }
     let rows = job.attempts.iter().map(|attempt| {

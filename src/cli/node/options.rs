@@ -87,6 +87,10 @@ pub(crate) struct NodeFlags {
     /// [default: stay]
     #[arg(long, value_name = "TIME", env = "FLOCKWORK_IDLE_EXIT", value_parser = duration::parse)]
     idle_exit: Option<Duration>,
+    /// Take jobs only while this shell command succeeds; it runs every 5 seconds. When it fails, the running jobs are
+    /// stopped and continue elsewhere [default: always]
+    #[arg(long, value_name = "COMMAND", env = "FLOCKWORK_ONLY_WHEN")]
+    only_when: Option<String>,
     /// GPUs that jobs can reserve, as indexes or UUIDs such as 0,1, or none [default: those in CUDA_VISIBLE_DEVICES, or
     /// all that nvidia-smi reports]
     #[arg(long, value_name = "LIST|none")]
@@ -149,6 +153,7 @@ pub(crate) struct NodePlan {
     pub(crate) cpus: Setting<Option<Cpus>>,
     pub(crate) memory: Setting<Option<Memory>>,
     pub(crate) idle_exit: Setting<Option<Duration>>,
+    pub(crate) only_when: Setting<Option<String>>,
     pub(crate) gpus: Setting<Option<GpuList>>,
     pub(crate) resources: Setting<BTreeMap<String, u32>>,
     pub(crate) labels: Setting<BTreeMap<String, String>>,
@@ -205,6 +210,7 @@ impl NodePlan {
             cpus: sources.settle("cpus", flags.cpus.map(Some), file.cpus.map(Some), None),
             memory: sources.settle("memory", flags.memory.map(Some), file.memory.map(Some), None),
             idle_exit: sources.settle("idle_exit", flags.idle_exit.map(Some), file.idle_exit.map(Some), None),
+            only_when: sources.settle("only_when", flags.only_when.map(Some), file.only_when.map(Some), None),
             gpus: sources.settle("gpus", flags.gpus.map(Some), file.gpus.map(Some), None),
             resources: sources.settle(
                 "resources",
@@ -285,6 +291,9 @@ impl NodePlan {
                 "--allow-host {wrong}: write a host name alone, for instance build.example"
             )));
         }
+        if self.only_when.value.as_ref().is_some_and(|command| command.trim().is_empty()) {
+            return Err(Failure::usage("--only-when: write a shell command, such as 'test ! -e /tmp/busy'"));
+        }
         // The capacity is a placeholder. All other options are final, so errors are found before a port is opened.
         let machine = Resources { cpus: Cpus::whole(1), slots: 1, ..Resources::default() };
         self.options(machine, None, self.http.value)?.validate().map_err(|invalid| Failure::usage(invalid.to_string()))
@@ -338,6 +347,7 @@ impl NodePlan {
             cache_limit_bytes: self.cache_limit.value.bytes,
             docker: docker_socket(&self.docker)?,
             faults: flockwork::io::faults::Faults::disarmed(),
+            starts_open: self.only_when.value.is_none(),
         })
     }
 
@@ -362,6 +372,7 @@ impl NodePlan {
             entry("cpus", &self.cpus),
             entry("memory", &self.memory),
             entry("idle_exit", &self.idle_exit.clone().map(|time| time.as_ref().map(time_text))),
+            entry("only_when", &self.only_when),
             entry("gpus", &self.gpus),
             entry("resources", &self.resources),
             entry("labels", &self.labels),

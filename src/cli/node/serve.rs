@@ -27,7 +27,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::options::{NodeArgs, NodePlan, docker_socket};
-use super::systemd;
+use super::{only_when, systemd};
 use crate::cli::local::node_process::Announcement;
 use crate::cli::local::signals::Interrupts;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
@@ -105,6 +105,7 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
         }),
         ended = &mut serving => Err(failed(format!("the HTTP server stopped: {ended:?}"))),
         () = drained_when_idle(&handle, plan.idle_exit.value) => Ok(()),
+        never = only_when::follow(&handle, plan.only_when.value.as_deref()) => match never {},
         () = interrupts.next() => Ok(()),
     };
     if ended.is_ok() {

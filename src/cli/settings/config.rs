@@ -63,6 +63,7 @@ pub(crate) struct NodeSettings {
     pub(crate) memory: Option<Memory>,
     #[serde(with = "duration::option")]
     pub(crate) idle_exit: Option<Duration>,
+    pub(crate) only_when: Option<String>,
     pub(crate) gpus: Option<GpuList>,
     pub(crate) resources: Option<BTreeMap<String, u32>>,
     pub(crate) labels: Option<BTreeMap<String, String>>,

@@ -65,6 +65,10 @@ pub(super) async fn schedule_of(
     replaced: Option<&mut Replaced>,
 ) -> Result<Value, Failure> {
     let mut options = with_limits(args, args.options.spec(Vec::new())?);
+    if options.hold {
+        return Err(Failure::usage("--hold is not allowed with a schedule")
+            .with_hint("submit the schedule, and then `flockwork pause last`"));
+    }
     if !options.files_from.is_empty() {
         return Err(Failure::usage("--files-from is not allowed with a schedule, because the other job expires"));
     }
@@ -120,7 +124,13 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     }
     if let Some(id) = id.as_deref().filter(|_| session.printer.is_for_people()) {
         let id = short_id(id);
-        let hint = if args.wait { String::new() } else { format!(": `flockwork wait {id}` waits for it") };
+        let hint = if args.options.hold {
+            format!(", and it is paused: `flockwork resume {id}` lets it run")
+        } else if args.wait {
+            String::new()
+        } else {
+            format!(": `flockwork wait {id}` waits for it")
+        };
         note(&format!("the flow is {id}{hint}"));
     }
     if !args.wait {

@@ -117,7 +117,7 @@ pub(crate) struct JobOptions {
     #[arg(long, value_name = "K=V", value_parser = key_value)]
     require: Vec<(String, String)>,
     /// Time limit for each attempt, such as 90 or 1m30s. Then the attempt gets SIGTERM, and SIGKILL if it has not ended
-    /// after 5 seconds
+    /// after --stop-grace
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
     timeout: Option<Duration>,
     /// Time limit between two reports of an attempt (`flockwork pod heartbeat`, `progress`, `checkpoint` or `result`).
@@ -172,9 +172,19 @@ pub(crate) struct JobOptions {
     /// [default: tcp]
     #[arg(long, value_name = "tcp|http:/PATH", requires = "serve")]
     check: Option<Check>,
-    /// Start the job earlier: each step counts like one minute of waiting
+    /// Start the job earlier: each step counts like one minute of waiting. With the role submit, it orders only your own
+    /// jobs
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
+    /// Do not start the job until `flockwork resume` allows it
+    #[arg(long)]
+    pub(crate) hold: bool,
+    /// Give way to waiting jobs without this option. The job uses no retry for that, and continues from its checkpoint
+    #[arg(long)]
+    preemptible: bool,
+    /// Time between SIGTERM and SIGKILL when the job is stopped, at most 1h [default: 5s]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    stop_grace: Option<Duration>,
     /// How many replicas must have stored the job before the submit is acknowledged
     #[arg(long, value_name = "HOW", default_value = "majority",
           value_parser = PossibleValuesParser::new(["one", "majority", "all"]))]
@@ -374,6 +384,9 @@ impl JobOptions {
             delay: self.delay,
             ttl: self.ttl,
             priority: self.priority,
+            hold: self.hold,
+            preemptible: self.preemptible,
+            stop_grace: self.stop_grace,
             after: after.collect::<Result<Vec<Dependency>, Failure>>()?,
             queue: self.queue.clone(),
             durability,

@@ -40,7 +40,7 @@ pub(crate) struct RunArgs {
     #[arg(long, hide = true)]
     rm: bool,
     /// Run the command once on each node that is alive, and begin each line of output with the name of the node
-    #[arg(long, conflicts_with = "dry_run")]
+    #[arg(long, conflicts_with_all = ["dry_run", "hold"])]
     each_node: bool,
     /// Print the spec and submit nothing
     #[arg(long)]
@@ -79,7 +79,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
 
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether the job gets standard input.
 pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) -> Outcome {
-    let spec = serde_json::to_value(spec)?;
+    let (is_held, spec) = (spec.hold, serde_json::to_value(spec)?);
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
     let mut ctrl_c = CtrlC::listen()?;
@@ -93,6 +93,9 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
     let id = accepted(&outcome.answer)?;
     if outcome.is_below_durability {
         note(&outcome.durability());
+    }
+    if is_held {
+        note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(&id)));
     }
     if !session.printer.is_for_people() {
         let (job, raw) = tokio::select! {

@@ -148,6 +148,13 @@ impl Executor {
         }
     }
 
+    /// Replaces the time limit of a pod. It counts from the start of the pod. Does nothing if the pod has ended.
+    pub fn set_timeout(&self, key: AttemptKey, timeout: Option<Duration>) {
+        if let Some(pod) = self.core.registry.get(key) {
+            pod.session.time_limit.set(timeout);
+        }
+    }
+
     /// Revokes the pod's token for the pod API. The pod can continue to run, but its reports are rejected.
     pub fn silence(&self, key: AttemptKey) {
         if let Some(pod) = self.core.registry.get(key) {

@@ -27,6 +27,7 @@
 //! the node's clients. Handlers run inside the node and use the same functions without the server.
 
 mod stored_checkpoints;
+mod time_limit;
 mod token;
 
 use std::collections::BTreeMap;
@@ -242,6 +243,7 @@ impl PodApi {
             memory_share: submitted_by.map(|name| self.shared.shares.get(name.to_owned(), MAX_BODY_KIB_OF_PERSON)),
             upload_slot: Arc::new(Semaphore::new(1)),
             revoked: CancellationToken::new(),
+            time_limit: time_limit::ChangedTimeLimit::default(),
             activity: Mutex::new(PodActivity {
                 is_open: true,
                 last_report_at: Instant::now(),
@@ -285,6 +287,7 @@ pub(crate) struct PodSession {
     /// Cancelled when the session is revoked, to end an upload that has not arrived completely. Its memory is needed.
     revoked: CancellationToken,
     activity: Mutex<PodActivity>,
+    pub(crate) time_limit: time_limit::ChangedTimeLimit,
 }
 
 /// The activity of a pod, as its requests to the node show it.

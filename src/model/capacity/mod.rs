@@ -4,3 +4,4 @@ pub mod gpu;
 pub mod ports;
 pub mod resources;
 pub mod shape;
+pub mod sharing;

@@ -71,6 +71,7 @@ impl Shape {
             (_, Status::Joining | Status::Restarting) => Some("still starting"),
             (_, Status::Draining) => Some("draining"),
             (_, Status::ReadOnly) => Some("out of disk space"),
+            _ if info.drivers.is_empty() => Some("closed to jobs while the command of --only-when fails"),
             (MemberState::Alive | MemberState::Suspect, Status::Serving) => None,
         };
         if let Some(unavailable) = unavailable {
@@ -139,7 +140,7 @@ impl Shape {
 
 /// Whether the node has a label with this value. Each node also has the label `node`, with its name and with its id. For
 /// `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`.
-fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
+pub(crate) fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
     info.labels.get(label).is_some_and(|own| own == value)
         || label == "gpu.model" && info.labels.get(label).is_some_and(|own| own.split('-').any(|word| word == value))
         || label == "node" && (info.name == value || info.node.to_string() == value)

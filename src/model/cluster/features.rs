@@ -46,6 +46,9 @@ const FEATURES: &[Feature] = &[
     Feature { level: 1, name: "files_in", is_used: |spec| !spec.files_in.is_empty(), leave_out: None },
     Feature { level: 1, name: "files_out", is_used: |spec| !spec.files_out.is_empty(), leave_out: None },
     Feature { level: 1, name: "gpus", is_used: |spec| spec.gpus.millis > 0, leave_out: None },
+    Feature { level: 2, name: "hold", is_used: |spec| spec.hold, leave_out: None },
+    Feature { level: 2, name: "preemptible", is_used: |spec| spec.preemptible, leave_out: None },
+    Feature { level: 2, name: "stop_grace", is_used: |spec| spec.stop_grace.is_some(), leave_out: None },
     Feature { level: 2, name: "lost_after", is_used: |spec| spec.lost_after.is_some(), leave_out: None },
     Feature { level: 1, name: "queue", is_used: |spec| spec.queue.is_some(), leave_out: None },
     Feature { level: 1, name: "resources", is_used: |spec| !spec.resources.is_empty(), leave_out: None },
@@ -147,6 +150,19 @@ pub fn require_imports(view: &ClusterView) -> Result<(), RequestError> {
     let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
     let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "imports") };
     live.find(|info| info.feature_level < IMPORTS_LEVEL).map(refusal).map_or(Ok(()), Err)
+}
+
+/// The lowest feature level of nodes that obey the [changes](crate::model::job::Changes) of a job.
+const CHANGES_LEVEL: u16 = 2;
+
+/// Checks that all members obey the changes of a job. A member that is down may return as its owner or executor.
+///
+/// # Errors
+/// A member does not. The message names the member and its version.
+pub fn require_changes(view: &ClusterView) -> Result<(), RequestError> {
+    let mut members = view.values().filter(|member| member.state != MemberState::Left).map(|member| &member.info);
+    let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "changes and holds of jobs") };
+    members.find(|info| info.feature_level < CHANGES_LEVEL).map(refusal).map_or(Ok(()), Err)
 }
 
 fn fills_working_directory(spec: &Spec) -> bool {

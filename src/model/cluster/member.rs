@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::{self, IntoDeserializer};
@@ -14,6 +15,7 @@ use crate::model::jobs::driver::Driver;
 use crate::model::messages::limits::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS};
 use crate::model::resources::Resources;
 use crate::model::service::ServiceInstance;
+use crate::model::sharing::Sharing;
 use crate::model::time::{Moment, Timestamp};
 
 /// The version of the wire format between nodes.
@@ -82,6 +84,9 @@ pub struct Load {
     pub cpu_permille: u16,
     /// The available memory of the whole machine, in bytes.
     pub memory_available_bytes: u64,
+    /// The waiting jobs of the node, and the use by each person. Absent until it has had a job. Version 0.2.0 sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sharing: Option<Arc<Sharing>>,
 }
 
 /// The number of [`WaitingDemand`] values that a node gossips.

@@ -648,7 +648,16 @@ pub fn template(array: &Spec) -> Spec {
     // The array waits for other jobs. Its tasks name only those whose files they get.
     let sources = array.after.iter().filter(|after| array.files_from.values().any(|job| *job == after.job));
     let after = sources.map(|after| Dependency { condition: Condition::Ended, ..*after }).collect();
-    Spec { after, halt: None, parallel: None, key: None, delay: None, total_timeout: None, ..without_lines }
+    Spec {
+        after,
+        halt: None,
+        hold: false,
+        parallel: None,
+        key: None,
+        delay: None,
+        total_timeout: None,
+        ..without_lines
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ use crate::model::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fi
 
 /// The beginning of a reason that names a circumstance of a failure, and not its cause.
 pub const NOTE_PREFIX: &str = "note: ";
+/// The beginning of the reason of a running attempt that its executor returns.
+pub(crate) const STOPPING_PREFIX: &str = "stopping: ";
 
 /// The phase of an attempt.
 ///
@@ -305,6 +307,11 @@ impl Attempt {
     pub fn executor_note(&self) -> Option<&str> {
         let has_note = !self.is_live() && self.outcome.reported_by_executor && !self.outcome.reason.is_empty();
         has_note.then_some(self.outcome.reason.as_str())
+    }
+
+    /// Why the executor stops this attempt so that the job continues later, while the attempt still runs.
+    pub fn reason_for_stopping(&self) -> Option<&str> {
+        self.outcome.reason.strip_prefix(STOPPING_PREFIX).filter(|_| self.is_live())
     }
 
     /// The fencing token. It grows with each attempt.

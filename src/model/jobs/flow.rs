@@ -102,6 +102,7 @@ impl Step {
             ("after", !spec.after.is_empty()),
             ("schedule", spec.schedule.is_some()),
             ("cache", spec.cache),
+            ("hold", spec.hold),
         ];
         if let Some((field, _)) = used_once.into_iter().find(|(_, is_set)| is_scheduled && *is_set) {
             return wrong(

@@ -13,6 +13,7 @@
 
 mod arrays;
 mod attempts;
+mod changes;
 mod dependencies;
 mod files;
 mod flows;
@@ -39,6 +40,7 @@ use crate::model::messages::limits::MAX_NODES;
 use crate::model::time::Timestamp;
 use crate::model::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
+pub use self::changes::{Changes, Update};
 pub use self::reuse::{CacheKey, EqualJob, Reuse};
 pub use super::state::JobState;
 pub use crate::model::version::Version;
@@ -174,6 +176,9 @@ pub struct Job {
     /// The seal, if the record can no longer change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seal: Option<Box<Extended<Seal>>>,
+    /// The values that replace those of the spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changes: Option<Box<Changes>>,
     /// The latest planned time of a schedule for which the owner has begun or skipped a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handled_until: Option<Timestamp>,
@@ -228,6 +233,7 @@ impl Job {
             attempts,
             checkpoint: None,
             seal: None,
+            changes: None,
             tasks: None,
             pauses: 0,
             released_at: None,
@@ -257,6 +263,7 @@ impl Job {
     ///   schedules and dependencies: the maximum of a total order. Two copies have different submissions only if a client
     ///   used one idempotency key on both sides of a network partition.
     /// - Clock: as vector clocks merge.
+    /// - Changes: the later one for each value.
     /// - Attempts: the union by write id. Two copies of one attempt merge field by field.
     ///
     /// If a copy is sealed, the result is one of the two copies unchanged: a sealed copy before an unsealed one, and of
@@ -295,6 +302,9 @@ impl Job {
         self.kept_until = self.kept_until.max(other.kept_until);
         if other.inputs_hash > self.inputs_hash {
             self.inputs_hash.clone_from(&other.inputs_hash);
+        }
+        if let Some(changes) = &other.changes {
+            self.changes.get_or_insert_default().merge(changes);
         }
         Reuse::merge_into(&mut self.reused, other.reused.as_deref());
         self.unknown.merge(&other.unknown);

@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use super::attempt::{AttemptOutcome, Exit, Phase};
+use super::attempt::{AttemptOutcome, Exit, Phase, Usage};
 use super::job::{Job, JobState, Seal, StopKind, StopRequest, Submission, Version};
 use super::spec::{Driver, Spec};
 use crate::model::encoding::memory_for;
@@ -475,6 +475,8 @@ fn typical_records() -> [Job; 3] {
             reason: String::new(),
         };
         record.advance(dot(1 << 16), outcome);
+        let usage = Usage { cpu_ms: Some(1), peak_memory_bytes: Some(1 << 20) };
+        record.record_usage(dot(1 << 16), dot(1 << 16), usage);
         record.seal(Seal { expires_hour: 1 << 19, dot: dot(1 << 16), at });
     };
     let mut failed = record(Spec {

@@ -1,6 +1,6 @@
 //! Defines the spec of a job: the command and the conditions that the user asked for.
 //!
-//! - A spec never changes after the submit.
+//! - A spec never changes after the submit. Later [changes](super::job::Changes) are stored beside it.
 //! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
 
 mod backoff;
@@ -223,7 +223,8 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
     #[schema(value_type = Option<String>)]
     pub ttl: Option<Duration>,
-    /// Moves the job ahead of others that wait: each step counts like one minute of waiting.
+    /// Moves the job ahead of other waiting jobs of its person: each step counts like one minute of waiting. If an
+    /// administrator sets a value above 0, the job also passes the jobs of other people.
     #[serde(skip_serializing_if = "is_default")]
     pub priority: i32,
     /// How many nodes have the job on disk before the submit is answered.
@@ -296,6 +297,9 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(example = "now,fail=3")]
     pub halt: Option<String>,
+    /// `true`: the job does not start until it is resumed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hold: bool,
     /// How much of each output outlives the node that ran the job: a size such as `10MiB`, or `all`. The newest bytes
     /// are kept. The default is 1 MiB.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -310,6 +314,10 @@ pub struct Spec {
     /// How many tasks of an array may run at once. The default is as many as the nodes can run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallel: Option<u32>,
+    /// `true`: the job gives way to waiting jobs that are not preemptible. It then uses no retry, and continues later from
+    /// its checkpoint.
+    #[serde(skip_serializing_if = "is_default")]
+    pub preemptible: bool,
     /// The queue of the job. It limits how many of its jobs run at once in the whole cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<Queue>,
@@ -335,6 +343,11 @@ pub struct Spec {
     /// a job of its own, and gets the variables in `env` too.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "flow::read_steps")]
     pub steps: Vec<Step>,
+    /// How long an attempt may take to end after SIGTERM, before it gets SIGKILL. The default is 5 seconds, the longest time
+    /// one hour.
+    #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
+    #[schema(value_type = Option<String>, example = "2m")]
+    pub stop_grace: Option<Duration>,
     /// The name of the token with which the job was submitted. The node sets it. Absent if no token was needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub submitted_by: Option<String>,
@@ -405,6 +418,9 @@ impl Default for Spec {
             files_out: Vec::new(),
             gpus: Gpus::default(),
             halt: None,
+            hold: false,
+            preemptible: false,
+            stop_grace: None,
             keep_output: None,
             lost_after: None,
             parallel: None,

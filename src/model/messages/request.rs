@@ -15,7 +15,7 @@ use crate::model::blob::Blob;
 use crate::model::encoding::{at_most, read_untrusted};
 use crate::model::export::records::ExportedJob;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
-use crate::model::job::{CacheKey, EqualJob, Job, JobState, Submission, Version};
+use crate::model::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version};
 use crate::model::member::{MemberState, PartitionSet, Status};
 use crate::model::queue::QueueStatus;
 use crate::model::schedule::ScheduleAction;
@@ -98,6 +98,13 @@ pub enum Request {
         /// The change that the client asks for.
         action: ScheduleAction,
     },
+    /// Change a job or an array that has not ended. The answer is [`Response::Job`] with the changed record.
+    Update {
+        /// The id of the job.
+        job: JobIdPrefix,
+        /// The new values.
+        update: Update,
+    },
     /// Explain why a job runs or does not run. The answer is [`Response::Explanation`].
     Explain(JobIdPrefix),
     /// List the jobs of `partitions`, newest first. The answer is [`Response::Jobs`] or [`Response::EncodedJobs`].
@@ -168,6 +175,10 @@ pub struct JobFilter {
     /// The job has not ended. Nodes of version 0.2.0 ignore this condition.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
+    /// The job was submitted with a token of this name, or without a token if the name is empty. Nodes of version 0.2.0
+    /// ignore this condition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub person: Option<String>,
 }
 
 /// The maximum number of keys in one [`Request::EqualJobs`].
@@ -183,6 +194,11 @@ impl JobFilter {
     /// The name that the filter accepts, if the pattern has no wildcard.
     pub fn exact_name(&self) -> Option<&str> {
         self.name.as_deref().filter(|pattern| !pattern.contains(['*', '?']))
+    }
+
+    /// Whether the job fulfils the condition `person`.
+    pub fn accepts_person_of(&self, spec: &Spec) -> bool {
+        self.person.as_ref().is_none_or(|person| person == spec.submitted_by.as_deref().unwrap_or_default())
     }
 
     /// Prepares the pattern for names, if there is one.
@@ -259,6 +275,7 @@ impl Request {
             | Self::Cancel { .. }
             | Self::Pause { .. }
             | Self::Schedule { .. }
+            | Self::Update { .. }
             | Self::Explain(_)
             | Self::List { .. }
             | Self::NodeImpact(_)

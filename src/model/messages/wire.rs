@@ -19,6 +19,7 @@ use crate::model::job::{Job, Version};
 use crate::model::member::{AbsentMembers, Load};
 use crate::model::resources::Resources;
 use crate::model::roster::Statement;
+use crate::model::sharing::{Head, MAX_HEADS, Ticket};
 use crate::model::time::Timestamp;
 
 pub use super::limits::*;
@@ -345,6 +346,9 @@ pub enum Message {
         /// sender repeats the offer every second until the job fits. Version 0.1.0 ignores this field.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         grow: bool,
+        /// The place of the job. The receiver declines if it knows a better job. Version 0.2.0 neither sends nor reads it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ticket: Option<Ticket>,
     },
     /// Answers an `Offer`.
     OfferAnswer {
@@ -373,6 +377,37 @@ pub enum Message {
     RequestWork {
         /// The free capacity.
         free: Resources,
+    },
+    /// Asks an owner to offer the jobs that are next in the order of the cluster. `Heads` follows the offers.
+    RequestTurn {
+        /// The free capacity.
+        free: Resources,
+        /// The lane of the jobs, and their worst rank.
+        until: Ticket,
+        /// The maximum number of jobs.
+        jobs: u32,
+    },
+    /// Answers a `RequestTurn` with the jobs that still wait. Gossip would bring this later.
+    Heads {
+        /// Whether the owner has offered any job.
+        has_offered: bool,
+        /// The number of changes of `heads` in this start of the owner.
+        revision: u64,
+        /// The best waiting jobs.
+        #[serde(deserialize_with = "at_most::<_, _, MAX_HEADS>")]
+        heads: Vec<Head>,
+    },
+    /// Asks the receiver to stop preemptible jobs, so that a waiting job fits. The owner repeats this every second.
+    Preempt {
+        /// The id of the waiting job.
+        job: ObjectId,
+        /// The resources that it needs.
+        need: Resources,
+    },
+    /// Answers a `Preempt`, if the preemptible jobs have too little capacity.
+    CannotPreempt {
+        /// The id of the waiting job.
+        job: ObjectId,
     },
     /// Forwards a request of a client.
     Request {

@@ -32,7 +32,7 @@ pub struct Pod {
     job: ObjectId,
     state: PodState,
     /// When this node decided to start the pod.
-    decided: Moment,
+    pub decided: Moment,
     /// Why the pod was told to end; empty if it was not.
     pub ended_because: &'static str,
     /// The chain length of the checkpoint with which the pod started.
@@ -43,6 +43,14 @@ pub struct Pod {
     unread_checkpoint: Option<BlobRef>,
     /// The network services that the pod offers. Empty until the executor has checked them.
     pub services: Vec<ServiceInstance>,
+    /// Whether the pod gives way to jobs that are not preemptible.
+    pub is_preemptible: bool,
+    /// When the pod started or last saved a checkpoint.
+    pub saved_at: Moment,
+    /// Whether the pod was told to end so that its job continues elsewhere. It may still save a checkpoint.
+    pub is_returned: bool,
+    /// The time limit, once it has differed from that of the spec.
+    pub changed_timeout: Option<Option<Duration>>,
 }
 
 impl Pods {
@@ -58,6 +66,10 @@ impl Pods {
             began_without: saved.filter(|_| !has_content).map(|saved| saved.number),
             unread_checkpoint: checkpoint.map(|checkpoint| checkpoint.blob),
             services: Vec::new(),
+            is_preemptible: false,
+            saved_at: now,
+            is_returned: false,
+            changed_timeout: None,
         };
         self.pods.insert(key.claim, pod);
     }

@@ -70,7 +70,7 @@ impl Reservations {
     }
 
     /// Whether the growing reservation belongs to this job.
-    fn has_growing(&self, job: ObjectId) -> bool {
+    pub fn has_growing(&self, job: ObjectId) -> bool {
         self.growing.as_ref().is_some_and(|growing| growing.job == job)
     }
 
@@ -150,6 +150,16 @@ impl Reservations {
     /// Returns the positions of the GPUs that this attempt uses.
     pub fn gpus_of(&self, claim: Dot) -> impl Iterator<Item = usize> {
         self.in_use.get(&claim).into_iter().flat_map(|(_, used)| used.gpus.positions())
+    }
+
+    /// Returns the capacity that this attempt uses.
+    pub fn capacity_of(&self, claim: Dot) -> Option<&Resources> {
+        self.in_use.get(&claim).map(|(_, used)| &**used)
+    }
+
+    /// Returns the jobs for which capacity is used or reserved.
+    pub fn jobs(&self) -> impl Iterator<Item = ObjectId> + '_ {
+        self.in_use.values().map(|(job, _)| *job).chain(self.reserved.keys().copied())
     }
 
     /// Whether capacity is marked as used for this attempt.

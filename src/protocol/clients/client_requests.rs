@@ -114,6 +114,7 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
         | Request::Cancel { job, .. }
         | Request::Pause { job, .. }
         | Request::Schedule { job, .. }
+        | Request::Update { job, .. }
         | Request::Explain(job) => owner(job.low),
         Request::Watch { job, .. } => owner(*job),
         // One owner has all tasks of an array.
@@ -427,6 +428,7 @@ impl ClientRequests {
             | Request::Cancel { .. }
             | Request::Pause { .. }
             | Request::Schedule { .. }
+            | Request::Update { .. }
             | Request::Explain(_)
             | Request::Copy(_)
             | Request::Events { .. } => request.patience(),

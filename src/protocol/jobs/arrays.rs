@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::model::array::{ArrayProgress, Halt, TaskCounts};
 use crate::model::id::ObjectId;
-use crate::model::job::{Job, StopKind, Submission};
+use crate::model::job::{Changes, Job, StopKind, Submission};
 use crate::model::shape::Shape;
 use crate::model::time::{Moment, Now};
 
@@ -62,6 +62,12 @@ struct RunningArray {
     rate: u32,
     /// How many more tasks are created in advance, because the last ones were reused.
     for_reuse: u32,
+    /// The values of the array that count now.
+    parallel: Option<u32>,
+    is_held: bool,
+    changes: Option<Changes>,
+    /// The waiting tasks that were created before `parallel` was lowered, and that must not start yet.
+    surplus: BTreeSet<ObjectId>,
 }
 
 /// The state of the cluster on which the number of tasks depends.
@@ -120,10 +126,41 @@ impl Arrays {
                 period: (now, 0),
                 rate: 0,
                 for_reuse: 0,
+                parallel: None,
+                is_held: false,
+                changes: None,
+                surplus: BTreeSet::new(),
             }
         });
         array.stop = record.stop.as_ref().map(|stop| stop.kind);
         array.stored = record.tasks.as_ref().map(|progress| ***progress);
+        (array.parallel, array.is_held) = (record.parallel(), record.is_held());
+        array.changes = record.changes.as_deref().copied();
+    }
+
+    /// Returns the changes that the tasks of a running array take over.
+    pub fn changes_for_tasks(&self, array: ObjectId) -> Option<Changes> {
+        self.running.get(&array)?.changes?.for_tasks()
+    }
+
+    /// Whether the task must wait, because it was created before `parallel` was lowered.
+    pub fn is_surplus(&self, array: ObjectId, task: ObjectId) -> bool {
+        self.running.get(&array).is_some_and(|array| array.surplus.contains(&task))
+    }
+
+    /// Finds the waiting tasks that exceed a changed `parallel`. Returns the tasks for which this is news.
+    pub fn update_surplus(
+        &mut self,
+        id: ObjectId,
+        tasks: TaskCounts,
+        waiting: impl Iterator<Item = ObjectId>,
+    ) -> Vec<ObjectId> {
+        let Some(array) = self.running.get_mut(&id).filter(|array| array.changes.is_some()) else { return Vec::new() };
+        let most = array.parallel.filter(|most| tasks.unfinished() > *most);
+        let surplus =
+            most.map(|most| waiting.skip(most.saturating_sub(tasks.running) as usize).collect()).unwrap_or_default();
+        let before = std::mem::replace(&mut array.surplus, surplus);
+        before.symmetric_difference(&array.surplus).copied().collect()
     }
 
     /// Returns the plan of an array, which need not run.
@@ -173,13 +210,14 @@ impl Arrays {
     pub fn uncreated_tasks(&self, tasks: impl Fn(ObjectId) -> TaskCounts) -> impl Iterator<Item = WaitingJobs<'_>> {
         let creates_more = |array: &RunningArray| {
             array.stop.is_none()
+                && !array.is_held
                 && array.stored.is_none_or(|stored| !stored.is_halted && stored.tasks.unfinished() > 0)
                 && array.shape.require.len() == array.plan.template.require.len()
         };
         self.running.iter().filter(move |(_, array)| creates_more(array)).map(move |(id, array)| {
             let (tasks, spec) = (tasks(*id), &array.plan.submission.spec);
             let uncreated = (array.plan.jobs.numbers.len() as u32).saturating_sub(tasks.total());
-            let allowed = spec.parallel.unwrap_or(u32::MAX).saturating_sub(tasks.unfinished());
+            let allowed = array.parallel.unwrap_or(u32::MAX).saturating_sub(tasks.unfinished());
             let since = array.stored.map_or(array.plan.submission.submitted_at, |stored| stored.started_at);
             WaitingJobs {
                 shape: &array.shape,
@@ -229,7 +267,7 @@ impl Arrays {
             return steps;
         } else if let Some(delay) = context.hold_for {
             steps.again_at = Some(now.moment + delay);
-        } else if uncreated > 0 {
+        } else if uncreated > 0 && !array.is_held {
             steps.create = array.create_tasks(now.moment, tasks, context, exists);
         }
         let progress = ArrayProgress {
@@ -276,7 +314,7 @@ impl RunningArray {
             self.period = (now, tasks.ended());
         }
         let wanted = context.slots.saturating_mul(TASKS_PER_SLOT).saturating_add(self.rate.max(self.for_reuse));
-        let wanted = wanted.min(self.plan.submission.spec.parallel.unwrap_or(u32::MAX)).max(1);
+        let wanted = wanted.min(self.parallel.unwrap_or(u32::MAX)).max(1);
         let mut created = Vec::new();
         // New tasks share commits and pushes if they are created only when half of the spare ones have started.
         if tasks.unfinished() > wanted - wanted.saturating_sub(context.slots) / 2 {

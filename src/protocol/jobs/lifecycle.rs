@@ -114,7 +114,7 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
     // The limits of a schedule apply to each of its runs.
     let is_limited = record.stop.is_none() && !state.is_terminal() && spec.schedule.is_none();
     let limits = TimeLimits {
-        total: spec.total_timeout.filter(|_| is_limited).map(|limit| context.known_since + limit),
+        total: record.total_timeout().filter(|_| is_limited).map(|limit| context.known_since + limit),
         queue: spec
             .queue_timeout
             .filter(|_| {
@@ -127,7 +127,7 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
         loss: next_at,
     };
     let is_over = |at: Option<Moment>| at.is_some_and(|at| at <= now);
-    if let Some(limit) = spec.total_timeout.filter(|_| is_over(limits.total)) {
+    if let Some(limit) = record.total_timeout().filter(|_| is_over(limits.total)) {
         let limit = humantime::format_duration(limit);
         return OwnerAction::TimeOut(format!("it did not end within its total_timeout of {limit}"));
     }
@@ -144,6 +144,9 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
     }
     if state == JobState::Pending && waits_for_jobs(record) {
         return OwnerAction::AwaitJobs(limits.earliest_with(None));
+    }
+    if state == JobState::Pending && record.is_held() {
+        return OwnerAction::Wait(limits.earliest_with(None));
     }
     match record.kind() {
         Kind::Job => decide_by_attempts(now, record, state, context, &limits),

@@ -36,6 +36,8 @@ pub enum WaitingFor {
     Queue,
     /// The majority of the members. An exclusive job needs it to start, and a job with a silent node needs it to fail.
     Majority,
+    /// A request to resume it: the job was paused, or submitted with `hold`.
+    Resume,
 }
 
 /// Why a job is pending.
@@ -67,6 +69,9 @@ pub fn pending_reason(
     }
     if record.is_paused() {
         return because(WaitingFor::Time, "paused until it is resumed".to_owned());
+    }
+    if record.is_held() {
+        return because(WaitingFor::Resume, "paused until it is resumed".to_owned());
     }
     if let Some(next) = record.next_runs(now, 1).first().filter(|_| !waits_for_jobs(record)) {
         return because(WaitingFor::Time, format!("the next run begins at {next}"));
@@ -190,6 +195,9 @@ fn scarce_devices<I: Iterator<Item = Resources>>(need: &Resources, free: impl Fn
 
 /// Returns why the tasks of an array cannot run, or `None` if some run or only wait for resources.
 pub fn obstacle_of_tasks(record: &Job, view: &ClusterView) -> Option<String> {
+    if record.is_held() {
+        return Some("paused: no further task starts until it is resumed".to_owned());
+    }
     let is_idle = record.tasks.as_ref().is_none_or(|progress| progress.tasks.running == 0);
     is_idle.then(|| Shape::of(record.spec()).no_fitting_node(view)).flatten()
 }

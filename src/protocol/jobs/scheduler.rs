@@ -12,6 +12,8 @@
 //! - A job that has been due for [`PATIENCE`] gets a *growing reservation* on one node, so that a stream of small jobs
 //!   cannot starve a large one. See [`Scheduler::poll_reservation`].
 
+mod lanes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -23,8 +25,10 @@ use crate::model::member::{ClusterView, Member};
 use crate::model::queue::Queue;
 use crate::model::resources::Resources;
 use crate::model::shape::Shape;
+use crate::model::sharing::Lane;
 use crate::model::time::{CoarseMoment, Moment, Now, Timestamp};
 
+use self::lanes::{Heads, hash_of};
 use super::autoscale::WaitingJobs;
 use crate::protocol::sabotage::{Bug, Sabotage};
 
@@ -58,12 +62,14 @@ struct Position {
     /// 1970.
     rank: i64,
     job: ObjectId,
+    /// The hash of the job's lane.
+    lane: u32,
 }
 
 impl Position {
-    fn new(record: &Job, waiting_since: Timestamp) -> Self {
-        let lead = i64::from(record.spec().priority) * PRIORITY_STEP.as_millis() as i64;
-        Self { rank: (waiting_since.0 as i64).saturating_sub(lead), job: record.id }
+    fn new(record: &Job, lane: &Lane, waiting_since: Timestamp) -> Self {
+        let lead = i64::from(record.priority()) * PRIORITY_STEP.as_millis() as i64;
+        Self { rank: (waiting_since.0 as i64).saturating_sub(lead), job: record.id, lane: hash_of(lane) }
     }
 }
 
@@ -78,6 +84,8 @@ pub struct JobClass {
     pub unsuitable: BTreeSet<NodeId>,
     /// The queue that limits how many of the jobs run at once.
     pub queue: Option<Queue>,
+    /// The lane in which the jobs wait.
+    pub lane: Lane,
 }
 
 /// A job that waits, or that is offered to a node.
@@ -92,7 +100,7 @@ struct WaitingJob {
 #[derive(Debug, Default)]
 struct ParkedClasses {
     /// The first job of each class.
-    heads: BTreeSet<Position>,
+    heads: Heads,
     /// The number of all jobs of these classes.
     jobs: usize,
 }
@@ -113,7 +121,7 @@ pub struct Scheduler {
     classes: BTreeMap<Arc<JobClass>, BTreeSet<Position>>,
     waiting: BTreeMap<ObjectId, WaitingJob>,
     /// The first job of each class that may start.
-    heads: BTreeSet<Position>,
+    heads: Heads,
     /// The classes whose jobs fit on no live node. They return to `heads` when the members change.
     unplaceable: ParkedClasses,
     /// The classes whose queue is full, by the name of the queue. They return to `heads` when a place becomes free.
@@ -175,8 +183,9 @@ impl Scheduler {
             shape,
             unsuitable: record.unsuitable_nodes(),
             queue: record.spec().queue.clone(),
+            lane: record.lane(),
         };
-        let position = Position::new(record, waiting_since);
+        let position = Position::new(record, &class.lane, waiting_since);
         if let Some(known) = self.waiting.get(&job) {
             if known.position == position && *known.class == class {
                 return;
@@ -326,7 +335,9 @@ impl Scheduler {
     /// Handles the end of a job in a queue: the next one may start.
     pub fn handle_free_place(&mut self, queue: &str) {
         self.is_due = true;
-        self.heads.extend(self.in_full_queues.remove(queue).into_iter().flat_map(|full| full.classes.heads));
+        if let Some(full) = self.in_full_queues.remove(queue) {
+            self.heads.extend(full.classes.heads.iter().copied());
+        }
     }
 
     /// Returns the queues for whose places jobs wait.
@@ -352,7 +363,7 @@ impl Scheduler {
     /// Handles a change of the members or of what they can run: classes that fitted on no node are tried again.
     pub fn handle_view_change(&mut self) {
         self.is_due = true;
-        self.heads.append(&mut std::mem::take(&mut self.unplaceable).heads);
+        self.heads.extend(std::mem::take(&mut self.unplaceable).heads.iter().copied());
     }
 
     /// The waiting jobs that `node` could run together in its `free` resources, best first.
@@ -360,11 +371,22 @@ impl Scheduler {
         &self,
         now: Moment,
         node: NodeId,
+        free: Resources,
+        view: &ClusterView,
+    ) -> Vec<(ObjectId, Resources)> {
+        self.jobs_from(self.heads.iter().take(MAX_CLASSES_PER_PASS).copied().collect(), now, node, free, view)
+    }
+
+    /// Like [`jobs_for`](Self::jobs_for), for the classes whose first jobs are in `next`.
+    fn jobs_from(
+        &self,
+        mut next: BTreeSet<Position>,
+        now: Moment,
+        node: NodeId,
         mut free: Resources,
         view: &ClusterView,
     ) -> Vec<(ObjectId, Resources)> {
         let mut jobs = Vec::new();
-        let mut next: BTreeSet<Position> = self.heads.iter().take(MAX_CLASSES_PER_PASS).copied().collect();
         while let Some(position) = next.pop_first().filter(|_| free.slots > 0 && jobs.len() < MAX_JOBS_PER_REQUEST) {
             let job = position.job;
             let Some(WaitingJob { class, .. }) = self.waiting.get(&job) else {

@@ -58,6 +58,7 @@ impl TaskPlan {
         if let Some((at, reason)) = stopped.or(halted) {
             job.request_stop(StopRequest { kind: StopKind::Cancelled, dot, at, reason: reason.into(), skipped: false });
         }
-        Job { clock: Clock::new(), ..job }
+        let changes = array.changes.as_ref().and_then(|changes| changes.for_tasks()).map(Box::new);
+        Job { clock: Clock::new(), changes, ..job }
     }
 }

@@ -30,6 +30,7 @@ counters! {
         claimed: "attempts_claimed_total",
             "Attempts that this node, as the owner of their jobs, assigned to an executor.";
         started: "pods_started_total", "Attempts that this node started.";
+        preempted: "pods_preempted_total", "Preemptible attempts that this node stopped for other jobs.";
         lost: "attempts_lost_total",
             "Attempts that this node, as the owner of their jobs, declared lost because their executor was down.";
         merged: "records_merged_total", "Job records from other nodes that changed this node's copy.";

@@ -12,10 +12,10 @@
 
 use std::sync::Arc;
 
-use crate::model::attempt::{AttemptOutcome, Exit, Phase};
+use crate::model::attempt::{AttemptOutcome, Exit, Phase, STOPPING_PREFIX};
 use crate::model::id::{AttemptKey, Dot, Fence, Generation, ObjectId};
 use crate::model::job::{Job, JobState};
-use crate::model::member::Status;
+
 use crate::model::spec::OnPartition;
 use crate::model::time::{Now, Timestamp};
 
@@ -74,6 +74,7 @@ impl Peer {
                 }
             }
             let state = self.pods.state(*claim);
+            self.update_pod_timeout(&record, *claim);
             let is_cut_off = self.absences.is_cut_off() && !self.sabotage.has(Bug::TrustMinority);
             if state == PodState::Running && is_cut_off && !attempt.was_cut_off() {
                 self.write(now, job, |record, dot| record.note_cut_off(dot, *claim));
@@ -168,7 +169,7 @@ impl Peer {
         if !startable || !self.view_is_fresh_enough_to_start(now, &record) {
             return None;
         }
-        if self.status() != Status::Serving {
+        if !self.takes_jobs() {
             self.reservations.release(claim);
             self.return_attempt(now, job, claim, "the node takes no new work");
             return None;
@@ -188,6 +189,11 @@ impl Peer {
         let has_content = saved.is_some_and(|saved| saved.stored.is_some() || !self.blobs.is_missing(saved.blob.id))
             && !self.sabotage.has(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
+        if let Some(pod) = self.pods.get_mut(claim) {
+            pod.is_preemptible = record.spec().preemptible;
+        }
+        self.update_pod_timeout(&record, claim);
+        self.count_use(now, job, record.spec().submitted_by.as_deref().unwrap_or_default(), &record.spec().need());
         Some(PodStart {
             key,
             number: attempt.claim.number,
@@ -210,6 +216,35 @@ impl Peer {
     pub(super) fn end_pod(&mut self, claim: Dot, reason: &'static str) {
         if let Some(key) = self.pods.end(claim, reason) {
             self.storage_queue.send(Effect::StopPod(key));
+        }
+    }
+
+    /// Tells a running pod to end, so that its job continues later. The pod may still save a checkpoint.
+    pub(super) fn return_pod(&mut self, now: Now, key: AttemptKey, reason: &'static str) {
+        let Some(pod) = self.pods.get_mut(key.claim) else { return };
+        pod.is_returned = true;
+        self.end_pod(key.claim, reason);
+        let record = self.records.get(key.job).map(|held| held.record());
+        // Users see why the job still runs, if it asks for time to end.
+        if let Some(record) = record.filter(|record| record.spec().stop_grace.is_some())
+            && let Some(attempt) =
+                record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running)
+        {
+            let (outcome, reason) = (AttemptOutcome::clone(&attempt.outcome), format!("{STOPPING_PREFIX}{reason}"));
+            self.write(now, key.job, |record, dot| {
+                record.advance(key.claim, AttemptOutcome { dot, reason, ..outcome })
+            });
+        }
+    }
+
+    /// Tells a pod its time limit, if that has changed.
+    fn update_pod_timeout(&mut self, record: &Job, claim: Dot) {
+        let timeout = record.timeout();
+        if let Some(pod) = self.pods.get_mut(claim)
+            && pod.changed_timeout.unwrap_or(record.spec().timeout) != timeout
+        {
+            pod.changed_timeout = Some(timeout);
+            self.storage_queue.send(Effect::SetPodTimeout { key: AttemptKey { job: record.id, claim }, timeout });
         }
     }
 
@@ -262,6 +297,7 @@ impl Peer {
             PodEvent::Ended { key, at, end, left } => {
                 self.release_start_checkpoint(key);
                 let pod = self.pods.remove(key.claim);
+                self.shares.end(now.moment, key.job);
                 let because = pod.as_ref().map_or("", |pod| pod.ended_because);
                 self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
                 self.scheduler.is_due |= self.reservations.release(key.claim);

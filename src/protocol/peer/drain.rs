@@ -7,7 +7,9 @@
 //! - A record counts as handed off when a node that sees the same ring has the same copy.
 //! - The node counts the records that have too few copies elsewhere, to warn before it stops.
 
-use crate::model::id::{AttemptKey, ObjectId, Partition};
+use std::time::Duration;
+
+use crate::model::id::{ObjectId, Partition};
 use crate::model::member::{Member, MemberState, Status};
 use crate::model::time::{Moment, Now};
 
@@ -37,8 +39,46 @@ impl Peer {
         self.leaving = Some(Handoff::new(self.find_too_few_copies()));
         self.membership.set_status(now, Status::Draining);
         self.save_changed_members();
-        for AttemptKey { claim, .. } in self.pods.iter().collect::<Vec<_>>() {
-            self.end_pod(claim, "the node was shut down");
+        self.return_pods(now, "the node was shut down");
+    }
+
+    /// Starts a drain, and returns the attempts of this node instead of waiting for their end.
+    pub fn drain_now(&mut self, now: Now) {
+        self.drain(now, true);
+        self.return_pods(now, "the node was drained with --now");
+    }
+
+    /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.
+    ///
+    /// A closed node gossips no driver, so that owners of all versions leave it out.
+    pub fn set_open(&mut self, now: Now, is_open: bool) {
+        if is_open == self.closed_drivers.is_none() {
+            return;
+        }
+        let drivers = self.closed_drivers.take().unwrap_or_default();
+        self.closed_drivers = (!is_open).then(|| self.membership.me().drivers.clone());
+        self.membership.update_own(|info| info.drivers = drivers);
+        self.gossip_urgently = true;
+        self.scheduler.handle_view_change();
+        if !is_open {
+            self.return_pods(now, "the command of --only-when failed on its node");
+        }
+    }
+
+    /// Whether this node starts pods now.
+    pub(super) fn takes_jobs(&self) -> bool {
+        self.status() == Status::Serving && self.closed_drivers.is_none()
+    }
+
+    /// The longest time that a pod of this node asks for between SIGTERM and SIGKILL.
+    pub fn longest_stop_grace(&self) -> Duration {
+        let records = self.pods.iter().filter_map(|key| self.records.get(key.job));
+        records.filter_map(|held| held.record().spec().stop_grace).max().unwrap_or_default()
+    }
+
+    fn return_pods(&mut self, now: Now, reason: &'static str) {
+        for key in self.pods.iter().collect::<Vec<_>>() {
+            self.return_pod(now, key, reason);
         }
     }
 

@@ -19,7 +19,7 @@ use super::Peer;
 impl Peer {
     /// Claims batches of tasks that no node has a slot for. Returns whether any task was claimed.
     pub(super) fn claim_early(&mut self, now: Now) -> bool {
-        let Some((job, array)) = self.next_early_task() else { return false };
+        let Some((job, array)) = self.next_early_task(now) else { return false };
         if self.records.get(job).is_some_and(|held| !held.summary.is_task()) {
             self.task_rates.add_single_jobs(array);
         }
@@ -40,7 +40,7 @@ impl Peer {
     fn claim_next_task(&mut self, now: Now, array: ObjectId, node: NodeId) -> Option<Dot> {
         let view = self.membership.view();
         let member = view.get(&node).filter(|member| member.state == MemberState::Alive)?;
-        let (job, _) = self.next_early_task().filter(|(job, of)| {
+        let (job, _) = self.next_early_task(now).filter(|(job, of)| {
             *of == array
                 && self.scheduler.may_run_on(now.moment, *job, node, view)
                 && (node != self.me.node || self.reservations.passes_on_to(*job))
@@ -51,8 +51,8 @@ impl Peer {
     }
 
     /// Returns the first waiting job and its array, if the job may be claimed early. So no task overtakes another job.
-    fn next_early_task(&self) -> Option<(ObjectId, ObjectId)> {
-        let job = self.scheduler.first().filter(|job| !self.jobs_to_reconcile.contains(job))?;
+    fn next_early_task(&self, now: Now) -> Option<(ObjectId, ObjectId)> {
+        let job = self.own_next_in_order(now).filter(|job| !self.jobs_to_reconcile.contains(job))?;
         let held = self.records.get(job).filter(|held| !held.summary.has_attempts())?;
         Some((job, group_of_eligible(&held.record())?))
     }
@@ -116,17 +116,23 @@ impl Peer {
             self.early_claims.remove(claim);
             self.reservations.share(job, claim, first.key.claim);
             match self.prepare_pod(now, job, claim) {
-                Some(start) => followers.push(start),
+                Some(start) => {
+                    // The first pod counts for the whole sequence.
+                    self.shares.end(now.moment, job);
+                    followers.push(start);
+                }
                 None => _ = self.reservations.release(claim),
             }
         }
         followers
     }
 
-    /// Whether the claim is on this node's disk, and its pod needs no checkpoint.
+    /// Whether the claim is on this node's disk, and its pod needs neither a checkpoint nor a changed time limit.
     fn is_ready_for_sequence(&self, key: AttemptKey) -> bool {
         self.storage_queue.is_stored(key.job)
-            && self.record_if_claimed(key).is_some_and(|record| record.checkpoint.is_none())
+            && self
+                .record_if_claimed(key)
+                .is_some_and(|record| record.checkpoint.is_none() && record.timeout() == record.spec().timeout)
     }
 
     /// Lets a pod of a sequence wait for a slot again.

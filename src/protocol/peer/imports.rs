@@ -43,7 +43,7 @@ impl Peer {
             self.save_received_blobs(now, &came);
         }
         // The limits of a task count from its creation, and its submit time is that of its array.
-        let counts_from_submit = record.spec().waits_for_a_time() && record.submission.task_of.is_none();
+        let counts_from_submit = record.waits_for_a_time() && record.submission.task_of.is_none();
         let (id, age) = (record.id, now.wall.since(record.submission.submitted_at));
         let revision = self.save_and_push(now, record);
         self.blobs.drop_unreferenced_content();

@@ -36,7 +36,9 @@ const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(3);
 
 impl Peer {
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
+        let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
         self.membership.handle_node_infos(now, node_infos);
+        nodes.into_iter().for_each(|node| self.read_sharing_of(node));
     }
 
     pub fn handle_probe(&mut self, now: Now, from: SocketAddr, probe: Probe, by_link: bool) {
@@ -78,6 +80,10 @@ impl Peer {
 
     /// Sets whether this node can run jobs that need `driver`.
     pub fn handle_driver(&mut self, driver: Driver, is_available: bool) {
+        if let Some(drivers) = &mut self.closed_drivers {
+            drivers.retain(|known| *known != driver);
+            return drivers.extend(is_available.then_some(driver));
+        }
         if self.membership.me().drivers.contains(&driver) == is_available {
             return;
         }
@@ -164,6 +170,7 @@ impl Peer {
                             self.handle_node_down(node);
                         } else if was.is_none_or(|was| matches!(was, MemberState::Down | MemberState::Left)) {
                             self.blobs.handle_node_returned(node);
+                            self.read_sharing_of(node);
                         }
                         self.publish_event(now, kind);
                     }
@@ -245,6 +252,8 @@ impl Peer {
     fn handle_node_down(&mut self, node: NodeId) {
         self.replication.handle_node_down(node);
         self.comparison.handle_node_down(node);
+        self.other_owners.remove(node);
+        self.preemption_requests.executors.remove(&node);
         self.jobs_to_reconcile.extend(self.scheduler.handle_node_down(node));
     }
 
@@ -275,6 +284,7 @@ impl Peer {
             self.next_backlog_update = now.moment + BACKLOG_UPDATE_INTERVAL;
             self.waiting_demands(now)
         };
+        load.sharing = self.sharing_to_gossip(now, &load);
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
         let awaited = self.old_copies.to_gossip();
         self.membership.update_own(|info| {
@@ -293,6 +303,7 @@ impl Peer {
         let urgent = std::mem::take(&mut self.gossip_urgently);
         if due {
             self.help_starved_jobs(now);
+            self.preempt(now);
             self.ask_for_work(now);
             if self.save_members_at.take_if(|at| *at <= now.moment).is_some() {
                 self.save_changed_members();
@@ -315,11 +326,12 @@ impl Peer {
         changed || due
     }
 
-    /// Returns the load that this node gossips: capacity in use and jobs that wait.
+    /// Returns the capacity in use and the number of jobs that wait. Only gossip adds `sharing`.
     pub(super) fn load(&self) -> Load {
         Load {
             used: self.reservations.used(),
             backlog: u32::try_from(self.scheduler.backlog()).unwrap_or(u32::MAX),
+            sharing: None,
             ..self.membership.me().load
         }
     }

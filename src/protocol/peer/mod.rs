@@ -24,6 +24,8 @@
 //! | [`UnlistedHolders`] | which nodes hold records, although gossip does not say so yet |
 //! | [`Handoff`] | which nodes have the same records as this node, while it leaves |
 //! | [`Scheduler`], [`Reservations`] | which jobs wait, and which node has free capacity for them |
+//! | [`OtherOwners`], [`Shares`] | which jobs wait on other nodes, and how much each person has used |
+//! | [`PreemptionRequests`], [`Promises`] | for which waiting jobs preemptible ones are stopped |
 //! | [`TaskRates`], [`EarlyClaims`] | how many short tasks are claimed early, and which wait for a slot of this node |
 //! | [`Pods`] | the attempts that run on this node |
 //! | [`Arrays`] | which tasks of an array exist, and how far it is |
@@ -48,9 +50,12 @@ mod newer_checkpoints;
 mod node_impact;
 mod placing;
 mod pod_reports;
+mod preempting;
 mod reconcile;
 mod ring_changes;
 mod serve;
+mod sharing;
+mod updates;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -66,7 +71,7 @@ use crate::model::job::Job;
 use crate::model::member::{NodeInfo, Status};
 use crate::model::packed::PackedRecord;
 use crate::model::request::{JobDraft, Request, Response};
-use crate::model::spec::OnPartition;
+use crate::model::spec::{Driver, OnPartition};
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::Message;
 use crate::protocol::counters::PeerCounters;
@@ -75,6 +80,7 @@ use self::full_disk::{FullDisk, FullDiskStep};
 use self::kinds::files::KeptFiles;
 use self::kinds::needed_jobs::NeededJobs;
 use self::newer_checkpoints::NewerCheckpoint;
+use self::sharing::SharingReport;
 use super::absences::Absences;
 use super::agreement::Agreement;
 use super::arrays::Arrays;
@@ -95,9 +101,11 @@ use super::job_statistics::JobStatistics;
 use super::long_polls::LongPolls;
 use super::membership::Membership;
 use super::old_copies::{HoldBack, OldCopies};
+use super::order::OtherOwners;
 use super::ownership::Ownership;
 use super::pending_submits::PendingSubmits;
 use super::pods::Pods;
+use super::preemption::{PreemptionRequests, Promises};
 use super::previous_run::PreviousRunOutcomes;
 use super::records::Records;
 use super::replication::Replication;
@@ -105,8 +113,9 @@ use super::reported_outcomes::ReportedOutcomes;
 use super::reservations::Reservations;
 use super::review_batch::ReviewBatch;
 use super::ring::Ring;
-use super::sabotage::{Bug, Sabotage};
+use super::sabotage::Sabotage;
 use super::scheduler::Scheduler;
+use super::shares::Shares;
 use super::storage_queue::{Outgoing, StorageQueue};
 use super::unlisted_holders::UnlistedHolders;
 
@@ -163,6 +172,15 @@ pub struct Peer {
     comparison: Comparison,
     scheduler: Scheduler,
     reservations: Reservations,
+    other_owners: OtherOwners,
+    /// Whether this node has kept capacity for a job of another owner, and must ask for it.
+    has_kept_capacity: bool,
+    shares: Shares,
+    sharing_report: SharingReport,
+    preemption_requests: PreemptionRequests,
+    promises: Promises,
+    /// The drivers of this node, while it is closed to jobs.
+    closed_drivers: Option<BTreeSet<Driver>>,
     task_rates: TaskRates,
     early_claims: EarlyClaims,
     arrays: Arrays,
@@ -296,6 +314,7 @@ impl Peer {
         let outlasting = members.iter().find(|member| member.node == me.node).and_then(|own| own.awaited.clone());
         let old_copies = OldCopies::new(outlasting.unwrap_or_default(), moment + timing.repair_after);
         node_info.awaited = old_copies.to_gossip();
+        let shares = Shares::new(moment, node_info.load.sharing.iter().flat_map(|saved| saved.people_at(now.wall)));
         let membership = Membership::new(now, &config, node_info, members, rng.next_u64());
         Self {
             me,
@@ -311,6 +330,13 @@ impl Peer {
             replication: Replication::new(me.generation, timing.resend_after),
             comparison: Comparison::new(me.generation, timing.resend_after * 4),
             scheduler: Scheduler::default(),
+            other_owners: OtherOwners::default(),
+            has_kept_capacity: false,
+            shares,
+            sharing_report: SharingReport::default(),
+            preemption_requests: PreemptionRequests::default(),
+            promises: Promises::default(),
+            closed_drivers: None,
             reservations: Reservations::new(config.capacity.clone()),
             task_rates: TaskRates::default(),
             early_claims: EarlyClaims::default(),
@@ -462,15 +488,8 @@ impl Peer {
             Message::Checked { round, same } => self.handle_checked(now, from, round, &same),
             Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
             Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
-            Message::Offer { job, need, grow } => {
-                let has_capacity =
-                    self.reservations.reserve(now.moment, job, &need) || self.sabotage.has(Bug::ExceedCapacity);
-                let accepted = self.status() == Status::Serving && has_capacity;
-                if grow && !has_capacity {
-                    self.reservations.grow(now.moment, job, need);
-                }
-                let load = self.load();
-                self.send(from, Message::OfferAnswer { job, accepted, load });
+            Message::Offer { job, need, grow, ticket } => {
+                self.handle_offer(now, from, job, need, grow, ticket.as_ref())
             }
             Message::OfferAnswer { job, accepted, load } => self.handle_offer_answer(now, from, job, accepted, load),
             Message::CancelOffer { job } => {
@@ -484,6 +503,16 @@ impl Peer {
                 }
             }
             Message::RequestWork { free } => self.handle_request_work(now, from, free),
+            Message::RequestTurn { free, until, jobs } => self.handle_request_turn(now, from, free, &until, jobs),
+            Message::Heads { has_offered, revision, heads } => {
+                self.handle_heads(now, from, has_offered, revision, &heads)
+            }
+            Message::Preempt { job, need } => {
+                if !self.make_room(now, job, need) {
+                    self.send(from, Message::CannotPreempt { job });
+                }
+            }
+            Message::CannotPreempt { job } => self.preemption_requests.handle_refusal(now.moment, from, job),
             Message::Request { call, request } => self.serve(now, Caller::Peer { node: from, call }, request),
             Message::Response { call, response } => self.handle_response(now, from, call, response),
         }
@@ -521,7 +550,13 @@ impl Peer {
                     let is_exclusive = start.submission.spec.on_partition == OnPartition::Pause;
                     match self.pods.reason_not_to_start(now.moment, start.key.claim, is_exclusive) {
                         Some(reason) => self.cancel_start(now, start.key, reason),
-                        None => return Some(Effect::StartPod(start)),
+                        None => {
+                            // The executor has ignored a time limit that came before the pod.
+                            if let Some(timeout) = self.pods.get(start.key.claim).and_then(|pod| pod.changed_timeout) {
+                                self.storage_queue.send(Effect::SetPodTimeout { key: start.key, timeout });
+                            }
+                            return Some(Effect::StartPod(start));
+                        }
                     }
                     continue;
                 }
@@ -567,6 +602,7 @@ impl Peer {
             self.replication.poll_timeout(),
             self.comparison.poll_timeout(),
             self.scheduler.poll_timeout(),
+            self.other_owners.poll_timeout(),
             self.reservations.poll_timeout(),
             self.early_claims.poll_timeout(),
             self.storage_queue.poll_timeout(),
@@ -602,6 +638,7 @@ impl Peer {
             self.jobs_to_reconcile.insert(job);
         }
         self.scheduler.is_due |= self.reservations.handle_timeout(moment);
+        self.scheduler.is_due |= self.other_owners.handle_timeout(moment);
         self.return_overdue_early_claims(now);
         self.client_requests.handle_timeout(moment, self.ring.routing(self.membership.view()));
         for partition in self.ownership.handle_timeout(moment) {
@@ -691,7 +728,7 @@ impl Peer {
         }
         progress |= self.run_changed_arrays(now);
         progress |= self.look_up_equal_jobs(now);
-        if self.scheduler.wants_pass() {
+        if self.scheduler.wants_pass() || self.has_kept_capacity && self.other_owners.awaited().is_none() {
             progress |= self.start_early_claims(now);
             progress |= self.schedule(now);
             progress |= self.claim_early(now);

@@ -4,13 +4,15 @@
 //! - Otherwise it offers the job to another node. That node reserves capacity or declines.
 //! - A node with free capacity and no waiting jobs requests work from a busy node.
 //!
-//! [`Scheduler`](crate::protocol::scheduler::Scheduler) decides the order of the jobs, and which nodes are asked.
+//! [`Scheduler`](crate::protocol::scheduler::Scheduler) decides the order of the jobs, and which nodes are asked. If
+//! jobs of several people or priorities wait, `sharing` first gives the capacity of this node to the best of the cluster.
 
 use crate::model::id::{Actor, Dot, NodeId, ObjectId};
 use crate::model::job::Job;
-use crate::model::member::{Load, Status};
+use crate::model::member::Load;
 use crate::model::queue::Queue;
 use crate::model::resources::Resources;
+use crate::model::sharing::Ticket;
 use crate::model::time::Now;
 use crate::model::wire::Message;
 
@@ -23,14 +25,14 @@ impl Peer {
     /// Claims or offers the waiting jobs, in the order of the scheduler. Returns whether any job was claimed or
     /// offered.
     pub(super) fn schedule(&mut self, now: Now) -> bool {
-        let mut progress = false;
+        let (mut progress, may_claim) = self.fill_in_order(now);
         self.scheduler.begin_pass();
         while let Some(job) = self.scheduler.poll_candidate() {
-            let has_free_slot = self.status() == Status::Serving && self.reservations.free_for(job).slots > 0;
+            let has_free_slot = may_claim && self.takes_jobs() && self.reservations.free_for(job).slots > 0;
             if !has_free_slot && !self.scheduler.others_have_free_slots(self.me.node, self.membership.view()) {
                 break;
             }
-            if self.place(now, job) {
+            if self.place(now, job, has_free_slot) {
                 progress = true;
             } else {
                 self.scheduler.skip(job, self.membership.view());
@@ -40,7 +42,7 @@ impl Peer {
     }
 
     /// Claims the job for this node, or offers it to another. Returns `false` if no node can take it now.
-    fn place(&mut self, now: Now, job: ObjectId) -> bool {
+    fn place(&mut self, now: Now, job: ObjectId, has_free_slot: bool) -> bool {
         if self.jobs_to_reconcile.contains(&job) {
             // The job has changed since it was queued, and may be stopped.
             return false;
@@ -52,7 +54,11 @@ impl Peer {
             return false;
         }
         let (me, view) = (self.me.node, self.membership.view());
-        if self.reservations.free_for(job).fits(&need) && self.scheduler.may_run_on(now.moment, job, me, view) {
+        if has_free_slot
+            && self.reservations.free_for(job).fits(&need)
+            && self.scheduler.lane_of(job).is_some_and(|lane| self.takes_lane(lane))
+            && self.scheduler.may_run_on(now.moment, job, me, view)
+        {
             self.claim(now, job, self.me);
             return true;
         }
@@ -67,7 +73,7 @@ impl Peer {
 
     /// Whether the job may start as far as its queue is concerned: fewer jobs of the queue run than its limit, and
     /// fewer have started than its rate allows. If not, the job waits for its queue.
-    fn has_place_in_queue(&mut self, now: Now, job: ObjectId) -> bool {
+    pub(super) fn has_place_in_queue(&mut self, now: Now, job: ObjectId) -> bool {
         let has_place = self.scheduler.queue_of(job).is_none_or(|queue| self.free_places(now, queue) > 0);
         if !has_place {
             self.scheduler.wait_for_queue(job);
@@ -89,9 +95,41 @@ impl Peer {
         starts.map_or(places, |starts| places.min(starts))
     }
 
-    fn offer(&mut self, now: Now, job: ObjectId, to: NodeId, need: Resources, grow: bool) {
+    pub(super) fn offer(&mut self, now: Now, job: ObjectId, to: NodeId, need: Resources, grow: bool) {
+        let ticket = self.scheduler.ticket_of(job);
         self.scheduler.offer(now.moment, job, to);
-        self.send(to, Message::Offer { job, need, grow });
+        self.send(to, Message::Offer { job, need, grow, ticket });
+    }
+
+    /// Reserves capacity for an offered job, unless a better job is known that fits. An owner of version 0.2.0 sends no ticket.
+    pub(super) fn handle_offer(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        job: ObjectId,
+        need: Resources,
+        grow: bool,
+        ticket: Option<&Ticket>,
+    ) {
+        let free = self.reservations.free_for(job);
+        let must_yield = ticket
+            .filter(|_| free.fits(&need) && !self.reservations.has_growing(job))
+            .is_some_and(|ticket| self.knows_better_job(now, from, ticket, &free));
+        if must_yield {
+            (self.has_kept_capacity, self.scheduler.is_due) = (true, true);
+        }
+        let is_allowed = self.takes_jobs() && !must_yield && ticket.is_none_or(|ticket| self.takes_lane(&ticket.lane));
+        let accepted =
+            is_allowed && (self.reservations.reserve(now.moment, job, &need) || self.sabotage.has(Bug::ExceedCapacity));
+        match ticket {
+            Some(ticket) if accepted => self.count_use(now, job, &ticket.lane.person, &need),
+            _ if grow && !accepted && ticket.is_none_or(|ticket| self.may_grow(now, from, job, ticket, &need)) => {
+                self.reservations.grow(now.moment, job, need)
+            }
+            Some(_) | None => {}
+        }
+        let load = self.load();
+        self.send(from, Message::OfferAnswer { job, accepted, load });
     }
 
     /// Requests a growing reservation for a job that has waited for long. Also checks full queues again: the place of a
@@ -108,11 +146,11 @@ impl Peer {
             return;
         }
         let need = self.scheduler.need_of(job).unwrap_or_default();
-        if node == self.me.node {
+        if node != self.me.node {
+            self.offer(now, job, node, need, true);
+        } else if self.scheduler.ticket_of(job).is_some_and(|ticket| self.may_grow(now, node, job, &ticket, &need)) {
             self.reservations.grow(now.moment, job, need);
             self.scheduler.is_due = true;
-        } else {
-            self.offer(now, job, node, need, true);
         }
     }
 
@@ -134,11 +172,14 @@ impl Peer {
     }
 
     /// Claims a job for an executor that has capacity for it.
-    fn claim(&mut self, now: Now, job: ObjectId, executor: Actor) {
+    pub(super) fn claim(&mut self, now: Now, job: ObjectId, executor: Actor) {
         let dot = self.write_claim(now, job, executor);
-        if executor == self.me {
-            let need = self.records.get(job).map(|held| held.record().spec().need());
-            let fits = self.reservations.take(job, dot, &need.unwrap_or_default());
+        if executor == self.me
+            && let Some(record) = self.records.get(job).map(|held| held.record())
+        {
+            let need = record.spec().need();
+            self.count_use(now, job, record.spec().submitted_by.as_deref().unwrap_or_default(), &need);
+            let fits = self.reservations.take(job, dot, &need);
             debug_assert!(fits, "a node claims a job for itself only if it has free capacity");
         }
     }
@@ -151,7 +192,8 @@ impl Peer {
     }
 
     pub(super) fn handle_offer_answer(&mut self, now: Now, from: NodeId, job: ObjectId, accepted: bool, load: Load) {
-        self.membership.update_load(from, load);
+        let sharing = self.membership.view().get(&from).and_then(|member| member.info.load.sharing.clone());
+        self.membership.update_load(from, Load { sharing, ..load });
         let is_answer = self.scheduler.handle_answer(now.moment, job, from, accepted);
         let member = self.membership.view().get(&from).filter(|member| member.takes_work());
         let executor = member.map(|member| Actor { node: from, generation: member.info.generation });
@@ -213,9 +255,14 @@ impl Peer {
         self.asked_for_work.take_if(|(at, slots)| {
             *slots != free.slots || now.moment >= *at + scale.pace(self.config.timing.gossip_interval)
         });
-        if self.status() != Status::Serving || free.slots == 0 || self.asked_for_work.is_some() && !scale.is_small() {
+        if !self.takes_jobs() || free.slots == 0 || self.asked_for_work.is_some() && !scale.is_small() {
             return;
         }
+        if self.is_contested() {
+            self.asked_for_work = Some((now.moment, free.slots));
+            self.scheduler.is_due = true;
+        }
+        // Owners of version 0.2.0 name no jobs, and others name only their best ones.
         if let Some(busy) = self.random_member(|member| member.info.load.backlog > 0) {
             self.asked_for_work = Some((now.moment, free.slots));
             self.send(busy, Message::RequestWork { free });

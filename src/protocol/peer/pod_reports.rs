@@ -121,6 +121,9 @@ impl Peer {
         if !is_newest {
             return self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Overtaken) });
         }
+        if let Some(pod) = self.pods.get_mut(key.claim) {
+            pod.saved_at = now.moment;
+        }
         self.answer_when_copied(now, key.job, answer);
     }
 
@@ -207,9 +210,8 @@ impl Peer {
     /// stopped, has ended or continues in another attempt.
     fn is_stale(&self, key: AttemptKey) -> bool {
         let is_ours = match self.pods.state(key.claim) {
-            // While this node leaves, pods that are being stopped may still save a checkpoint.
             PodState::Running => true,
-            PodState::Ending => self.leaving.is_some(),
+            PodState::Ending => self.pods.get(key.claim).is_some_and(|pod| pod.is_returned),
             PodState::None => false,
         };
         let Some(held) = self.records.get(key.job) else {

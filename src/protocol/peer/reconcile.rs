@@ -267,6 +267,10 @@ impl Peer {
             return;
         };
         let record = held.record();
+        if let Some(changes) = self.changes_to_inherit(&record) {
+            self.write(now, job, |record, dot| record.add_changes(dot, &changes));
+            return;
+        }
         let does =
             self.sabotaged(now, &record, owner_decides(now.moment, &record, &self.owner_context(now.moment, &held)));
         if does != OwnerAction::Place {
@@ -306,7 +310,7 @@ impl Peer {
                     return self.run_flow(now, &record);
                 }
                 self.records.schedule_review(job, review_at);
-                self.arrays.update(now.moment, &record);
+                self.update_array(now, &record);
                 // No task may start after `halt` has ended the array.
                 if record.spec().halt.is_none() {
                     self.task_rates.add_array(job);
@@ -323,13 +327,15 @@ impl Peer {
                     self.unqueue(job);
                     return self.records.schedule_review(job, Some(until));
                 }
-                if let Some(due_since) =
+                if record.submission.task_of.is_some_and(|task| self.arrays.is_surplus(task.array, job)) {
+                    self.unqueue(job);
+                } else if let Some(due_since) =
                     self.records.get(job).map(|held| due_at(&record, &self.owner_context(now.moment, &held)))
                 {
                     self.scheduler.enqueue(&record, self.waiting_since(now, &record), due_since);
                 }
                 let spec = record.spec();
-                let limits = [spec.total_timeout, spec.queue_timeout].into_iter().flatten();
+                let limits = [record.total_timeout(), spec.queue_timeout].into_iter().flatten();
                 let known_since = self.records.get(job).map(|held| held.known_since);
                 let at =
                     limits.filter_map(|limit| known_since.map(|since| since + limit)).filter(|at| *at > now.moment);

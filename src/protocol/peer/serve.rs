@@ -89,6 +89,7 @@ impl Peer {
             | Request::Cancel { job, .. }
             | Request::Pause { job, .. }
             | Request::Schedule { job, .. }
+            | Request::Update { job, .. }
             | Request::Explain(job) => self.find(*job).ok()?,
             Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
             Request::Watch { job, .. } => *job,
@@ -129,6 +130,7 @@ impl Peer {
             }),
             Request::Pause { job, is_paused } => self.find(job).map(|job| self.pause_schedule(now, job, is_paused)),
             Request::Schedule { job, action } => self.find(job).map(|job| self.act_on_schedule(now, job, action)),
+            Request::Update { job, update } => self.find(job).map(|job| self.update_job(now, job, &update)),
             Request::Explain(prefix) => self.find(prefix).map(|job| self.explain(now, job)),
             Request::List { filter, after, limit, partitions, accepts_encoded } => {
                 let limit = (limit as usize).min(MAX_LIST_RECORDS);
@@ -540,7 +542,11 @@ impl Peer {
         Response::Explanation(Explanation {
             id: job,
             state: held.state(),
-            reason: self.reason_for_state(now, &held, due_at),
+            reason: [self.reason_for_state(now, &held, due_at)]
+                .into_iter()
+                .chain(self.explain_order(now, &record))
+                .collect::<Vec<_>>()
+                .join("; "),
             owner: self.me.node,
             due_at,
             ahead: self.scheduler.ahead_of(job),

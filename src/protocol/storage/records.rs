@@ -238,7 +238,7 @@ impl Records {
 
     /// Returns for how long this node has known the records that wait for a time to pass.
     pub fn known_for(&self, now: Moment, records: &[Arc<Job>]) -> Vec<(ObjectId, Duration)> {
-        let timed = records.iter().filter(|record| record.spec().waits_for_a_time());
+        let timed = records.iter().filter(|record| record.waits_for_a_time());
         timed.filter_map(|record| Some((record.id, now.since(self.get(record.id)?.known_since)))).collect()
     }
 

@@ -18,6 +18,7 @@ mod partitions;
 mod queues;
 mod schedules;
 mod seals;
+mod sharing;
 mod stops;
 
 use std::collections::BTreeSet;

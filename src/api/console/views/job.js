@@ -183,7 +183,7 @@ export function Job({ id, filters }) {
         ${data.next_runs && html`<dt>next runs</dt><dd>${data.next_runs.map(moment).join(", ")}</dd>`}
         ${spec.after && html`<dt>starts when</dt><dd><${After} after=${spec.after} /></dd>`}
         ${spec.queue && html`<dt>queue</dt><dd><${QueueLine} queue=${spec.queue} /></dd>`}
-        <dt>submitted</dt><dd>${moment(data.submitted_at)}</dd>
+        <dt>submitted</dt><dd>${moment(data.submitted_at)}${data.spec.submitted_by && ` by ${data.spec.submitted_by}`}</dd>
         ${data.retry_of && html`<dt>retry of</dt><dd><${JobLink} id=${data.retry_of} /></dd>`}
         ${data.checkpoint && html`<dt>checkpoint</dt><dd>${checkpointText(data.checkpoint)}</dd>`}
         <${Result} job=${data} />

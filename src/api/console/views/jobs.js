@@ -29,7 +29,7 @@ function JobRow({ job, isSelected, onSelect }) {
       onClick=${(event) => event.target.closest("a, input, label") || (location.hash = `#/jobs/${id}`)}>
       ${onSelect && html`<td class="select"><input type="checkbox" checked=${isSelected} aria-label=${`Select ${title}`} onChange=${() => onSelect(id)} /></td>`}
       <td class="state"><${Badge} state=${state} /></td>
-      <td class="title"><${JobLink} id=${id}>${title.slice(0, 120) || nameOf(job)}<//><code class="quiet">${nameOf(job)}${job.input && ` · ${job.input.slice(0, 120)}`}</code></td>
+      <td class="title"><${JobLink} id=${id}>${title.slice(0, 120) || nameOf(job)}<//><code class="quiet">${nameOf(job)}${job.submitted_by && ` · by ${job.submitted_by}`}${job.input && ` · ${job.input.slice(0, 120)}`}</code></td>
       <td class="reason"><span title=${reason}>${reason}</span>${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${progress} />`}</td>
       <td class="node">${node?.name}</td>
       <td class="time" title=${moment(job.submitted_at)}>${ago(job.submitted_at)}</td>

@@ -15,7 +15,7 @@ const RECENT_JOBS = 8;
 function Counts({ jobs }) {
   const state = (name) => jobs.by_state[name] ?? 0;
   const { time, resources, fitting_node: impossible, jobs: others, queue, majority } = jobs.waiting_for;
-  const reasons = [[impossible, "no node can run them"], [resources, "for free resources"], [others, "for other jobs"], [queue, "for their queue"], [time, "for their time"], [majority, "for a majority"]];
+  const reasons = [[impossible, "no node can run them"], [resources, "for free resources"], [others, "for other jobs"], [queue, "for their queue"], [time, "for their time, or paused"], [majority, "for a majority"]];
   const given = reasons.filter(([number]) => number > 0);
   const why = given.length === 1 ? given[0][1] : given.map(([number, reason]) => `${count(number)} ${reason}`).join(", ");
   const chips = [

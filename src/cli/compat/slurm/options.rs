@@ -31,6 +31,8 @@ pub(super) struct JobFlags {
     pub(super) chdir: Option<String>,
     #[arg(short, long)]
     pub(super) begin: Option<String>,
+    #[arg(short = 'H', long)]
+    pub(super) hold: bool,
     #[arg(long)]
     pub(super) deadline: Option<String>,
     #[arg(short, long)]
@@ -371,7 +373,8 @@ mod tests {
             sbatch(words("-A team --qos=high --exclusive --mail-type=END --comment -x --nice=5 -c2 job.sh")).unwrap();
         assert_eq!((args.flags.cpus_per_task, args.script), (Some(2), vec!["job.sh".to_owned()]));
         assert!(args.flags.ignored.contains(&("account", Some("team".to_owned()))) && args.flags.ignored.len() == 6);
-        assert!(message(sbatch(words("-H job.sh"))).contains("--hold is not possible: a job cannot be held"));
+        assert!(sbatch(words("-H job.sh")).is_ok_and(|args| args.flags.hold));
+        assert!(message(sbatch(words("-F nodes job.sh"))).contains("--nodefile is not possible: flockwork runs"));
         let step = srun(words("-K1 grep -K0")).unwrap();
         assert_eq!((step.kill_on_bad_exit, step.command), (Some(1), words("grep -K0")));
         assert!(message(sbatch(words("--time=soon job.sh"))).contains("soon"));

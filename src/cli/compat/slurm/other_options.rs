@@ -31,7 +31,6 @@ pub(super) const SHARED: &[OptionGroup] = &[
          ntasks-per-socket= S,core-spec= thread-spec= mem-bind= gpu-bind= tres-bind= gres-flags= cpu-freq= \
          gpu-freq= power= reboot delay-boot= resv-ports? propagate? get-user-env? v,verbose",
     ),
-    refused("H,hold", "a job cannot be held; --begin and --dependency delay it"),
     refused("F,nodefile=", "flockwork runs a job on one node; --nodelist names it"),
     refused("bb= bbf=", "flockwork has no burst buffers"),
     refused("container= container-id= runtime=", "a script runs as a process; `flockwork submit --image` uses one"),

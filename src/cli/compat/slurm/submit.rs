@@ -256,6 +256,7 @@ async fn spec_of(
         delay: delay.filter(|delay| !delay.is_zero()),
         after,
         queue,
+        hold: flags.hold,
         ..Spec::default()
     })
 }

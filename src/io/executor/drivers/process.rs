@@ -43,8 +43,9 @@ use crate::io::executor::pod::Pod;
 use crate::io::executor::reaping::pod_marker::{self, PodMarker};
 use crate::io::executor::reaping::{by_user, children};
 use crate::io::executor::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
+use crate::io::executor::supervision::usage::MemorySamples;
 use crate::io::isolated_users::is_isolated_user;
-use crate::model::attempt::Exit;
+use crate::model::attempt::{Exit, Usage};
 use crate::model::blob::Blob;
 use crate::model::spec::{OnPartition, Spec};
 use crate::model::wire::Stream;
@@ -249,6 +250,8 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let mut deadlines = PodDeadlines::new(core.config.stop_grace, &pod.stop, &pod.session, spec);
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
+    let samples = MemorySamples::default();
+    let mut sampling = std::pin::pin!(samples.keep_sampling(group));
     let mut lift_cpu_limit = spawned.control.as_ref().filter(|_| spec.cpus.millis > 0).map(PodCgroup::lift_cpu_limit);
     loop {
         tokio::select! {
@@ -269,6 +272,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
                 return PodEnd::Exited(exit);
             }
             () = &mut writing_input, if !fed => fed = true,
+            never = &mut sampling => match never {},
             () = &mut short, if is_short => {
                 is_short = false;
                 pod.session.report_start();
@@ -281,12 +285,12 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     }
     lift_cpu_limit.map(tokio::task::spawn_blocking);
     core.reaping.guard.remove(group);
-    let exit = match reap(core, pod, group).await {
-        Ok(status) => exit_of(status),
+    let (exit, measured) = match reap(core, pod, group).await {
+        Ok((status, reaped)) => (exit_of(status), samples.usage(reaped)),
         Err(error) => {
             // Other code in this program waits for any child process and read the status first.
             tracing::error!(job = %start.key.job, %error, "lost the exit status of a pod; reporting exit code 125");
-            Exit::Code(125)
+            (Exit::Code(125), Usage::default())
         }
     };
     wait_until_empty(group).await;
@@ -296,7 +300,9 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         reap_further_children(core, pod, user).await;
     }
     if let Some(control) = spawned.control.take() {
-        end_cgroup(pod, spec, control).await;
+        end_cgroup(pod, spec, control, measured).await;
+    } else if measured != Usage::default() {
+        let _ = pod.facts.usage.set(measured);
     }
     if !drained && tokio::time::timeout(OUTPUT_CLOSE_TIMEOUT, &mut outputs).await.is_err() {
         let (origin, key) = (core.origin.clone(), start.key);
@@ -349,7 +355,7 @@ async fn wait_for_killed(pod: &Pod, killed: Pid, timeout: Duration) {
 }
 
 /// Reads the exit status of a process that has ended or was killed. If it does not end, reports its kill.
-async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<ExitStatus> {
+async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<(ExitStatus, Usage)> {
     let mut given_up = std::pin::pin!(wait_for_killed(pod, process, STATUS_TIMEOUT));
     loop {
         if let Some(status) = core.reaping.children.reap(process)? {
@@ -369,7 +375,7 @@ async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<ExitStatu
         }
     };
     core.tasks.spawn(until_reaped);
-    Ok(ExitStatus::from_raw(Signal::KILL.as_raw()))
+    Ok((ExitStatus::from_raw(Signal::KILL.as_raw()), Usage::default()))
 }
 
 /// Reads the checkpoint from which the pod continues, unless it is a stored file.
@@ -382,10 +388,11 @@ pub(crate) async fn read_checkpoint(core: &Core, start: &PodStart) -> Result<Opt
     read.map(Some).map_err(|error| node_cannot_start(&format!("the checkpoint cannot be read: {error}")))
 }
 
-/// Removes the pod's control group, and stores its usage and its out-of-memory kills.
-async fn end_cgroup(pod: &Pod, spec: &Spec, control: PodCgroup) {
+/// Removes the pod's control group, and stores its usage and its out-of-memory kills. `measured` fills the gaps.
+async fn end_cgroup(pod: &Pod, spec: &Spec, control: PodCgroup, measured: Usage) {
     let Ok(seen) = tokio::task::spawn_blocking(move || control.end()).await else { return };
-    let _ = pod.facts.usage.set(seen.usage);
+    let peak_memory_bytes = seen.usage.peak_memory_bytes.or(measured.peak_memory_bytes);
+    let _ = pod.facts.usage.set(Usage { cpu_ms: seen.usage.cpu_ms.or(measured.cpu_ms), peak_memory_bytes });
     if seen.memory_kills > 0 {
         let processes = if seen.memory_kills == 1 { "process" } else { "processes" };
         let killed = format!("the kernel killed {} {processes} of the job", seen.memory_kills);

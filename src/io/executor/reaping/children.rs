@@ -22,6 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::io::procfs;
+use crate::model::attempt::Usage;
 
 /// Delay between the end of a process and the search for ended processes, so that one search finds several.
 const LOOK_DELAY: Duration = Duration::from_millis(200);
@@ -57,13 +58,10 @@ impl Children {
         Ok(child)
     }
 
-    /// Reads the exit status of a process. Returns `None` if it has not ended, or if another process traces it: Linux
+    /// Reads the exit status and the usage of a process. Returns `None` if it has not ended, or if another process traces it: Linux
     /// shows the end to the tracer first.
-    pub(crate) fn reap(&self, child: Pid) -> io::Result<Option<ExitStatus>> {
-        let try_wait = || {
-            let ended = rustix::process::waitpid(Some(child), WaitOptions::NOHANG)?;
-            Ok(ended.map(|(_, status)| ExitStatus::from_raw(status.as_raw())))
-        };
+    pub(crate) fn reap(&self, child: Pid) -> io::Result<Option<(ExitStatus, Usage)>> {
+        let try_wait = || try_wait_with_usage(child);
         if !self.adopts {
             return try_wait();
         }
@@ -149,6 +147,23 @@ pub(crate) fn reap_threads_of(child: u32) {
     let threads = Pid::from_raw(child.cast_signed()).into_iter().flat_map(procfs::threads_of);
     let threads = threads.map(|thread| thread.as_raw_nonzero().get().cast_unsigned());
     threads.filter(|thread| *thread != child).for_each(reap_unknown);
+}
+
+fn try_wait_with_usage(child: Pid) -> io::Result<Option<(ExitStatus, Usage)>> {
+    let mut status = 0;
+    #[expect(unsafe_code, reason = "neither the standard library nor rustix returns the usage of a process")]
+    // SAFETY: the call writes to values of the right types, for which zero is valid.
+    let (reaped, used) = unsafe {
+        let mut used: libc::rusage = std::mem::zeroed();
+        (libc::wait4(child.as_raw_nonzero().get(), &raw mut status, libc::WNOHANG, &raw mut used), used)
+    };
+    if reaped < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let micros = |time: libc::timeval| time.tv_sec as u64 * 1_000_000 + time.tv_usec as u64;
+    let cpu_ms = Some((micros(used.ru_utime) + micros(used.ru_stime)) / 1_000);
+    let usage = Usage { cpu_ms, peak_memory_bytes: Some((used.ru_maxrss as u64) << 10) };
+    Ok((reaped > 0).then(|| (ExitStatus::from_raw(status), usage)))
 }
 
 fn reap_unknown(process: u32) {

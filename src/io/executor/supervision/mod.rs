@@ -5,3 +5,4 @@ pub(super) mod oom_kills;
 pub(super) mod pod_deadlines;
 pub(super) mod run;
 pub(super) mod service_checks;
+pub(super) mod usage;

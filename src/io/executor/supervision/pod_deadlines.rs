@@ -57,20 +57,25 @@ pub(crate) struct PodDeadlines<'a> {
     session: &'a PodSession,
     grace: Duration,
     cause: Option<Cause>,
-    /// End of the time limit while there is no cause, then end of the grace period.
+    started_at: Instant,
+    /// The time limit in the spec.
+    timeout: Option<Duration>,
+    /// End of the grace period, once there is a cause.
     deadline: Option<Instant>,
     silence_limit: Option<Duration>,
 }
 
 impl<'a> PodDeadlines<'a> {
-    /// Starts the time limit of a pod that was just started.
+    /// Starts the time limit of a pod that was just started. `grace` counts if the spec has no `stop_grace`.
     pub(crate) fn new(grace: Duration, stop: &'a CancellationToken, session: &'a PodSession, spec: &Spec) -> Self {
         Self {
             stop,
             session,
-            grace,
+            grace: spec.stop_grace.unwrap_or(grace),
             cause: None,
-            deadline: spec.timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
+            started_at: Instant::now(),
+            timeout: spec.timeout,
+            deadline: None,
             silence_limit: spec.heartbeat_timeout,
         }
     }
@@ -92,11 +97,24 @@ impl<'a> PodDeadlines<'a> {
             biased;
             () = self.stop.cancelled() => Cause::Stopped,
             limit = self.silence() => Cause::Silent(limit),
-            () = until(self.deadline) => Cause::TimedOut,
+            () = self.time_limit() => Cause::TimedOut,
         };
         self.cause = Some(cause);
         self.deadline = Instant::now().checked_add(self.grace);
         StopStep::AskToEnd
+    }
+
+    /// Returns when the pod has run for as long as its present time limit allows.
+    async fn time_limit(&self) {
+        let limit = &self.session.time_limit;
+        loop {
+            let end = limit.or(self.timeout).and_then(|timeout| self.started_at.checked_add(timeout));
+            tokio::select! {
+                biased;
+                () = limit.changed() => {}
+                () = until(end) => return,
+            }
+        }
     }
 
     /// Returns the heartbeat timeout after the pod sent no report for that time. Never returns without such a timeout.

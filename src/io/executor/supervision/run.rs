@@ -66,7 +66,7 @@ pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, beg
     }
     let was_stopped = async {
         pod.stop.cancelled().await;
-        tokio::time::sleep(core.config.stop_grace).await;
+        tokio::time::sleep(spec.stop_grace.unwrap_or(core.config.stop_grace)).await;
     };
     let has_files = pod.has_files();
     let saved = tokio::select! {

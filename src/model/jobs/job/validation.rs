@@ -1,6 +1,6 @@
 //! Checks a record that another node or the disk supplied.
 
-use super::{Job, MAX_ATTEMPT_NUMBER, MAX_REASON_BYTES};
+use super::{Changes, Job, MAX_ATTEMPT_NUMBER, MAX_REASON_BYTES};
 use crate::model::array::MAX_TASKS;
 use crate::model::blob::{MAX_RESULT_BYTES, MAX_TAIL_BYTES};
 use crate::model::file::FileContent;
@@ -34,6 +34,7 @@ impl Job {
     /// `max_tasks` is the highest count in the field `tasks`, or `None` if the field must be absent.
     fn validate_job(&self, max_tasks: Option<usize>) -> Result<(), InvalidField> {
         self.spec().validate()?;
+        self.changes.as_deref().map_or(Ok(()), Changes::validate)?;
         if self.attempts.len() > MAX_ATTEMPTS {
             return Err(InvalidField::new("attempts", format!("must be at most {MAX_ATTEMPTS}")));
         }

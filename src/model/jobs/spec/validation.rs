@@ -1,6 +1,10 @@
 //! Checks the fields of a spec, and the rules between them.
 
-use super::{Driver, InvalidField, MAX_DURATION, MAX_NAME_BYTES, Pull, SUBMITTER_VARIABLES, Spec, check_user};
+use std::time::Duration;
+
+use super::{
+    Driver, InvalidField, MAX_DURATION, MAX_NAME_BYTES, OnPartition, Pull, SUBMITTER_VARIABLES, Spec, check_user,
+};
 use crate::model::config::MIN_RETENTION;
 use crate::model::dependency::MAX_DEPENDENCIES;
 use crate::model::file::{TOP, check_path};
@@ -14,6 +18,10 @@ const MAX_PATTERNS_BYTES: usize = 16 << 10;
 
 /// The maximum number of entries in `files_in` and in `files_out`.
 const MAX_FILES: usize = 1_000;
+/// The longest `stop_grace`. Urgent jobs and the owner of a desktop wait for this time.
+const MAX_STOP_GRACE: Duration = Duration::from_secs(3_600);
+/// The same for exclusive jobs. The other side of a network partition relies on it.
+const MAX_EXCLUSIVE_STOP_GRACE: Duration = Duration::from_secs(5);
 
 impl Spec {
     /// Checks everything that can be checked without knowing the cluster.
@@ -174,6 +182,7 @@ impl Spec {
         if self.cache && (self.schedule.is_some() || !self.serve.is_empty()) {
             return wrong("cache", "must be absent in a schedule or a service, because they must run each time");
         }
+        self.validate_sharing()?;
         self.validate_resources()?;
         self.validate_files()?;
         if self.after.len() > MAX_DEPENDENCIES {
@@ -194,6 +203,26 @@ impl Spec {
             Ok(_) => Ok(()),
             Err(error) => Err(InvalidField::new("files_out", error.to_string())),
         })
+    }
+
+    fn validate_sharing(&self) -> Result<(), InvalidField> {
+        let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
+        if self.stop_grace > Some(MAX_STOP_GRACE) {
+            return wrong("stop_grace", "must be at most 1h");
+        }
+        if self.on_partition == OnPartition::Pause && self.stop_grace > Some(MAX_EXCLUSIVE_STOP_GRACE) {
+            return wrong(
+                "stop_grace",
+                "must be at most 5s with on_partition pause, because the job may then start elsewhere",
+            );
+        }
+        if self.hold && self.schedule.is_some() {
+            return wrong("hold", "must be absent in a schedule: submit the schedule, and then pause it");
+        }
+        if self.hold && self.queue.as_ref().is_some_and(|queue| queue.for_all) {
+            return wrong("hold", "must be absent in the setting of a queue");
+        }
+        Ok(())
     }
 
     fn validate_resources(&self) -> Result<(), InvalidField> {

@@ -40,11 +40,13 @@ impl Peer {
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
         for (id, submission) in create {
             let dot = self.next_dot();
-            self.save_and_push(now, Job::new(id, Arc::new(submission), dot));
+            let changes = self.arrays.changes_for_tasks(array).map(Box::new);
+            self.save_and_push(now, Job { changes, ..Job::new(id, Arc::new(submission), dot) });
             // This node may have run the task for an earlier owner, whose records are out of reach.
             self.repeat_reported_outcomes(now, id);
             self.count_work(id);
         }
+        self.hold_surplus_tasks(array);
         if let Some(stop) = stop {
             self.stop_tasks(now, array, &stop);
         }

@@ -28,6 +28,7 @@ impl Peer {
             Request::Watch { job, .. } => JobIdPrefix::from(*job),
             Request::Pause { .. }
             | Request::Schedule { .. }
+            | Request::Update { .. }
             | Request::Submit { .. }
             | Request::List { .. }
             | Request::Queues { .. }

@@ -157,7 +157,8 @@ fn page_of<'a>(
     records: impl Iterator<Item = (ListCursor, Option<Held<'a>>)>,
 ) -> JobPage<EncodedJob> {
     let pattern = filter.name_pattern();
-    let is_decided_by_summary = pattern.is_none() && filter.queue.is_none() && filter.node.is_none();
+    let is_decided_by_summary =
+        pattern.is_none() && filter.queue.is_none() && filter.node.is_none() && filter.person.is_none();
     let (mut page, mut effort, mut bytes) = (JobPage::default(), 0, 0);
     for (position, held) in records {
         page.is_large = bytes >= MAX_LIST_BYTES;
@@ -193,4 +194,5 @@ fn matches(record: &Job, filter: &JobFilter, pattern: Option<&NamePattern>) -> b
     pattern.is_none_or(|pattern| name.is_some_and(|name| pattern.matches(name)))
         && filter.queue.as_ref().is_none_or(|wanted| queue.is_some_and(|queue| queue.name == *wanted))
         && filter.node.is_none_or(|wanted| node() == Some(wanted))
+        && filter.accepts_person_of(record.spec())
 }

@@ -1,4 +1,4 @@
-//! `scontrol` describes jobs, nodes and partitions, and lets a job begin again.
+//! `scontrol` describes jobs, nodes and partitions, changes and holds jobs, and lets a job begin again.
 
 use clap::{CommandFactory, Parser};
 use flockwork::model::array::MAX_TASKS;
@@ -24,7 +24,7 @@ use crate::cli::session::Session;
 #[command(
     name = "scontrol",
     version,
-    about = "Show jobs, nodes, partitions or settings",
+    about = "Show jobs, nodes, partitions or settings, or change jobs",
     no_binary_name = true,
     infer_long_args = true,
     args_override_self = true
@@ -42,7 +42,7 @@ struct ScontrolArgs {
     #[arg(short = 'Q', long, hide = true)]
     quiet: bool,
     /// show config, show job [N], show node [NAME], show partition [NAME], show hostnames [LIST], show hostlist NAMES,
-    /// ping, or requeue N
+    /// ping, requeue N, hold N, release N, or update JobId=N NAME=VALUE...
     #[arg(required = true)]
     words: Vec<String>,
 }
@@ -90,9 +90,11 @@ pub(crate) async fn scontrol(session: &Session, arguments: Vec<String>) -> Resul
             present_nodes(&session.client()?).await?;
             print(session, &[format!("Slurmctld(primary) at {CLUSTER_NAME} is UP")])
         }
-        ["requeue", jobs @ ..] if !jobs.is_empty() => requeue(jobs).await,
+        [verb @ ("hold" | "uhold" | "release"), jobs @ ..] if !jobs.is_empty() => super::changes::hold(session, jobs, *verb != "release").await,
+["update", ..] => super::changes::update(session, &args.words[1..]).await,
+["requeue", jobs @ ..] if !jobs.is_empty() => requeue(jobs).await,
         _ => Err(Failure::usage(format!("`scontrol {}` is not supported", args.words.join(" ")))
-            .with_hint("possible are: show config, job, node, partition, hostnames and hostlist; ping; requeue N")),
+            .with_hint("possible are: show config, job, node, partition, hostnames and hostlist; ping; requeue, hold, release and update")),
     };
     Ok(outcome?)
 }

@@ -1,6 +1,7 @@
 //! `squeue`, `sacct`, `sinfo` and `scontrol` describe jobs and nodes in the words of Slurm.
 
 pub(super) mod accounting;
+mod changes;
 pub(super) mod control;
 pub(super) mod host_lists;
 mod job_details;

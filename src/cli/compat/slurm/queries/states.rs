@@ -83,6 +83,7 @@ impl SlurmState {
             Self::Pending => match job.waiting_for.as_deref() {
                 Some("jobs" | "queue") => "Dependency",
                 Some("time") => "BeginTime",
+                Some("resume") => "JobHeldUser",
                 Some("fitting_node" | "majority") => "ReqNodeNotAvail",
                 Some(_) | None => "Resources",
             },

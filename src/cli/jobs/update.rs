@@ -1,0 +1,136 @@
+//! `flockwork update`, `pause` and `resume` change jobs that have not ended.
+
+use std::time::Duration;
+
+use clap::Args;
+use flockwork::model::time::duration;
+use serde_json::{Map, Value};
+
+use super::JobArgs;
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{OutputForm, printable};
+use crate::cli::session::Session;
+
+/// `flockwork update`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct UpdateArgs {
+    #[command(flatten)]
+    job: JobArgs,
+    #[command(flatten)]
+    values: NewValues,
+}
+
+#[derive(Debug, Clone, Args)]
+#[group(required = true, multiple = true)]
+struct NewValues {
+    /// New priority. If an administrator sets one above 0, the job passes the jobs of other people
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    priority: Option<i32>,
+    /// New time limit for each attempt, also for one that runs; it counts from the start of the attempt
+    #[arg(long, value_name = "TIME|none", allow_hyphen_values = true, value_parser = time_limit)]
+    timeout: Option<Value>,
+    /// New time limit for the whole job; it counts from the submit
+    #[arg(long, value_name = "TIME|none", allow_hyphen_values = true, value_parser = time_limit)]
+    total_timeout: Option<Value>,
+    /// How many tasks of an array may run at once; those that run continue
+    #[arg(long, value_name = "N|none", allow_negative_numbers = true, value_parser = number_limit)]
+    parallel: Option<Value>,
+}
+
+/// Returns a time limit as the HTTP interface takes it.
+pub(crate) fn limit_as_json(limit: Option<Duration>) -> Value {
+    limit.map(|limit| humantime::format_duration(limit).to_string()).into()
+}
+
+fn time_limit(text: &str) -> Result<Value, String> {
+    match (text != "none").then(|| duration::parse(text)).transpose()? {
+        Some(Duration::ZERO) => Err("it must be longer than zero; `none` removes the limit".to_owned()),
+        limit => Ok(limit_as_json(limit)),
+    }
+}
+
+fn number_limit(text: &str) -> Result<Value, String> {
+    match text.parse::<u32>() {
+        _ if text == "none" => Ok(Value::Null),
+        Ok(number @ 1..) => Ok(number.into()),
+        Ok(0) | Err(_) => Err("it must be 1 or more, or `none`; `flockwork pause` starts no more tasks".to_owned()),
+    }
+}
+
+pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
+    let NewValues { priority, timeout, total_timeout, parallel } = args.values.clone();
+    let values = [
+        ("priority", priority.map(Value::from)),
+        ("timeout", timeout),
+        ("total_timeout", total_timeout),
+        ("parallel", parallel),
+    ];
+    let body: Map<_, _> = values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
+    let text = |(name, value): (&String, &Value)| match value {
+        Value::Null => format!("no {name}"),
+        Value::String(time) => format!("{name} {time}"),
+        Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => format!("{name} {value}"),
+    };
+    let changes = format!("{}; ", body.iter().map(text).collect::<Vec<_>>().join(", "));
+    let body = Value::Object(body);
+    send(session, &args.job, &changes, |id| update_request(id, &body)).await
+}
+
+/// Returns the request that changes a job. It can safely be sent twice.
+pub(crate) fn update_request(id: &str, body: &Value) -> Request {
+    Request::post(format!("/v1/jobs/{id}/update"), RetrySafety::Freely).json(body)
+}
+
+/// Returns the request that pauses or resumes a job. It can safely be sent twice.
+pub(crate) fn pause_request(id: &str, is_paused: bool) -> Request {
+    Request::post(format!("/v1/jobs/{id}/{}", if is_paused { "pause" } else { "resume" }), RetrySafety::Freely)
+}
+
+pub(crate) async fn pause(session: &Session, args: &JobArgs, is_paused: bool) -> Outcome {
+    send(session, args, "", |id| pause_request(id, is_paused)).await
+}
+
+/// Returns the jobs that an argument names. `last` is all that was submitted last: a whole flow, or all arrays of a list.
+async fn named_jobs(session: &Session, client: &Client, text: &str) -> Result<Vec<String>, Failure> {
+    if text != "last" {
+        return Ok(vec![session.name_in_path(text)?]);
+    }
+    let mut ids = session.with_whole_list(&[text.to_owned()])?;
+    if let [id] = ids.as_mut_slice()
+        && let Some(flow) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await?.flow
+    {
+        *id = flow;
+    }
+    Ok(ids)
+}
+
+/// Sends the request for each named job, and prints the job. `changes` stands before its reason.
+async fn send(session: &Session, args: &JobArgs, changes: &str, request: impl Fn(&str) -> Request) -> Outcome {
+    let client = session.client()?;
+    let (mut refusal, mut has_changed) = (None, false);
+    for id in named_jobs(session, &client, &args.job).await? {
+        let answer = match client.ask(&request(&id)).await {
+            // The first arrays of a long list may have ended.
+            Err(failure) if failure.kind == Kind::Refused => {
+                refusal = Some(failure);
+                continue;
+            }
+            answer => answer?,
+        };
+        has_changed = true;
+        let job: Job = answer.read()?;
+        match session.printer.form {
+            OutputForm::Table | OutputForm::Wide => {
+                // The owner has not yet looked for a node, so it does not know whether the job must wait.
+                let is_resumed = changes.is_empty() && job.waiting_for.as_deref() == Some("resources");
+                let reason = printable(if is_resumed { "resumed" } else { job.reason.as_deref().unwrap_or_default() });
+                session.printer.line(&format!("{}  {changes}{reason}", job.id))?;
+            }
+            OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+            OutputForm::Id => session.printer.line(&job.id)?,
+        }
+    }
+    refusal.filter(|_| !has_changed).map_or(Ok(exit::SUCCESS), Err)
+}

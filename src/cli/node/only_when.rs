@@ -1,0 +1,50 @@
+//! Lets a node take jobs only while the command of `--only-when` succeeds.
+
+use std::convert::Infallible;
+use std::process::Stdio;
+use std::time::Duration;
+
+use flockwork::node::handle::Handle;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::Command;
+
+/// The time between the end of the command and its next start.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A command that takes longer counts as failed.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs the command again and again, and opens or closes the node. Does nothing without a command.
+pub(super) async fn follow(handle: &Handle, command: Option<&str>) -> Infallible {
+    let Some(command) = command else { return std::future::pending().await };
+    let mut known = None;
+    loop {
+        let outcome = run(command).await;
+        if known.as_ref() != Some(&outcome) && handle.set_open(outcome.is_ok()).await.is_ok() {
+            match &outcome {
+                Ok(()) => tracing::info!("the command of --only-when succeeds: this node takes jobs"),
+                Err(why) => tracing::info!("the command of --only-when {why}: this node takes no jobs"),
+            }
+            known = Some(outcome);
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Runs the command once. The error completes the sentence "the command ...".
+async fn run(command: &str) -> Result<(), String> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0).kill_on_drop(true);
+    let mut child = shell.spawn().map_err(|error| format!("cannot start ({error})"))?;
+    match tokio::time::timeout(TIMEOUT, child.wait()).await {
+        Ok(Ok(status)) if status.success() => Ok(()),
+        Ok(Ok(status)) => Err(format!("has failed ({status})")),
+        Ok(Err(error)) => Err(format!("has no result ({error})")),
+        Err(_) => {
+            if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+                // An error means that the group has just ended.
+                let _ = kill_process_group(group, Signal::KILL);
+            }
+            Err(format!("did not end within {} seconds", TIMEOUT.as_secs()))
+        }
+    }
+}
