@@ -504,7 +504,8 @@ impl Peer {
         let stored = replicas.len() as u32;
         if stored == 0 {
             if self.records.get(job).is_some_and(|held| held.summary.is_file()) {
-                return SubmitOutcome::Refused(RequestError::new(ErrorCode::Full, "no disk has space for it"));
+                let reason = "no disk has space for it, or no node could write it in time";
+                return SubmitOutcome::Refused(RequestError::new(ErrorCode::Full, reason));
             }
             let error = RequestError::new(ErrorCode::Full, "no node could write the job to its disk in time");
             let hint = "the job may still run: submit it again with the same key to find out";
