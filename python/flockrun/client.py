@@ -222,7 +222,8 @@ class AsyncClient:
             raise TypeError(f"command must be a list, for example {command.split()}")
         if project is not None:
             spec["files_in"] = await self._inputs_with(project, command, spec)
-        answer = await self._read("POST", "/v1/jobs", json=_body(command, spec), headers=_random_key())
+        headers = {} if spec.get("key") else _random_key()  # a job has only one key
+        answer = await self._read("POST", "/v1/jobs", json=_body(command, spec), headers=headers)
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 
     async def run(
