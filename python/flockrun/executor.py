@@ -37,7 +37,7 @@ from . import pickles
 from .background import event_loop, run
 from .errors import FlockworkError, JobFailed, VersionMismatch
 from .journal import MAGIC, Journal, Summary
-from .launch import UV_FAILED, Launcher
+from .launch import UV_FAILED, Launcher, Reuse, other_inputs
 from .notebook import ProgressBar, in_notebook
 from .types import SpecArgs
 from .worker import PYTHON_VERSION
@@ -99,7 +99,8 @@ class Executor(StandardExecutor):
       builds.
     - `python` is the interpreter on the nodes. It needs the same version as the one here, and this package unless there
       is a project.
-    - `keep_warm` is for how many seconds a worker waits for further calls. With 0, each job starts a new process.
+    - `keep_warm` is for how many seconds a worker waits for further calls of this executor. With 0, `cache` or `key`,
+      each job starts a new process.
     - `bundle_seconds` is how much work a job gets if calls are shorter than that. With 0, each call has a job of its
       own.
     - `progress` says whether `map` shows a progress bar. By default, it does in notebooks.
@@ -107,6 +108,7 @@ class Executor(StandardExecutor):
     """
 
     _pickler_type: Any = cloudpickle.Pickler
+    _reuse = Reuse.EXECUTOR
 
     def __init__(
         self,
@@ -143,6 +145,7 @@ class Executor(StandardExecutor):
             keep_warm=keep_warm,
             initializer=None if initializer is None else pickles.dump((initializer, tuple(initargs), {})),
             max_calls=max_tasks_per_child,
+            reuse=self._reuse,
         )
         run(self._client._connect(None))  # at the exit of Python it would be too late
         run(self._launcher.store_project())
@@ -431,7 +434,10 @@ class Executor(StandardExecutor):
         if isinstance(exception, ModuleNotFoundError):
             hint = 'Executor(project=".") sends the modules of your project to the nodes, and installs its dependencies'
             if self._launcher.project is not None:
-                hint = "add the module to the project, or to the dependencies in its pyproject.toml or requirements.txt"
+                hint = (
+                    "add the module to the project, or to the dependencies in its pyproject.toml or requirements.txt; "
+                    "if it is in the project, see whether .gitignore or .flockworkignore leaves it out"
+                )
             exception.msg = f"{exception}\nhint: {hint}"
             exception.args = (exception.msg,)
         return exception
@@ -485,7 +491,12 @@ async def _failure_of(job: AsyncJob) -> JobFailed:
         stderr += '\nhint: run `pip install flockrun` on the node, or use `project="."` or `image`'
     error = JobFailed(job, stderr)
     if UV_FAILED in stderr:
-        error.args = ("\n".join([f"{error}:", *stderr.strip().split("\n")[-16:-1]]),)
+        # The reason of the job is about its exit code, and the files that uv has left.
+        heading = f"job {job.id[:12]} {job.state}: {UV_FAILED}:"
+        error.args = ("\n".join([heading, *stderr.strip().split("\n")[-16:-1]]),)
+    elif f"`{sys.executable}` " in (job.reason or ""):
+        hint = 'use Executor(project="."), or name an interpreter of the nodes with Executor(python=...)'
+        error.args = (f"{error}\nhint: {hint}",)
     elif job.state == "succeeded":
         error.args = (f"the process of job {job.id[:12]} exited during the call",)
     return error
@@ -512,14 +523,25 @@ def _fail(future: Future[Any], error: Exception) -> None:
         future.set_exception(error)
 
 
+class _FunctionExecutor(Executor):
+    """The user cannot replace this executor after an edit, so its workers must notice the edit."""
+
+    _reuse = Reuse.UNTIL_EDIT
+
+
 class RemoteFunction(Generic[P, R]):
-    """A function with the spec of its jobs. A normal call runs here, `submit` and `map` run on the cluster."""
+    """A function with the spec of its jobs. A normal call runs here, `submit` and `map` run on the cluster.
+
+    Each `submit` and `map` uses the project and the modules as they are now.
+    """
 
     def __init__(self, function: Callable[P, R], spec: SpecArgs, project: str | os.PathLike[str] | None = None) -> None:
         functools.update_wrapper(self, function)
         self._function = function
         self._spec = spec
         self._project = project
+        # The newest executor, after the version of its project.
+        self._current: tuple[object, Executor] | None = None
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._function(*args, **kwargs)
@@ -528,15 +550,24 @@ class RemoteFunction(Generic[P, R]):
         project = () if self._project is None else (self._project,)  # version 0.2.0 has no such parameter
         return RemoteFunction, (self._function, self._spec, *project)
 
-    @functools.cached_property
     def _executor(self) -> Executor:
-        return Executor(project=self._project, **self._spec)
+        """Returns a new executor if the project has changed. The old one stays open: another thread may be using it."""
+        from .project import Project  # a node may lack its libraries
+
+        current, version = self._current, None
+        if self._project is not None:
+            if current is None:
+                self._project = os.path.abspath(self._project)  # the program may change its directory later
+            version = Project(self._project, other_inputs(self._spec)).version()
+        if current is None or current[0] != version:
+            current = self._current = version, _FunctionExecutor(project=self._project, **self._spec)
+        return current[1]
 
     def submit(self, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
-        return self._executor.submit(self._function, *args, **kwargs)
+        return self._executor().submit(self._function, *args, **kwargs)
 
     def map(self, *iterables: Iterable[Any], timeout: float | None = None) -> Iterator[R]:
-        return self._executor.map(self._function, *iterables, timeout=timeout)
+        return self._executor().map(self._function, *iterables, timeout=timeout)
 
 
 def job(

@@ -19,6 +19,7 @@ from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_par
 
 from .client import Client
 from .executor import Executor
+from .launch import Reuse
 
 
 class _MemmapPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
@@ -43,6 +44,8 @@ def _writes_to_file(array: Any) -> bool:
 
 class _BatchExecutor(Executor):
     _pickler_type = _MemmapPickler
+    # Each `Parallel` has an executor. The default backend also keeps its workers between them.
+    _reuse = Reuse.PROGRAM
 
 
 class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types

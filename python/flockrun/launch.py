@@ -1,7 +1,7 @@
 """`Launcher` turns calls into the jobs of an `Executor`: it chooses the command, and stores the inputs.
 
 All jobs of an executor differ only in their name, their standard input and their inputs below `.attempt/`. So a node
-can give them to the same worker.
+can give them to the same worker. The variable FLOCKRUN_EXECUTOR keeps the jobs of other executors out of it.
 
 | the executor has | the node starts |
 |---|---|
@@ -26,6 +26,7 @@ import uuid
 import weakref
 import zipfile
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -61,7 +62,21 @@ PATH="$VIRTUAL_ENV/bin:$PATH" exec "$VIRTUAL_ENV/bin/python" "$@"
 SYNC_PROJECT = 'uv sync --python "$0"'
 INSTALL_REQUIREMENTS = 'uv venv --no-project --python "$0" && uv pip install -r requirements.txt'
 
+# With the id of the process, which differs after a fork, this identifies the program.
+_PROGRAM = uuid.uuid4().hex
+
 StoredFile = Mapping[str, Any]
+
+
+class Reuse(Enum):
+    """Which jobs a warm worker takes."""
+
+    # Those of its executor, as in a process pool.
+    EXECUTOR = auto()
+    # Those of its executor, until the file of an imported module changes.
+    UNTIL_EDIT = auto()
+    # Also those of later executors of this program with this value, unless such a file has changed.
+    PROGRAM = auto()
 
 
 class Launcher:
@@ -75,6 +90,7 @@ class Launcher:
         keep_warm: float,
         initializer: Pickled | None,
         max_calls: int | None,
+        reuse: Reuse,
     ) -> None:
         self._client = client
         self._spec = spec.copy()
@@ -88,12 +104,15 @@ class Launcher:
             raise ValueError(f"project must be a directory, and {self.project} is none")
         self._initializer = initializer
         self._max_calls = max_calls
-        # With `cache`, equal calls of two programs must give equal jobs.
-        self._id = None if spec.get("cache") else uuid.uuid4().hex
-        self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}"} if keep_warm else {}
-        if self.has_own_workers:
-            # With this variable, the jobs of no other executor fit.
-            self._variables = self._variables | {"FLOCKRUN_EXECUTOR": self._id} if self._id else {}
+        # A worker looks for edited modules before each job that has another id than the last one, or none.
+        self._id: str | None = None
+        self._variables: dict[str, str] = {}
+        # With `cache` or `key`, equal calls of two programs must give equal jobs. So these jobs get new processes.
+        if keep_warm and not spec.get("cache") and not spec.get("key"):
+            own = uuid.uuid4().hex
+            owner = f"{_PROGRAM}-{os.getpid()}" if reuse is Reuse.PROGRAM and not self.has_own_workers else own
+            self._id = None if reuse is Reuse.UNTIL_EDIT else own
+            self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}", "FLOCKRUN_EXECUTOR": owner}
         self._interpreter = self._choose_interpreter(python)
         self._project_files: dict[str, StoredFile] = {}
         self._project_used_at = 0.0
@@ -133,8 +152,7 @@ class Launcher:
                 if node["state"] == "alive" and node["version"].startswith(("0.1.", "0.2.")):
                     name, version = node["name"], node["version"]
                     raise FlockworkError(f"project needs nodes of version 0.3.0, and {name} has {version}: upgrade it")
-            without = [RUNTIME_FILE, INPUT_DIRECTORY, *self._spec.get("files_in", {})]
-            files = await self._client.store_project(self.project, without=without)
+            files = await self._client.store_project(self.project, without=other_inputs(self._spec))
             self._project_files = {"./": files, RUNTIME_FILE: await self._client.store(_runtime())}
         self._project_used_at = time.time()
 
@@ -204,6 +222,11 @@ class Launcher:
             upload = asyncio.create_task(self._client.store(part.content))
             self._uploads[part] = time.time(), upload
         return upload
+
+
+def other_inputs(spec: SpecArgs) -> list[str]:
+    """Returns the paths in a job that its project must leave free."""
+    return [RUNTIME_FILE, INPUT_DIRECTORY, *spec.get("files_in", {})]
 
 
 def _build_command(project: Path) -> str | None:

@@ -81,6 +81,15 @@ class Project:
         """Whether the job finds something at this path, perhaps through a link."""
         return name in self.files or any(part in self._links for part in [name, *_parents(name)])
 
+    def version(self) -> object:
+        """Returns a value that changes with the project. Reads no contents."""
+        files = {}
+        for name, file in self.files.items():
+            with contextlib.suppress(OSError):  # the file may be gone
+                found = file.path.stat()
+                files[name] = file, found.st_mtime_ns, found.st_ino
+        return files, self._links
+
     def tree(self, stored: Sequence[StoredFile]) -> dict[str, Any]:
         """Returns the body for `POST /v1/directories`. `stored` has the contents of `files`, in their order."""
         files, modes = {}, {}

@@ -60,11 +60,10 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 @pytest.fixture
 def new_executor(node: Node, request: pytest.FixtureRequest) -> Iterator[Callable[..., Executor]]:
-    """Creates executors that share no worker with those of other tests."""
     executors = []
 
     def create(**options: object) -> Executor:
-        options = {"name": request.node.name, "env": {"TEST": request.node.name}, "max_workers": 1} | options
+        options = {"name": request.node.name, "max_workers": 1} | options
         executors.append(Executor(node.client, **options))
         return executors[-1]
 
@@ -110,13 +109,91 @@ def in_one_job(executor: Executor, function: Callable[[int], object], count: int
         return [executor.submit(function, number) for number in range(count)]
 
 
-def test_worker_serves_later_executors_only_with_equal_options(new_executor) -> None:
-    first = pid_in(new_executor())
-    assert pid_in(new_executor(timeout="1h", name="another")) == first
-    assert pid_in(new_executor(limits={"open_files": 500})) != first
-    assert pid_in(new_executor(env={"TEST": "another"})) != first
-    cold = new_executor(keep_warm=0)
+def shared_by(owner: object) -> dict[str, str]:
+    """Returns variables with which the jobs of several executors look like those of one."""
+    return {"FLOCKRUN_EXECUTOR": str(owner)}
+
+
+def test_worker_serves_later_jobs_only_with_equal_options(new_executor) -> None:
+    env = shared_by("equal options")
+    first = pid_in(new_executor(env=env))
+    assert pid_in(new_executor(env=env, timeout="1h", name="another")) == first
+    assert pid_in(new_executor(env=env, limits={"open_files": 500})) != first
+    assert pid_in(new_executor(env=env | {"TEST": "another"})) != first
+    cold = new_executor(env=env, keep_warm=0)
     assert len({first, pid_in(cold), pid_in(cold)}) == 3
+
+
+def test_new_executor_gets_new_processes(new_executor, project: Path) -> None:
+    def look_and_spoil() -> tuple[str, str | None]:
+        seen = Path("input.txt").read_text(), os.getenv("SPOILED")
+        Path("input.txt").write_text("spoiled")
+        os.environ["SPOILED"] = "yes"
+        return seen
+
+    for _ in range(2):
+        executor = new_executor(project=project)
+        assert [executor.submit(look_and_spoil).result() for _ in range(2)] == [("input", None), ("spoiled", "yes")]
+
+
+def test_workers_of_ended_executors_give_way_to_one_in_use(new_executor) -> None:
+    in_use, ended = new_executor(keep_warm=3600), []
+    pid = pid_in(in_use)
+    for _ in range(4):  # the node keeps four idle workers
+        with new_executor(keep_warm=3600) as executor:
+            ended.append(pid_in(executor))
+        assert pid_in(in_use) == pid
+    assert len({pid, *ended}) == 5
+    await_that(lambda: state_of(ended[0]) is None)
+
+
+@pytest.mark.parametrize("options", [{"cache": True}, {"key": "found-again"}])
+def test_later_executor_finds_the_job_again(new_executor, project: Path, options: dict) -> None:
+    first, second = (new_executor(project=project, **options).submit(os.urandom, 16).result() for _ in range(2))
+    assert first == second
+
+
+def test_key_gives_no_call_the_result_of_another(new_executor) -> None:
+    executor = new_executor(key="one-call")
+    assert executor.submit(abs, -1).result() == 1
+    with pytest.raises(flockrun.FlockworkError, match="key"):
+        executor.submit(abs, -2).result()
+
+
+@pytest.mark.parametrize("is_project", [False, True])
+def test_decorated_function_follows_edits(node: Node, tmp_path: Path, monkeypatch, is_project: bool) -> None:
+    monkeypatch.setenv("FLOCKWORK_ADDR", node.address)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    @flockrun.job(project=tmp_path if is_project else None)
+    def look(_: int) -> tuple[int, int]:
+        return __import__("edited").value, os.getpid()
+
+    for value in [1, 22]:
+        (tmp_path / "edited.py").write_text(f"value = {value}")
+        seen, pid = look.submit(0).result()
+        assert seen == value and list(look.map([0])) == [(value, pid)]
+
+
+def test_joblib_keeps_its_workers_until_an_edit(node: Node, tmp_path: Path, monkeypatch) -> None:
+    joblib = pytest.importorskip("joblib")
+    pytest.importorskip("flockrun.joblib")
+    monkeypatch.syspath_prepend(tmp_path)
+    look = joblib.delayed(lambda: (__import__("edited").value, os.getpid()))
+    with joblib.parallel_config("flockwork", client=node.client):
+        for value in [1, 22]:
+            (tmp_path / "edited.py").write_text(f"value = {value}")
+            first, second = (joblib.Parallel(2)([look()])[0] for _ in range(2))
+            assert first[0] == value and first == second
+        monkeypatch.setattr("flockrun.launch._PROGRAM", "another")
+        assert joblib.Parallel(2)([look()])[0] != first
+
+
+def test_interpreter_that_a_node_cannot_start_has_a_hint(new_executor, project: Path, monkeypatch) -> None:
+    for name, reason in [("input.txt", "cannot be executed"), ("missing", "does not exist")]:
+        monkeypatch.setattr(sys, "executable", str(project / name))
+        with pytest.raises(JobFailed, match=f"(?s){reason}.*hint: .*project=.*python="):
+            pid_in(new_executor())
 
 
 def test_each_job_has_its_own_output_and_variables(node: Node, new_executor) -> None:
@@ -219,8 +296,9 @@ def test_call_ends_alone_and_no_other_runs_twice(node: Node, new_executor, tmp_p
             {"crash": lambda: os.kill(os.getpid(), 9), "exit": lambda: os._exit(0)}.get(end, signal.pause)()
         return number
 
-    pid_in(new_executor())  # the start of Python must not count for the time limit
-    futures = in_one_job(new_executor(timeout="8s" if end == "timeout" else "1h", bundle_seconds=100), work, 7)
+    env = shared_by(tmp_path)
+    pid_in(new_executor(env=env))  # the start of Python must not count for the time limit
+    futures = in_one_job(new_executor(env=env, timeout="8s" if end == "timeout" else "1h", bundle_seconds=100), work, 7)
 
     def runs() -> list[list[str]]:
         return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
@@ -244,8 +322,8 @@ def test_call_gets_its_whole_time_limit(new_executor, tmp_path: Path) -> None:
             signal.pause()  # the rest of the time limit is not enough
         return number
 
-    pid_in(new_executor())
-    futures = in_one_job(new_executor(timeout="8s", bundle_seconds=100), work, 2)
+    pid_in(new_executor(env=shared_by(tmp_path)))
+    futures = in_one_job(new_executor(env=shared_by(tmp_path), timeout="8s", bundle_seconds=100), work, 2)
     assert [future.result() for future in futures] == [0, 1]
 
 
@@ -318,7 +396,7 @@ def test_people_share_no_worker(tmp_path: Path, project: Path) -> None:
     with started_node(tmp_path / ".cache") as node, ExitStack() as stack:
         tokens = [json.loads(node.command("token", "create", name, "-o", "json"))["token"] for name in ["ana", "bob"]]
         clients = [Client(node.address, token=token) for token in tokens]
-        options = {"python": python, "project": project, "keep_warm": 3600}
+        options = {"python": python, "project": project, "keep_warm": 3600, "env": shared_by("people")}
         ana, bob = (stack.enter_context(Executor(client, **options)) for client in clients)
         pids = [pid_in(executor) for executor in [ana, bob, ana, bob]]
         assert pids[0] != pids[1] and pids[:2] == pids[2:]
@@ -430,6 +508,13 @@ def test_missing_module_names_the_option(new_executor) -> None:
     assert raised.value.name == "own_module"
 
 
+def test_ignored_module_names_the_rules(new_executor, project: Path) -> None:
+    (project / "ignored.py").touch()
+    (project / ".flockworkignore").write_text("ignored.py")
+    with pytest.raises(ModuleNotFoundError, match=r"(?s)'ignored'.*\.flockworkignore"):
+        new_executor(project=project).submit(__import__, "ignored").result()
+
+
 def test_calls_run_in_a_copy_of_the_project(new_executor, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def look() -> tuple[int, bool, str, int]:
         module = __import__("own_module")
@@ -458,7 +543,7 @@ def test_uv_builds_the_environment(new_executor, project: Path, file: str) -> No
     assert executor.submit(lambda: __import__("decorated").value()).result() == 7
     assert pid_in(executor) == pid_in(executor)
     (project / file).write_text(text.format("misspelt"))
-    with pytest.raises(JobFailed, match="(?s)uv cannot build.*misspelt"):
+    with pytest.raises(JobFailed, match=r"(?s)^job \w+ failed: uv cannot build.*misspelt"):
         pid_in(new_executor(**options))
 
 
