@@ -151,7 +151,7 @@ pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
     let name = |sums: &Sums| printable(sums.person.as_deref().unwrap_or("(no token)")).into_owned();
     match printer.form {
         OutputForm::Json | OutputForm::Jsonl => {
-            printer.json(&serde_json::json!({"since": since, "until": until, "people": people}))?
+            printer.json(&serde_json::json!({"since": since, "until": until, "people": people}))?;
         }
         OutputForm::Id => people.iter().try_for_each(|sums| printer.line(&name(sums)))?,
         OutputForm::Table | OutputForm::Wide => {

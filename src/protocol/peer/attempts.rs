@@ -232,7 +232,7 @@ impl Peer {
         {
             let (outcome, reason) = (AttemptOutcome::clone(&attempt.outcome), format!("{STOPPING_PREFIX}{reason}"));
             self.write(now, key.job, |record, dot| {
-                record.advance(key.claim, AttemptOutcome { dot, reason, ..outcome })
+                record.advance(key.claim, AttemptOutcome { dot, reason, ..outcome });
             });
         }
     }

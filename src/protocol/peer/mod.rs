@@ -489,7 +489,7 @@ impl Peer {
             Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
             Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
             Message::Offer { job, need, grow, ticket } => {
-                self.handle_offer(now, from, job, need, grow, ticket.as_ref())
+                self.handle_offer(now, from, job, need, grow, ticket.as_ref());
             }
             Message::OfferAnswer { job, accepted, load } => self.handle_offer_answer(now, from, job, accepted, load),
             Message::CancelOffer { job } => {
@@ -505,7 +505,7 @@ impl Peer {
             Message::RequestWork { free } => self.handle_request_work(now, from, free),
             Message::RequestTurn { free, until, jobs } => self.handle_request_turn(now, from, free, &until, jobs),
             Message::Heads { has_offered, revision, heads } => {
-                self.handle_heads(now, from, has_offered, revision, &heads)
+                self.handle_heads(now, from, has_offered, revision, &heads);
             }
             Message::Preempt { job, need } => {
                 if !self.make_room(now, job, need) {

@@ -124,7 +124,7 @@ impl Peer {
         match ticket {
             Some(ticket) if accepted => self.count_use(now, job, &ticket.lane.person, &need),
             _ if grow && !accepted && ticket.is_none_or(|ticket| self.may_grow(now, from, job, ticket, &need)) => {
-                self.reservations.grow(now.moment, job, need)
+                self.reservations.grow(now.moment, job, need);
             }
             Some(_) | None => {}
         }
