@@ -73,7 +73,7 @@ async fn listed(cluster: &Cluster) -> Vec<String> {
 #[tokio::test]
 async fn after_the_loss_of_all_nodes_each_unfinished_job_runs_once_and_each_schedule_exists_once() {
     let (place, mut old) = (Place::new(), Cluster::of(3).await);
-    let done = place.submit(&old, "--out model", "log done; echo weights >model").await;
+    let done = place.submit(&old, "--own-dir --out model", "log done; echo weights >model").await;
     let unneeded = place.submit(&old, "", "log unneeded").await;
     let resume = format!(
         "test -e $FLOCKWORK_CHECKPOINT_FILE || {{ echo step7 | {} pod checkpoint -; sleep 1000; }}; \
@@ -82,7 +82,7 @@ async fn after_the_loss_of_all_nodes_each_unfinished_job_runs_once_and_each_sche
     );
     let running = place.submit(&old, "--lost-limit 0 --key nightly", &resume).await;
     let task = "test {} -le 3 || gate; log task {}; echo {} >part{}; test {} != 2";
-    let array = place.submit(&old, "--array 1-6 --parallel 2 --out part*", task).await;
+    let array = place.submit(&old, "--own-dir --array 1-6 --parallel 2 --out part*", task).await;
     let parts = json!({"command": ["sh", "-c", format!("echo parts $(cat a/*) >>{}", place.path("ledger"))],
         "after": [format!("{array}:any")], "files_from": {"a": array}});
     let collector = old.submit(0, parts).await;
