@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::resources::Resources;
-use crate::model::features::required_level;
+use crate::model::features::{CHANGES_LEVEL, required_level};
+use crate::model::job::Job;
 use crate::model::member::{ClusterView, Member, MemberState, NodeInfo, Status};
 use crate::model::spec::{Driver, Spec};
 
@@ -50,6 +51,13 @@ impl Shape {
             need: spec.need(),
             feature_level: required_level(spec),
         }
+    }
+
+    /// The shape of a stored job. A job that was changed needs a node that obeys the changes.
+    pub fn of_job(record: &Job) -> Self {
+        let shape = Self::of(record.spec());
+        let for_changes = if record.changes.is_some() { CHANGES_LEVEL } else { 0 };
+        Self { feature_level: shape.feature_level.max(for_changes), ..shape }
     }
 
     /// Whether `member` could run the job if nothing else ran there.

@@ -153,7 +153,7 @@ pub fn require_imports(view: &ClusterView) -> Result<(), RequestError> {
 }
 
 /// The lowest feature level of nodes that obey the [changes](crate::model::job::Changes) of a job.
-const CHANGES_LEVEL: u16 = 2;
+pub(crate) const CHANGES_LEVEL: u16 = 2;
 
 /// Checks that all members obey the changes of a job. A member that is down may return as its owner or executor.
 ///

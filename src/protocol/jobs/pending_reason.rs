@@ -81,7 +81,7 @@ pub fn pending_reason(
         return because(WaitingFor::FittingNode, sentence);
     }
     if let Some(task) = record.submission.task_of.filter(|_| record.is_uncreated()) {
-        return match Shape::of(record.spec()).no_fitting_node(view) {
+        return match Shape::of_job(record).no_fitting_node(view) {
             Some(sentence) => because(WaitingFor::FittingNode, sentence),
             None => because(WaitingFor::Resources, format!("waits for its turn in array {}", task.array)),
         };
@@ -103,7 +103,7 @@ pub fn pending_reason(
         let sentence = "waits for a majority of the members: it may have failed because its node is cut off";
         return because(WaitingFor::Majority, sentence.to_owned());
     }
-    let shape = Shape::of(record.spec());
+    let shape = Shape::of_job(record);
     if let Some(sentence) = shape.no_fitting_node(view) {
         return because(WaitingFor::FittingNode, sentence);
     }
@@ -199,7 +199,7 @@ pub fn obstacle_of_tasks(record: &Job, view: &ClusterView) -> Option<String> {
         return Some("paused: no further task starts until it is resumed".to_owned());
     }
     let is_idle = record.tasks.as_ref().is_none_or(|progress| progress.tasks.running == 0);
-    is_idle.then(|| Shape::of(record.spec()).no_fitting_node(view)).flatten()
+    is_idle.then(|| Shape::of_job(record).no_fitting_node(view)).flatten()
 }
 
 /// Returns when the next attempt may start, by the clocks of the nodes that wrote the record.

@@ -175,7 +175,7 @@ impl Scheduler {
         if self.offers.contains_key(&job) {
             return;
         }
-        let shape = Shape::of(record.spec());
+        let shape = Shape::of_job(record);
         let has_names = !shape.require.is_empty() || !shape.need.named.is_empty();
         let names = has_names.then(|| rmp_serde::to_vec(&(&shape.require, &shape.need.named)).unwrap_or_default());
         let class = JobClass {

@@ -47,7 +47,7 @@ impl Peer {
             return;
         };
         found.running += 1;
-        let shape = Shape::of(held.record().spec());
+        let shape = Shape::of_job(&held.record());
         if !self.membership.view().values().any(|other| other.info.node != node && shape.fits(other)) {
             found.stuck += 1;
             if found.stuck_jobs.len() < NodeImpact::MAX_LISTED {

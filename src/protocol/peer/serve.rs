@@ -531,7 +531,7 @@ impl Peer {
         };
         let record = held.record();
         let view = self.membership.view();
-        let shape = Shape::of(record.spec());
+        let shape = Shape::of_job(&record);
         let obstacle = |member: &Member| {
             let obstacle = shape.obstacle(member).map(|obstacle| obstacle.to_string());
             obstacle.or_else(|| self.reason_unreachable(member.info.node))
