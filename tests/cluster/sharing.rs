@@ -89,6 +89,9 @@ async fn changed_timeout_reaches_the_running_attempt_and_a_retry() {
     cluster.flockwork(&[1], &["update", &id, "--timeout", "1s"]).await.success();
     let job = cluster.ended(0, &id).await;
     assert!(job["timed_out"] == true && job["changed"] == json!(["timeout"]), "{job}");
+    cluster.flockwork(&[0], &["update", &id, "--timeout", "1s"]).await.success();
+    let refused = cluster.flockwork(&[0], &["update", &id, "--timeout", "2s"]).await;
+    assert!(refused.code == Some(4) && refused.err.contains("so it cannot change"), "{refused:?}");
     let retry = cluster.flockwork(&[0], &["retry", &id, "-o", "id"]).await.success();
     assert_eq!(cluster.job(0, retry.trim()).await["spec"]["timeout"], "1s");
 

@@ -90,7 +90,18 @@ pub(crate) async fn update(
         parallel: limit("parallel", body.parallel)?,
         hold: None,
     };
-    apply(&app, prefix, update).await
+    match apply(&app, prefix, update).await {
+        // A request is repeated if its answer is lost, and a shorter time limit may have ended the job meanwhile.
+        Err(refusal) if refusal.status == StatusCode::CONFLICT => {
+            let found = app.job(prefix).await?;
+            let record = &found.record;
+            checked_for_change(record, prefix)?;
+            prefix.task.map_or(Ok(()), |number| record.check_own_number(number, "change"))?;
+            let is_over = record.state().is_terminal() || record.stop.is_some();
+            if is_over && record.has_update(&update) { Ok(Json(view(&app, &found))) } else { Err(refusal) }
+        }
+        answer => answer,
+    }
 }
 
 /// Pause a waiting job, an array, a flow or a schedule

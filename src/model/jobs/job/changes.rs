@@ -92,6 +92,10 @@ fn limit_of(change: Change<u64>, submitted: Option<Duration>) -> Option<Duration
     change.map_or(submitted, |(_, ms)| (ms > 0).then(|| Duration::from_millis(ms)))
 }
 
+fn whole_ms(limit: Option<Duration>) -> Option<u64> {
+    limit.map(|limit| limit.as_nanos().div_ceil(1_000_000) as u64)
+}
+
 fn set<T: Copy>(change: &mut Change<T>, at: Timestamp, value: Option<T>) {
     if let Some(value) = value {
         *change = Some((change.map_or(0, |(known, _)| known.saturating_add(1)).max(at.unix_ms()), value));
@@ -200,15 +204,28 @@ impl Job {
         }
     }
 
+    /// Whether earlier changes have set all values of this update. Never true for a pause or a resume.
+    pub fn has_update(&self, update: &Update) -> bool {
+        fn is_set<T: Copy + PartialEq>(change: Change<T>, value: Option<T>) -> bool {
+            value.is_none() || change.map(|(_, known)| known) == value
+        }
+        self.changes.as_deref().is_some_and(|changes| {
+            update.hold.is_none()
+                && is_set(changes.parallel, update.parallel)
+                && is_set(changes.priority, update.priority.map(|priority| (priority, update.by_admin)))
+                && is_set(changes.timeout, whole_ms(update.timeout))
+                && is_set(changes.total_timeout, whole_ms(update.total_timeout))
+        })
+    }
+
     /// Records an update that has passed [`check_update`](Self::check_update).
     pub fn update(&mut self, dot: Dot, at: Timestamp, update: &Update) {
-        let ms = |limit: Option<Duration>| limit.map(|limit| limit.as_nanos().div_ceil(1_000_000) as u64);
         let mut changes = self.changes.as_deref().copied().unwrap_or_default();
         set(&mut changes.hold, at, update.hold);
         set(&mut changes.parallel, at, update.parallel);
         set(&mut changes.priority, at, update.priority.map(|priority| (priority, update.by_admin)));
-        set(&mut changes.timeout, at, ms(update.timeout));
-        set(&mut changes.total_timeout, at, ms(update.total_timeout));
+        set(&mut changes.timeout, at, whole_ms(update.timeout));
+        set(&mut changes.total_timeout, at, whole_ms(update.total_timeout));
         self.add_changes(dot, &changes);
     }
 
