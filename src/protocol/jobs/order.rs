@@ -119,6 +119,14 @@ impl OtherOwners {
         self.lanes.iter().filter_map(|(lane, ranks)| Some((lane, ranks.first()?.0)))
     }
 
+    /// Each lane that has `wanted` jobs, with the best rank among these.
+    pub fn lanes_with(&self, wanted: impl Fn(&Head) -> bool) -> Vec<(&Lane, i64)> {
+        let rank_if_wanted = |&(rank, owner, at): &(i64, NodeId, usize)| {
+            self.heads_of(owner).get(at).is_some_and(&wanted).then_some(rank)
+        };
+        self.lanes.iter().filter_map(|(lane, ranks)| Some((lane, ranks.iter().find_map(rank_if_wanted)?))).collect()
+    }
+
     /// The best jobs that an owner has named.
     pub fn heads_of(&self, owner: NodeId) -> &[Head] {
         self.owners.get(&owner).map_or(&[], |(_, heads)| heads)

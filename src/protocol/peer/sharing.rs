@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::job::Job;
-use crate::model::member::{Load, MemberState};
+use crate::model::member::{Load, Member, MemberState, NodeInfo};
 use crate::model::resources::Resources;
-use crate::model::shape::has_label;
+use crate::model::shape::{Shape, has_label};
 use crate::model::sharing::{Head, Lane, MAX_HEADS, PersonUse, Sharing, Ticket, weight_of};
 use crate::model::time::{Moment, Now};
 use crate::model::wire::Message;
@@ -110,8 +110,7 @@ impl Peer {
             |owner: NodeId, lane: &Lane| offer.is_some_and(|(from, it)| from == owner && it.lane == *lane);
         let fits = |owner: NodeId, head: &Head| {
             room.fits(&head.need)
-                && me.drivers.iter().any(|driver| head.needs(*driver))
-                && head.require.iter().all(|(label, value)| has_label(me, label, value))
+                && suits(me, head)
                 && view.get(&owner).is_some_and(|member| member.state == MemberState::Alive)
                 && !is_replaced(owner, &head.ticket.lane)
         };
@@ -331,9 +330,15 @@ impl Peer {
         if let Some((node, _)) = self.preemption_requests.open.get(&job) {
             sentences.push(format!("preemptible jobs on {} are being stopped for it", name(*node)));
         }
-        let own = self.scheduler.first_of_each_lane().map(|(_, lane, rank)| (lane, rank));
+        // Only jobs that can run on one of the same nodes compete with this one.
+        let shape = Shape::of_job(record);
+        let nodes: Vec<&Member> = view.values().filter(|member| shape.fits(member)).collect();
+        let own = self.scheduler.lanes_with(|other| nodes.iter().any(|member| other.fits(member)));
+        let of_others = self.other_owners.lanes_with(|head| {
+            nodes.iter().any(|member| member.info.capacity.fits(&head.need) && suits(&member.info, head))
+        });
         let others =
-            own.chain(self.other_owners.lanes()).map(|(lane, rank)| Candidate { source: Source::Own(job), lane, rank });
+            own.into_iter().chain(of_others).map(|(lane, rank)| Candidate { source: Source::Own(job), lane, rank });
         let it = Candidate { source: Source::Offer, lane: &ticket.lane, rank: ticket.rank };
         let mut candidates: Vec<_> = [it].into_iter().chain(others).collect();
         let sums = sum_of_members(view, now.wall, None);
@@ -347,14 +352,17 @@ impl Peer {
     }
 }
 
+/// Whether the node has the driver and the labels that a job needs.
+fn suits(node: &NodeInfo, head: &Head) -> bool {
+    node.drivers.iter().any(|driver| head.needs(*driver))
+        && head.require.iter().all(|(label, value)| has_label(node, label, value))
+}
+
 /// Says why the jobs of the lane `ahead` start before those of `own`.
 fn reason_to_be_ahead<'a>(ahead: &Lane, own: &Lane, use_of: impl Fn(&str) -> Option<&'a PersonUse>) -> String {
     let name = |person: &str| if person.is_empty() { "users without a token".to_owned() } else { person.to_owned() };
-    let amount = |person: &str| {
-        let (past, running) = use_of(person).map_or((0, 0), |used| (used.slot_ms, used.running_millis));
-        let past = humantime::format_duration(Duration::from_secs(past / 1_000));
-        format!("{past} of slot time and {} running", running.div_ceil(ONE_SLOT))
-    };
+    let amount =
+        |person: &str| humantime::format_duration(Duration::from_secs(use_of(person).map_or(0, score) / 1_000));
     let why = if own.preemptible && !ahead.preemptible {
         "they are not preemptible".to_owned()
     } else if ahead.urgent && !own.urgent {
@@ -362,7 +370,8 @@ fn reason_to_be_ahead<'a>(ahead: &Lane, own: &Lane, use_of: impl Fn(&str) -> Opt
     } else if ahead.person == own.person || ahead.urgent {
         "they have waited longer or have a higher priority".to_owned()
     } else {
-        format!("that person has used less ({}, against {})", amount(&ahead.person), amount(&own.person))
+        let (less, more) = (amount(&ahead.person), amount(&own.person));
+        format!("that person has used less ({less} against {more}, with one further minute for each running job)")
     };
     format!("jobs of {} are ahead, because {why}", name(&ahead.person))
 }

@@ -10,6 +10,7 @@ use super::{MAX_CLASSES_PER_PASS, Position, Scheduler};
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::member::ClusterView;
 use crate::model::resources::Resources;
+use crate::model::shape::Shape;
 use crate::model::sharing::{Head, Lane, Ticket};
 use crate::model::spec::Driver;
 use crate::model::time::Moment;
@@ -96,6 +97,14 @@ impl Scheduler {
     /// The best job of each lane, with the lane and its rank.
     pub fn first_of_each_lane(&self) -> impl Iterator<Item = (ObjectId, &Lane, i64)> {
         self.heads.firsts().filter_map(|position| self.entry(position))
+    }
+
+    /// Each lane that has jobs of a `wanted` shape, with the best rank among these.
+    pub fn lanes_with(&self, wanted: impl Fn(&Shape) -> bool) -> Vec<(&Lane, i64)> {
+        let is_wanted = |position: &Position| self.waiting.get(&position.job).is_some_and(|it| wanted(&it.class.shape));
+        let best = |first: Position| self.heads.of_lane(first.lane).take(MAX_CLASSES_PER_LANE).find(is_wanted);
+        let entries = self.heads.firsts().filter_map(best).filter_map(|position| self.entry(position));
+        entries.map(|(_, lane, rank)| (lane, rank)).collect()
     }
 
     /// The worst rank among the first jobs of the classes.
