@@ -147,6 +147,12 @@ async fn desktop_returns_its_job_when_its_command_fails_and_when_it_is_drained()
     let id = start_saving_job(&cluster, &desk, options).await;
     std::fs::write(&busy, "").unwrap();
     cluster.job_where(0, &id, |job| job["reason"].as_str().is_some_and(|it| it.contains("closed to jobs"))).await;
+    eventually("the node is shown as closed", seconds(90), async || {
+        let shown = desk.shell("flockwork nodes && flockwork undrain desktop 2>&1").await.success();
+        let is_closed = shown.contains(" closed ") && shown.contains("when the command of --only-when succeeds");
+        if is_closed { Ok(()) } else { Err(shown) }
+    })
+    .await;
     std::fs::remove_file(&busy).unwrap();
     assert_continued(&cluster, &id, "--only-when").await;
 

@@ -96,12 +96,19 @@ pub(crate) struct Node {
     pub(crate) labels: BTreeMap<String, String>,
     #[serde(default)]
     pub(crate) version: String,
+    #[serde(default)]
+    drivers: Option<Vec<String>>,
 }
 
 impl Node {
     /// True if the node is in the cluster now. Suspect nodes are.
     pub(crate) fn is_live(&self) -> bool {
         !matches!(self.state.as_str(), "down" | "left")
+    }
+
+    /// True while the command of `--only-when` fails. The node then names no driver.
+    fn is_closed(&self) -> bool {
+        self.drivers.as_ref().is_some_and(Vec::is_empty)
     }
 
     /// The named resources of the node, each with the number in use: `license=1/3`.
@@ -191,13 +198,14 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
         let labels: Vec<String> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let labels = labels.join(",");
         let slots = format!("{}/{}", node.slots.used, node.slots.total);
-        let state = format!("{} {} {slots}", node.state, node.status);
+        let status = if node.status == "serving" && node.is_closed() { "closed" } else { node.status.as_str() };
+        let state = format!("{} {status} {slots}", node.state);
         let gpus = has_gpus.then(|| format!("{}/{}", node.load.used.gpus, node.capacity.gpus));
         let mut row = vec![
             printable(&node.name).into_owned(),
             node.id.clone(),
             printer.paint(&node.state, Tone::of_node(&node.state)),
-            node.status.clone(),
+            status.to_owned(),
             slots,
             format!("{}/{}", node.load.used.cpus, node.capacity.cpus),
             format!("{}/{}", node.load.used.memory.rounded(), node.capacity.memory.rounded()),
@@ -325,7 +333,8 @@ pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
     let answer = itself.ask(&Request::delete(format!("/v1/nodes/{}/drain", node.id), RetrySafety::Freely)).await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
-            session.printer.message(&format!("{} takes jobs again", printable(&node.name)))?;
+            let when = if node.is_closed() { "when the command of --only-when succeeds" } else { "again" };
+            session.printer.message(&format!("{} takes jobs {when}", printable(&node.name)))?;
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&node.id)?,
