@@ -117,10 +117,14 @@ async fn held_flow_resumes_whole_and_slurm_holds_and_changes_jobs() {
         scontrol update JobId=$job TimeLimit+=5
         squeue -h -j $job -o '%r %l'
         scontrol release $job
-        flockwork wait last >&2
+        flockwork wait $(printf %015x $job) >&2
+        scontrol hold $job 2>&1 | grep -o "job $job has ended" | sed "s/$job/N/"
     "#;
     let printed = Desk::at(&cluster).shell(script).await.success();
-    assert_eq!(printed, "2\nnot allowed with a schedule\nresumed 2 of its 2 steps\nJobHeldUser 15:00\n");
+    assert_eq!(
+        printed,
+        "2\nnot allowed with a schedule\nresumed 2 of its 2 steps\nJobHeldUser 15:00\njob N has ended\n"
+    );
 }
 
 #[tokio::test]

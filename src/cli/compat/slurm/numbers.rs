@@ -151,7 +151,23 @@ pub(super) fn with_numbers(failure: Failure, jobs: &[JobName]) -> Failure {
         }
         Some(_) | None => message.replace(&job.id_prefix(), &job.number.to_string()),
     };
-    Failure { message: jobs.iter().fold(failure.message, replace), ..failure }
+    let message =
+        jobs.iter().fold(failure.message, |message, job| replace(shorten_ids(&message, &job.id_prefix()), job));
+    Failure { message, ..failure }
+}
+
+/// Replaces each whole id that begins with `prefix` by `prefix`.
+fn shorten_ids(message: &str, prefix: &str) -> String {
+    let words = message.split_inclusive(|it: char| !it.is_ascii_hexdigit());
+    let shorten = |word: &str| {
+        let id = word.trim_end_matches(|it: char| !it.is_ascii_hexdigit());
+        if id.starts_with(prefix) && JobNumber::of_id(id).is_some() {
+            word.replacen(id, prefix, 1)
+        } else {
+            word.to_owned()
+        }
+    };
+    words.map(shorten).collect()
 }
 
 #[cfg(test)]
