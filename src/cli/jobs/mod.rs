@@ -439,8 +439,12 @@ fn print_job(session: &Session, job: &Job, raw: &Value, used_by_tasks: &[String]
         return Ok(());
     }
     for (attempt, usage) in job.attempts.iter().filter_map(|attempt| Some((attempt, attempt.usage.as_ref()?))) {
-        let used = format!("{} by attempt {}{}", usage.text(), attempt.number, usage::compared_with_spec(job, attempt));
+        let used = format!("{} by attempt {}", usage.text(), attempt.number);
         printer.line(&printer.format_field("used", NAME_WIDTH, &used))?;
+        let compared = usage::compared_with_spec(job, attempt);
+        if !compared.is_empty() {
+            printer.line(&printer.format_field("", NAME_WIDTH, &compared))?;
+        }
     }
     let rows = job.attempts.iter().map(|attempt| {
         let until = attempt.ended_at.or_else(|| attempt.phase.is_live().then(now));

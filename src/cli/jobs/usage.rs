@@ -171,10 +171,8 @@ pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
                 ];
                 [name(sums), sums.jobs.to_string()].into_iter().chain(times).chain(now).collect()
             };
-            printer.message(&format!(
-                "from {since} until now ({}), of the jobs that the cluster still has",
-                span(until.since(since))
-            ))?;
+            printer
+                .message(&format!("since {since} ({}), of the jobs that are still stored", span(until.since(since))))?;
             let header = ["PERSON", "JOBS", "SLOT-TIME", "CPU-TIME", "GPU-TIME", "RUNNING", "SHARE"];
             printer.table(&header, &["PERSON"], people.iter().map(row).collect())?;
         }
@@ -196,14 +194,14 @@ fn mean_cpus(cpu_ms: Option<u64>, started_at: Option<Timestamp>, ended_at: Optio
     Some(cpu_ms? as f64 / 1_000.0 / time.as_secs_f64())
 }
 
-/// Returns the end of the line about the usage of an attempt: how much of the reserved resources it has needed.
+/// Returns a line that says how much of the reserved resources an attempt has needed. It is empty if that is unknown.
 pub(super) fn compared_with_spec(job: &Job, attempt: &Attempt) -> String {
     let Some(usage) = &attempt.usage else { return String::new() };
     let cpus = mean_cpus(usage.cpu_ms, attempt.started_at, attempt.ended_at);
-    let cpus = cpus.map(|cpus| format!("; {cpus:.1} processors on average, {}", reserved_cpus(job)));
+    let cpus = cpus.map(|cpus| format!("{cpus:.1} processors on average, {}", reserved_cpus(job)));
     let memory = usage.peak_memory_bytes.zip(reserved_memory(job));
-    let memory = memory.map(|(peak, all)| format!("; {}% of the {all} reserved", peak.saturating_mul(100) / all.bytes));
-    [cpus, memory].into_iter().flatten().collect()
+    let memory = memory.map(|(peak, all)| format!("{}% of the {all} reserved", peak.saturating_mul(100) / all.bytes));
+    [cpus, memory].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// Returns lines with the median and the maximum of what the tasks of an array or the runs of a schedule have used. There are
