@@ -122,7 +122,8 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 11] = [
+    const SCENARIOS: [(Bug, Scenario); 12] = [
+        (Bug::StopAtFirstMisfit, |bug, seed| sharing::job_behind_one_that_fits_nowhere(Some(bug), seed)),
         (Bug::IgnoreOtherOwners, |bug, seed| sharing::urgent_jobs_behind_a_backlog(Some(bug), seed)),
         (Bug::IgnoreShares, |bug, seed| sharing::two_people_with_backlogs(Some(bug), seed, [false, false])),
         (Bug::PreemptAtOnce, |bug, seed| sharing::job_meets_preemptible_ones(Some(bug), seed)),

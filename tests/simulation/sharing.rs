@@ -145,10 +145,20 @@ pub fn urgent_jobs_behind_a_backlog(planted: Option<Bug>, seed: u64) -> World {
     world
 }
 
+/// A job that no node can run waits before another job of the same person.
+pub fn job_behind_one_that_fits_nowhere(planted: Option<Bug>, seed: u64) -> World {
+    let mut world = cluster(planted, seed, 1, 1);
+    world.submit_specs(vec![Spec { require: [("place".to_owned(), "nowhere".to_owned())].into(), ..work(100, 0) }]);
+    world.run_for(SECOND * 2);
+    world.check_start(work(100, 0), 0);
+    world
+}
+
 /// Two people submit long backlogs to ten nodes, one after the other, each as an array or as single jobs.
 pub fn two_people_with_backlogs(planted: Option<Bug>, seed: u64, are_arrays: [bool; 2]) -> World {
     let mut world = cluster(planted, seed, 10, 1);
-    world.submit_backlog("ana", 500, are_arrays[0]);
+    // The first backlog alone would fill the nodes until the count ends.
+    world.submit_backlog("ana", 800, are_arrays[0]);
     world.run_for(SECOND * 12);
     world.submit_backlog("bo", 500, are_arrays[1]);
     // The second person catches up first.

@@ -62,6 +62,11 @@ fn two_people_get_equal_shares_with_arrays_and_with_single_jobs() {
 }
 
 #[test]
+fn job_that_fits_nowhere_delays_no_other() {
+    sharing::job_behind_one_that_fits_nowhere(None, 1).assert_no_violation();
+}
+
+#[test]
 fn job_preempts_no_more_than_it_needs() {
     (1..=3).for_each(|seed| sharing::job_meets_preemptible_ones(None, seed).assert_no_violation());
 }
