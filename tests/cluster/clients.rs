@@ -68,12 +68,13 @@ async fn submits_during_node_deaths_create_each_job_exactly_once() {
         cluster.restart(&[victim]).await;
         cluster.agree().await;
     }
+    // A list is partial until the owners have compared their records with the node that has returned.
+    cluster.converge().await;
     let jobs = cluster.list(0, 100, "&state=succeeded").await.len();
     assert_eq!(jobs, NODES * CLIENTS * JOBS, "a repeated submit created a second job");
     let ledger = std::fs::read_to_string(ledger).unwrap();
     let runs: BTreeSet<&str> = ledger.lines().collect();
     assert_eq!(runs.len(), jobs, "not every job ran to its end");
-    cluster.converge().await;
 }
 
 #[tokio::test]
