@@ -25,7 +25,7 @@ class Kind(enum.IntEnum):
 
 
 class Summary(NamedTuple):
-    """What a worker reports after its last call."""
+    """The report of a worker after its last call."""
 
     import_seconds: float
     call_seconds: float

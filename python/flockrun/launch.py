@@ -69,7 +69,7 @@ StoredFile = Mapping[str, Any]
 
 
 class Reuse(Enum):
-    """Which jobs a warm worker takes."""
+    """The set of jobs that a warm worker takes."""
 
     # Those of its executor, as in a process pool.
     EXECUTOR = auto()

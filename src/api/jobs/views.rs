@@ -262,7 +262,7 @@ pub(crate) struct ShortJobView {
     used: Vec<UsedView>,
 }
 
-/// What one attempt has reserved and used.
+/// The resources that one attempt has reserved and used.
 #[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
 pub(crate) struct UsedView {
     /// Start of the attempt.

@@ -70,7 +70,7 @@ impl Head {
     }
 }
 
-/// What the jobs of one person have used.
+/// The capacity that the jobs of one person have used.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PersonUse {

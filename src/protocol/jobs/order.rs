@@ -28,7 +28,7 @@ const SILENT_OWNER_DELAY: Duration = Duration::from_secs(5);
 /// How many jobs of one lane are searched for one that fits.
 const MAX_SEARCHED_HEADS: usize = 64;
 
-/// Where a waiting job is.
+/// The source of a waiting job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source<'a> {
     /// This node owns the job.

@@ -116,7 +116,7 @@ impl Promises {
 /// The requests of this owner, and the executors that it can ask.
 #[derive(Debug, Default)]
 pub struct PreemptionRequests {
-    /// What each executor with preemptible jobs gossips, this node included.
+    /// The capacity that the preemptible jobs of each executor would give up, this node included.
     pub executors: BTreeMap<NodeId, Reclaimable>,
     /// The executor that makes room for each job, and the need of the job.
     pub open: BTreeMap<ObjectId, (NodeId, Resources)>,

@@ -34,7 +34,7 @@ const MAX_EXPLAINED_LANES: usize = 3;
 /// The weight of a job that takes no more than one slot's part of any resource.
 const ONE_SLOT: u64 = 1_000;
 
-/// What this node has told others about its waiting jobs and its use, and when.
+/// This node's latest report of its waiting jobs, and the times at which it gossiped them and its use.
 #[derive(Debug, Default)]
 pub(super) struct SharingReport {
     revision: u64,
