@@ -246,9 +246,12 @@ mod tests {
 
     #[test]
     fn named_user_cannot_have_the_id_of_an_isolated_one() {
-        assert_eq!(
-            ["62000", "1900000000", "1000"].map(|user| Account::of(user, NameService::for_tests()).is_ok()),
-            [false, false, true]
-        );
+        // A user with a group needs no answer of the machine's name service.
+        let account = |user| Account::of(user, NameService::for_tests());
+        for isolated in ["62000:1", "1900000000:1"] {
+            let found = account(isolated);
+            assert!(matches!(&found, Err(AccountError::Invalid(why)) if why.contains("isolated jobs")), "{found:?}");
+        }
+        assert_eq!(account("1000:1").map(|account| account.rights.identity), Ok(Identity { uid: 1000, gid: 1 }));
     }
 }
