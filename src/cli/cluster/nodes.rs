@@ -7,6 +7,7 @@ mod impact;
 mod membership;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -197,18 +198,23 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
     let entry = |(node, raw): (Node, Value)| {
         let labels: Vec<String> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let labels = labels.join(",");
-        let slots = format!("{}/{}", node.slots.used, node.slots.total);
+        // The last report of a node that is gone says nothing about its use now.
+        let used_of = |used: &dyn Display, all: &dyn Display| match node.is_live() {
+            true => format!("{used}/{all}"),
+            false => format!("-/{all}"),
+        };
+        let slots = used_of(&node.slots.used, &node.slots.total);
         let status = if node.status == "serving" && node.is_closed() { "closed" } else { node.status.as_str() };
         let state = format!("{} {status} {slots}", node.state);
-        let gpus = has_gpus.then(|| format!("{}/{}", node.load.used.gpus, node.capacity.gpus));
+        let gpus = has_gpus.then(|| used_of(&node.load.used.gpus, &node.capacity.gpus));
         let mut row = vec![
             printable(&node.name).into_owned(),
             node.id.clone(),
             printer.paint(&node.state, Tone::of_node(&node.state)),
             status.to_owned(),
             slots,
-            format!("{}/{}", node.load.used.cpus, node.capacity.cpus),
-            format!("{}/{}", node.load.used.memory.rounded(), node.capacity.memory.rounded()),
+            used_of(&node.load.used.cpus, &node.capacity.cpus),
+            used_of(&node.load.used.memory.rounded(), &node.capacity.memory.rounded()),
         ];
         row.extend(gpus);
         row.extend(has_named_resources.then(|| node.named_resources()));
