@@ -67,14 +67,15 @@ struct Arguments {
 fn main() {
     let arguments = Arguments::parse();
     println!("{}", machine());
-    let ours = flockwork::Flockwork::new(arguments.nodes);
-    let mut columns = vec![measure(&ours, &arguments, arguments.rounds)];
+    // Serf comes first, because the guards of hundreds of killed nodes keep the machine busy for minutes.
+    let mut columns = Vec::new();
     if !arguments.without_serf {
         match serf::Serf::find(arguments.nodes) {
             Some(serf) => columns.push(measure(&serf, &arguments, arguments.serf_rounds)),
             None => println!("serf: not installed"),
         }
     }
+    columns.insert(0, measure(&flockwork::Flockwork::new(arguments.nodes), &arguments, arguments.rounds));
     println!("\n{}", table::markdown_table(arguments.nodes, &columns));
     println!("{}", machine());
 }
