@@ -553,7 +553,9 @@ impl Records {
 
     /// Returns the records whose IDs begin with this prefix.
     pub fn with_prefix(&self, prefix: JobIdPrefix) -> impl Iterator<Item = (ObjectId, Held<'_>)> + '_ {
-        self.held.range(prefix.low..=prefix.high).map(|(id, entry)| (*id, Held::new(*id, entry, &self.heavy)))
+        // A damaged request may have its bounds in the wrong order.
+        let held = (prefix.low <= prefix.high).then(|| self.held.range(prefix.low..=prefix.high));
+        held.into_iter().flatten().map(|(id, entry)| (*id, Held::new(*id, entry, &self.heavy)))
     }
 
     /// Returns the jobs that have not ended.
