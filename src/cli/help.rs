@@ -267,6 +267,17 @@ Examples:
   flockwork impact node-2           # its running jobs, and data only it has
   flockwork impact node-2 -o json   # `safe`: nothing would be lost or wait";
 
+pub(crate) const ADD: &str = "\
+Examples:
+  flockwork add ana@b.example ana@c.example     # both at once
+  flockwork add root@10.0.0.4 -- --slots 4 --label disk=ssd
+  flockwork add --ssh-option IdentityFile=key.pem ssh://ana@d.example:2222
+  flockwork add --program arm/flockwork ana@pi  # another processor
+
+Each host gets this program, joins the cluster, and runs its node as a service that survives logout and reboot. Jobs there run as USER.
+
+It is safe to repeat the command: a node that runs is never restarted. The exit code is 0 only if the cluster sees the nodes of all hosts alive.";
+
 pub(crate) const INVITE: &str = "\
 Examples:
   flockwork invite             # print the command that adds a machine

@@ -12,6 +12,7 @@
 #![allow(clippy::disallowed_methods, reason = "the command line owns its clock, its tasks and its random numbers")]
 
 mod access;
+mod add;
 mod client;
 mod cluster;
 mod compat;
@@ -198,6 +199,9 @@ enum ClusterCommand {
     /// Bring the jobs of an export into this cluster
     #[command(after_help = help::IMPORT)]
     Import(backup::ImportArgs),
+    /// Make other machines nodes of the cluster, over SSH
+    #[command(after_help = help::ADD)]
+    Add(add::command::AddArgs),
     /// Let another machine join the cluster
     #[command(after_help = help::INVITE)]
     Invite(invites::InviteArgs),
@@ -270,6 +274,9 @@ enum LocalCommand {
     /// Write the manual pages into a directory; only packages need this command
     #[command(hide = true)]
     ManualPages { dir: PathBuf },
+    /// Install or run the node on a host of `add`; only `add` and its services start this command
+    #[command(subcommand, hide = true)]
+    AddedNode(add::AddedNodeCommand),
     /// End the pods of a node after the node has ended; only the node starts this command
     #[command(hide = true)]
     PodGuard {
@@ -411,6 +418,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> Outcome {
             manual::write_pages(Cli::command(), &dir)?;
             Ok(exit::SUCCESS)
         }
+        Command::Local(LocalCommand::AddedNode(command)) => add::added_node(command),
         Command::Local(LocalCommand::PodGuard { .. }) => flockwork::io::executor::guard_main(),
     }
 }
@@ -470,6 +478,7 @@ fn perform<'a>(
         ClusterCommand::Autoscale(args) => autoscale::autoscale(session, args).boxed_local(),
         ClusterCommand::Export(args) => backup::export(session, args).boxed_local(),
         ClusterCommand::Import(args) => backup::import(session, args).boxed_local(),
+        ClusterCommand::Add(args) => add::command::add(session, args).boxed_local(),
         ClusterCommand::Invite(args) => invites::invite(session, args).boxed_local(),
         ClusterCommand::Revoke(args) => invites::revoke(session, args).boxed_local(),
         ClusterCommand::Token(command) => login::token(session, command).boxed_local(),

@@ -8,7 +8,7 @@
 //!
 //! Helpers: [`cluster`] controls nodes and sends requests, [`program`] runs the command line, [`processes`] finds
 //! processes on this machine, [`machines`] runs nodes in network namespaces, [`docker`] starts a Docker daemon,
-//! and [`browser`] starts Chromium.
+//! [`ssh_hosts`] boots machines with sshd, and [`browser`] starts Chromium.
 //!
 //! `FLOCKWORK_TEST_PATIENCE=full` runs long waits in full: a node then stays frozen for 30 s instead of 10 s.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests may read the clock and panic")]
@@ -22,7 +22,9 @@ mod processes;
 mod program;
 #[path = "../common/skip.rs"]
 mod skip;
+mod ssh_hosts;
 
+mod adding;
 mod arrays;
 mod autoscaling;
 mod backup;

@@ -88,7 +88,11 @@ impl Running {
     }
 
     /// Waits until the command has exited.
-    pub async fn finish(mut self) -> CommandResult {
+    pub async fn finish(self) -> CommandResult {
+        self.finish_within(COMMAND_TIMEOUT).await
+    }
+
+    pub async fn finish_within(mut self, limit: Duration) -> CommandResult {
         let mut err = String::new();
         let mut stderr = self.child.stderr.take().unwrap();
         let reading = async {
@@ -102,10 +106,10 @@ impl Running {
             read.unwrap();
             self.child.wait().await.unwrap()
         };
-        let ended = timeout(COMMAND_TIMEOUT, reading).await;
+        let ended = timeout(limit, reading).await;
         match ended {
             Ok(status) => CommandResult { code: status.code(), out: self.output, err },
-            Err(_) => panic!("no exit within {COMMAND_TIMEOUT:?}; output so far: {:?} and {err:?}", self.output),
+            Err(_) => panic!("no exit within {limit:?}; output so far: {:?} and {err:?}", self.output),
         }
     }
 }

@@ -1,0 +1,304 @@
+//! Runs `flockwork add` on the user's machine: adds several hosts at once, and prints a result for each.
+//!
+//! - The arguments and the cluster are checked before any host is contacted.
+//! - All logins come before the first progress bar, and only one `ssh` at a time may prompt.
+
+use std::io::IsTerminal;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::messages::{InstallRequest, RunningNode, ServiceKind};
+use super::node_options;
+use super::program::{HostFacts, Program};
+use super::ssh::{self, Connection, Prompts};
+use crate::cli::client::{Client, Request, RetrySafety};
+use crate::cli::cluster::nodes::members;
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::render::{OutputForm, Printer, Tone, add_bar, note, printable};
+use crate::cli::session::Session;
+
+/// How many connections are open at once. Each takes a process and three file descriptors.
+const MAX_CONNECTIONS: usize = 64;
+/// How many hosts are installed at once. Their copies share the network of this machine.
+const MAX_INSTALLS: usize = 8;
+/// How long an invite is valid. Each host gets one that has at least half of this time left.
+const INVITE_VALIDITY: Duration = Duration::from_mins(10);
+/// How long the cluster may take to see a node that is ready.
+const ALIVE_TIMEOUT: Duration = Duration::from_mins(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// `flockwork add`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct AddArgs {
+    /// Machines as `ssh` names them; an alias of ~/.ssh/config works too
+    #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::destination)]
+    hosts: Vec<String>,
+    /// Program to copy, for hosts with another processor or an older system [default: this one]
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
+    /// Setting for `ssh -o`, such as IdentityFile=key.pem. May be repeated
+    #[arg(long = "ssh-option", value_name = "NAME=VALUE")]
+    ssh_options: Vec<String>,
+    /// Options of `flockwork node` on each host [default: those of the host's last `add`]
+    #[arg(last = true, value_name = "NODE_OPTIONS")]
+    node_options: Vec<String>,
+}
+
+pub(crate) async fn add(session: &Session, args: &AddArgs) -> Outcome {
+    tokio::select! {
+        outcome = add_all(session, args) => outcome,
+        _ = tokio::signal::ctrl_c() => {
+            note("Ctrl-C: nodes that have started stay; repeat the command to finish");
+            Ok(exit::CANCELLED)
+        }
+    }
+}
+
+async fn add_all(session: &Session, args: &AddArgs) -> Outcome {
+    if let Some((_, host)) = args.hosts.iter().enumerate().find(|(at, host)| args.hosts[..*at].contains(host)) {
+        return Err(Failure::usage(format!("the host {host} is named twice")));
+    }
+    node_options::check(&args.node_options, args.hosts.len())?;
+    let program = Program::read(args.program.as_deref())?;
+    let cluster = Cluster::inspect(session.client()?.persistent()).await?;
+    let (mut results, mut failed) = (Vec::new(), 0);
+    for hosts in args.hosts.chunks(MAX_CONNECTIONS) {
+        let mut logins: Vec<_> = hosts.iter().zip(log_in(hosts, &args.ssh_options).await).collect();
+        // Failures are reported at once.
+        logins.sort_by_key(|(_, login)| login.is_ok());
+        let installs = stream::iter(logins).map(async |(host, login)| match login {
+            Ok((connection, facts)) => (host, add_host(host, connection, &facts, &program, &cluster, args).await),
+            Err(failure) => (host, Err(failure)),
+        });
+        let mut installs = installs.buffer_unordered(MAX_INSTALLS);
+        while let Some((host, result)) = installs.next().await {
+            // A closed output pipe must not leave the other hosts half done, or hide a failure.
+            match print_result(session.printer, host, &result) {
+                Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => return Err(error.into()),
+                Ok(()) | Err(_) => {}
+            }
+            failed += usize::from(result.is_err());
+            results.push((args.hosts.iter().position(|named| named == host), result_json(host, &result)));
+        }
+    }
+    if session.printer.form == OutputForm::Json {
+        results.sort_by_key(|(position, _)| *position);
+        let hosts: Vec<Value> = results.into_iter().map(|(_, result)| result).collect();
+        session.printer.json(&json!({ "hosts": hosts }))?;
+    }
+    if failed > 0 && args.hosts.len() > 1 {
+        note(&format!("{failed} of {} hosts failed; it is safe to repeat the command", args.hosts.len()));
+    }
+    Ok(if failed == 0 { exit::SUCCESS } else { exit::FAILED })
+}
+
+/// Connects to all hosts at once. Hosts that need an answer of the user get a second try, one after the other.
+async fn log_in(hosts: &[String], options: &[String]) -> Vec<Result<(Connection, HostFacts), Failure>> {
+    let can_prompt = ssh::can_prompt();
+    if let [host] = hosts {
+        note(&format!("connecting to {host}"));
+        let prompts = if can_prompt { Prompts::Allowed } else { Prompts::Forbidden };
+        return vec![Connection::open(host, options, prompts).await];
+    }
+    note(&format!("connecting to {} hosts", hosts.len()));
+    let mut logins = join_all(hosts.iter().map(|host| Connection::open(host, options, Prompts::Forbidden))).await;
+    for (host, login) in hosts.iter().zip(&mut logins) {
+        if can_prompt && login.as_ref().is_err_and(ssh::needs_prompt) {
+            *login = Connection::open(host, options, Prompts::Allowed).await;
+        }
+    }
+    logins
+}
+
+async fn add_host(
+    host: &str,
+    mut connection: Connection,
+    facts: &HostFacts,
+    program: &Program,
+    cluster: &Cluster,
+    args: &AddArgs,
+) -> Result<RunningNode, Failure> {
+    program.check(facts)?;
+    let bar = add_bar(ProgressBar::new(program.bytes.len() as u64).with_finish(ProgressFinish::AndClear));
+    let show = |step: &str, details: &str| {
+        let style = ProgressStyle::with_template(&format!("{{spinner}} {{msg}} {details}"));
+        bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
+        bar.set_message(format!("{host}: {step}"));
+        bar.enable_steady_tick(POLL_INTERVAL);
+        if !std::io::stderr().is_terminal() {
+            note(&format!("{host}: {step}"));
+        }
+    };
+    let missing = Some(program).filter(|program| !program.is_installed_on(facts));
+    if missing.is_some() {
+        show("copying the program", "{bytes}/{total_bytes}");
+    }
+    connection.provide(missing, &bar).await?;
+    show("waiting for the node", "{elapsed}");
+    let request = InstallRequest {
+        invite: cluster.invite().await?,
+        cluster_options: cluster.options.clone(),
+        options: args.node_options.clone(),
+    };
+    let node = connection.install(&request).await?;
+    cluster.wait_until_alive(&node).await?;
+    Ok(node)
+}
+
+fn print_result(printer: Printer, host: &str, result: &Result<RunningNode, Failure>) -> std::io::Result<()> {
+    let (word, tone, text, details): (_, _, _, Vec<String>) = match result {
+        Ok(node) => {
+            let service = match node.service {
+                ServiceKind::SystemdSystem => "systemd service",
+                ServiceKind::SystemdUser => "systemd user service",
+                ServiceKind::Detached if node.survives_reboot => "background process and crontab",
+                ServiceKind::Detached => "background process",
+            };
+            let word = if node.was_running { "already runs" } else { "added" };
+            let warnings = node.warnings.iter().map(|warning| format!("warning: {warning}"));
+            (word, Tone::Good, format!(" as {} ({service})", node.name), warnings.collect())
+        }
+        Err(failure) => {
+            let hint = failure.hint.iter().map(|hint| format!("hint: {hint}"));
+            ("failed", Tone::Bad, format!(": {}", failure.message), hint.collect())
+        }
+    };
+    match (printer.form, result) {
+        (OutputForm::Table | OutputForm::Wide, _) => {
+            printer.message(&format!("{host}: {}{}", printer.paint(word, tone), printable(&text)))?;
+            details.iter().try_for_each(|detail| printer.message(&format!("  {}", printable(detail))))
+        }
+        (OutputForm::Json, _) => Ok(()),
+        (OutputForm::Jsonl, _) => printer.json(&result_json(host, result)),
+        (OutputForm::Id, result) => {
+            note(&format!("{host}: {word}{text}"));
+            details.iter().for_each(|detail| note(&format!("{host}: {detail}")));
+            result.as_ref().map_or(Ok(()), |node| printer.line(&printable(&node.node)))
+        }
+    }
+}
+
+fn result_json(host: &str, result: &Result<RunningNode, Failure>) -> Value {
+    match result {
+        Ok(node) => json!({
+            "host": host,
+            "result": if node.was_running { "already_running" } else { "added" },
+            "node": node.node,
+            "name": node.name,
+            "service": node.service,
+            "survives_reboot": node.survives_reboot,
+            "warnings": node.warnings,
+        }),
+        Err(failure) => json!({ "host": host, "result": "failed", "error": failure.message, "hint": failure.hint }),
+    }
+}
+
+/// The cluster that the hosts join.
+struct Cluster {
+    client: Client,
+    /// See [`InstallRequest::cluster_options`].
+    options: Vec<String>,
+    /// The newest invite, and when it was made. The hosts share it, because each invite stays in the roster.
+    invite: Mutex<(Instant, String)>,
+}
+
+#[derive(Debug, Deserialize)]
+struct MemberList {
+    node: String,
+    members: Vec<Member>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Member {
+    id: String,
+    cluster_addr: SocketAddr,
+    cluster: SharedSettings,
+}
+
+#[derive(Debug, Deserialize)]
+struct SharedSettings {
+    name: String,
+    partitions: u32,
+    replicas: u32,
+    forget_after_seconds: f64,
+}
+
+#[derive(Deserialize)]
+struct Invited {
+    invite: String,
+}
+
+impl Cluster {
+    /// Reads the settings of the cluster, and checks that other machines can join it.
+    async fn inspect(client: Client) -> Result<Self, Failure> {
+        const START: &str = "`flockwork node --listen ADDRESS:7071`, with an address that the hosts can reach";
+        let list: MemberList = client.read(&Request::get("/debug/members")).await.map_err(|failure| {
+            let is_unreachable = failure.kind == Kind::Unreachable;
+            if is_unreachable { failure.with_hint(format!("start the first node: {START}")) } else { failure }
+        })?;
+        let Some(own) = list.members.iter().find(|member| member.id == list.node) else {
+            return Err(Failure::internal("the node does not list itself as a member"));
+        };
+        let invite = new_invite(&client).await?;
+        if own.cluster_addr.ip().is_loopback() {
+            let message = format!("other machines cannot reach the node, because it listens on {}", own.cluster_addr);
+            return Err(Failure::new(Kind::Refused, message).with_hint(format!("stop it, and start it as {START}")));
+        }
+        let SharedSettings { name, partitions, replicas, forget_after_seconds } = &own.cluster;
+        let options = vec![
+            format!("--cluster={name}"),
+            format!("--partitions={partitions}"),
+            format!("--replicas={replicas}"),
+            format!("--forget-after={:.0}ms", forget_after_seconds * 1_000.0),
+        ];
+        Ok(Self { client, options, invite: Mutex::new((Instant::now(), invite)) })
+    }
+
+    async fn invite(&self) -> Result<String, Failure> {
+        let mut newest = self.invite.lock().await;
+        if newest.0.elapsed() > INVITE_VALIDITY / 2 {
+            *newest = (Instant::now(), new_invite(&self.client).await?);
+        }
+        Ok(newest.1.clone())
+    }
+
+    async fn wait_until_alive(&self, node: &RunningNode) -> Result<(), Failure> {
+        let deadline = Instant::now() + ALIVE_TIMEOUT;
+        loop {
+            let member = members(&self.client).await?.into_iter().find(|member| member.id == node.node);
+            let seen = match member.as_ref().map(|member| member.state.as_str()) {
+                Some("alive" | "draining") => return Ok(()),
+                Some(state) => format!("sees it as {state}"),
+                None => "does not see it".to_owned(),
+            };
+            if Instant::now() >= deadline {
+                let message = format!("the node {} runs there, but the cluster {seen}", node.name);
+                return Err(Failure::new(Kind::Failed, message)
+                    .with_hint("the node keeps trying; `flockwork status` on the host shows what it observes"));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+async fn new_invite(client: &Client) -> Result<String, Failure> {
+    let request = Request::post("/v1/invites", RetrySafety::OnlyIfUnsent);
+    match client.read(&request.query("valid_for", humantime::format_duration(INVITE_VALIDITY))).await {
+        Ok(Invited { invite }) => Ok(invite),
+        Err(failure) if failure.message.contains("--insecure") => Err(failure.with_hint(
+            "`flockwork add` needs invites: start the nodes without --insecure, or run \
+             `flockwork node --insecure --listen ADDRESS:7071 --seed MEMBER:7071` on each new machine",
+        )),
+        Err(failure) => Err(failure),
+    }
+}

@@ -1,0 +1,296 @@
+//! Installs the program and the service on a host of `flockwork add`, and waits until the node is ready.
+//!
+//! - The checks come first, so a refused host keeps its program and its settings.
+//! - A running node is left alone. A new program or new options apply from its next start.
+//! - If a new node cannot start, nothing stays that would start it again.
+//! - The installer finishes even if the connection breaks.
+
+use std::fs;
+use std::io::{BufRead, Write};
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use flockwork::io::private;
+
+use super::launcher::{parse_invite, with_settings};
+use super::messages::{InstallAnswer, InstallRequest, MARKER, RunningNode, ServiceKind};
+use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
+use super::systemd::{self, Systemd};
+use super::{detached, node_options, tools};
+use crate::cli::local::node_process::Announcement;
+use crate::cli::output::error::{Failure, Kind, exit};
+use crate::cli::output::render::now;
+
+/// How long a node may take to become ready.
+const READY_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long the journal may take to show the error of a node that has ended.
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Answers the request on standard input, and returns the exit code.
+pub(super) fn install() -> u8 {
+    let (answer, code) = match read_request().and_then(start_node) {
+        Ok(node) => (InstallAnswer::Running(node), exit::SUCCESS),
+        Err(Failure { message, hint, .. }) => (InstallAnswer::Failed { message, hint }, exit::FAILED),
+    };
+    let line = serde_json::to_string(&answer).unwrap_or_default();
+    writeln!(std::io::stdout(), "{MARKER}{line}").map_or(exit::FAILED, |()| code)
+}
+
+fn read_request() -> Result<InstallRequest, Failure> {
+    let mut line = String::new();
+    let read = std::io::stdin().lock().read_line(&mut line);
+    read.and_then(|_| Ok(serde_json::from_str(&line)?))
+        .map_err(|error| Failure::usage(format!("standard input has no request of `flockwork add`: {error}")))
+}
+
+fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
+    let files = ServiceFiles::create()?;
+    // Two names of one host can be added at once.
+    let lock_path = files.install_lock();
+    let lock = private::file_options().append(true).create(true).open(&lock_path);
+    let _lock = lock.and_then(|lock| lock.lock().map(|()| lock)).map_err(cannot_write(&lock_path))?;
+
+    let earlier = files.read_settings()?;
+    let (mut service, was_running) = Service::choose(&files)?;
+    let settings = new_settings(request, earlier.as_ref(), &files);
+    if was_running
+        && let Some(earlier) = &earlier
+        && parse_invite(&earlier.invite)?.cluster != parse_invite(&settings.invite)?.cluster
+    {
+        return Err(failed("a node of another cluster runs there")
+            .with_hint(format!("drain it, stop it with `{}`, and repeat the command", service.stop_command())));
+    }
+    let own_program = std::env::current_exe();
+    let own_program = own_program.map_err(|error| failed(format!("the program's path is unknown: {error}")))?;
+    check_settings(&own_program, &settings, &files)?;
+    let has_new_program = install_program(&own_program, &files.program())?;
+    if let Service::Systemd(systemd, _) = service {
+        systemd.write_unit()?;
+    }
+    files.write_settings(Some(&settings))?;
+
+    let begun_unix_ms = now().unix_ms();
+    let started = if was_running { Ok(()) } else { service.start() };
+    let announcement = match started.and_then(|()| service.wait_until_ready()) {
+        Ok(announcement) => announcement,
+        Err(failure) => {
+            let failure = service.logged_failure(begun_unix_ms).unwrap_or(failure);
+            if let (Service::Systemd(systemd, _), None) = (&service, &earlier) {
+                // The node has failed already. This only ends the restarts.
+                let _ = systemd.control("stop");
+            }
+            files.write_settings(earlier.as_ref())?;
+            return Err(failure);
+        }
+    };
+    let at_boot = service.start_at_boot();
+    let Some(Announcement { node, name, .. }) = announcement else {
+        let time = humantime::format_duration(READY_TIMEOUT);
+        return Err(failed(format!("the node is not ready after {time}, and keeps trying"))
+            .with_hint(format!("`{}` on the host shows why", service.log_command())));
+    };
+
+    let mut warnings = Vec::new();
+    if let Err(reason) = &at_boot {
+        warnings.push(format!("the node will not start after a reboot: {reason}"));
+    }
+    let all_options = |settings: &ServiceSettings| node_options::with_defaults(&settings.defaults, &settings.options);
+    let has_new_options = earlier.is_some_and(|earlier| all_options(&earlier) != all_options(&settings));
+    for (is_new, what) in [(has_new_program, "program"), (has_new_options, "options")] {
+        if was_running && is_new {
+            let stop = service.stop_command();
+            warnings.push(format!(
+                "the node uses the new {what} from its next start: run `{stop}` there, and repeat this command"
+            ));
+        }
+    }
+    Ok(RunningNode { node, name, service: service.kind(), was_running, survives_reboot: at_boot.is_ok(), warnings })
+}
+
+fn new_settings(request: InstallRequest, earlier: Option<&ServiceSettings>, files: &ServiceFiles) -> ServiceSettings {
+    let InstallRequest { invite, cluster_options, options } = request;
+    let options = earlier.filter(|_| options.is_empty()).map_or(options, |earlier| earlier.options.clone());
+    let mut path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
+    // Jobs call `flockwork`, too.
+    if let Some(dir) = files.program().parent().and_then(Path::to_str)
+        && !path.split(':').any(|known| known == dir)
+    {
+        path = format!("{dir}:{path}");
+    }
+    let defaults = cluster_options.into_iter().chain(files.data_dir_option()).collect();
+    ServiceSettings { invite, defaults, options, path }
+}
+
+/// Checks the settings as the node would. A running node would otherwise fail only at its next start.
+fn check_settings(program: &Path, settings: &ServiceSettings, files: &ServiceFiles) -> Result<(), Failure> {
+    let output = with_settings(program, &["config", "show"], settings, files).stdin(Stdio::null()).output();
+    let output = output.map_err(|error| failed(format!("cannot check the settings: {error}")))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let failure = last_failure(&String::from_utf8_lossy(&output.stderr));
+    Err(failure.unwrap_or_else(|| failed(format!("the check of the settings ended with {}", output.status))))
+}
+
+/// Moves the copied program to its place, unless a newer version is there. Returns whether the program has changed.
+fn install_program(own: &Path, target: &Path) -> Result<bool, Failure> {
+    if target.canonicalize().is_ok_and(|target| target == own) {
+        return Ok(false);
+    }
+    let installed = tools::run(&target.to_string_lossy(), &["--version"]).unwrap_or_default();
+    let (installed, copied) = (installed.trim_start_matches("flockwork "), env!("CARGO_PKG_VERSION"));
+    if version_numbers(installed) > version_numbers(copied) {
+        return Err(failed(format!("{} has version {installed}, which is newer than {copied}", target.display()))
+            .with_hint("run `flockwork add` with the newer version"));
+    }
+    let synced = fs::File::open(own).and_then(|file| file.sync_all());
+    synced.and_then(|()| fs::rename(own, target)).map_err(cannot_write(target))?;
+    Ok(true)
+}
+
+fn version_numbers(version: &str) -> Vec<u32> {
+    version.split(['.', '-']).map_while(|number| number.parse().ok()).collect()
+}
+
+/// What runs the node on this host.
+#[derive(Debug)]
+enum Service<'a> {
+    Systemd(Systemd<'a>, &'a ServiceFiles),
+    /// Has the supervisor if this installer has started it.
+    Detached(Option<Child>, &'a ServiceFiles),
+}
+
+impl<'a> Service<'a> {
+    /// Returns the service that runs, with `true`, or else the best one that outlasts the logout.
+    fn choose(files: &'a ServiceFiles) -> Result<(Self, bool), Failure> {
+        if detached::is_running(files) {
+            return Ok((Self::Detached(None, files), true));
+        }
+        if let Some(systemd) = Systemd::find(files) {
+            systemd.check_no_foreign_unit()?;
+            let (lingers, is_running) = (systemd.enable_lingering(), systemd.is_running());
+            if lingers {
+                return Ok((Self::Systemd(systemd, files), is_running));
+            }
+            if is_running {
+                return Err(ends_at_logout());
+            }
+        }
+        if systemd::kills_processes_at_logout() {
+            return Err(ends_at_logout());
+        }
+        Ok((Self::Detached(None, files), false))
+    }
+
+    fn files(&self) -> &'a ServiceFiles {
+        match self {
+            Self::Systemd(_, files) | Self::Detached(_, files) => files,
+        }
+    }
+
+    fn kind(&self) -> ServiceKind {
+        match self {
+            Self::Systemd(_, files) if files.is_root => ServiceKind::SystemdSystem,
+            Self::Systemd(..) => ServiceKind::SystemdUser,
+            Self::Detached(..) => ServiceKind::Detached,
+        }
+    }
+
+    fn start(&mut self) -> Result<(), Failure> {
+        let announcement = self.files().announcement();
+        private::write(&announcement, "").map_err(cannot_write(&announcement))?;
+        match self {
+            Self::Systemd(systemd, _) => systemd.control("start").map_err(failed),
+            Self::Detached(supervisor, files) => detached::start(files).map(|child| *supervisor = Some(child)),
+        }
+    }
+
+    /// Returns `None` if the node runs, but is not ready in time.
+    fn wait_until_ready(&mut self) -> Result<Option<Announcement>, Failure> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while Instant::now() < deadline {
+            let is_running = match self {
+                Self::Systemd(systemd, _) => systemd.is_running(),
+                Self::Detached(Some(supervisor), _) => matches!(supervisor.try_wait(), Ok(None)),
+                Self::Detached(None, files) => detached::is_running(files),
+            };
+            if !is_running {
+                let hint = format!("`{}` on the host shows why", self.log_command());
+                return Err(failed("the node has ended").with_hint(hint));
+            }
+            let line = fs::read(self.files().announcement()).unwrap_or_default();
+            if let Ok(announcement) = serde_json::from_slice(&line) {
+                return Ok(Some(announcement));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(None)
+    }
+
+    /// Returns the error with which the node has ended, if its log has one.
+    fn logged_failure(&self, since_unix_ms: u64) -> Option<Failure> {
+        let deadline = Instant::now() + JOURNAL_TIMEOUT;
+        let failure = loop {
+            let log = match self {
+                Self::Systemd(..) => systemd::log_since(since_unix_ms),
+                Self::Detached(_, files) => String::from_utf8_lossy(&fs::read(files.log()).ok()?).into_owned(),
+            };
+            match last_failure(&log) {
+                Some(failure) => break failure,
+                None if Instant::now() >= deadline => return None,
+                None => std::thread::sleep(POLL_INTERVAL),
+            }
+        };
+        if failure.hint.is_none() && failure.message.contains("in use") {
+            return Some(failure.with_hint(
+                "if a node was started there by hand, stop it first; or add `-- --listen :PORT --http :PORT`",
+            ));
+        }
+        Some(failure)
+    }
+
+    /// Lets the node start at each boot. An error says why it will not.
+    fn start_at_boot(&self) -> Result<(), String> {
+        match self {
+            // A line of an earlier `add` would start a second node at the boot.
+            Self::Systemd(systemd, files) => {
+                detached::remove_from_crontab(files).and_then(|()| systemd.control("enable"))
+            }
+            Self::Detached(_, files) => detached::start_at_boot(files),
+        }
+    }
+
+    fn stop_command(&self) -> String {
+        match self {
+            Self::Systemd(systemd, _) => systemd.command_text("systemctl", "stop flockwork"),
+            Self::Detached(_, files) => format!("kill $(cat {})", files.pid_file().display()),
+        }
+    }
+
+    fn log_command(&self) -> String {
+        match self {
+            Self::Systemd(systemd, _) => systemd.command_text("journalctl", "-u flockwork"),
+            Self::Detached(_, files) => format!("tail {}", files.log().display()),
+        }
+    }
+}
+
+fn ends_at_logout() -> Failure {
+    let user = std::env::var("USER").unwrap_or_else(|_| "USER".to_owned());
+    failed("the node would end at the logout, because the host does not let this user's processes stay")
+        .with_hint(format!("run `sudo loginctl enable-linger {user}` there, or add the host as root"))
+}
+
+/// Returns the last error that this program has printed into `log`, with its hint.
+fn last_failure(log: &str) -> Option<Failure> {
+    let lines: Vec<&str> = log.lines().collect();
+    let at = lines.iter().rposition(|line| line.starts_with("error: "))?;
+    let hint = lines.get(at + 1).and_then(|line| line.strip_prefix("hint: ")).map(str::to_owned);
+    Some(Failure { hint, ..failed(lines[at].trim_start_matches("error: ")) })
+}
+
+fn failed(message: impl Into<String>) -> Failure {
+    Failure::new(Kind::Failed, message)
+}

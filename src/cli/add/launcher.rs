@@ -1,0 +1,66 @@
+//! Turns the process of a service into `flockwork node`, with the settings that `flockwork add` has stored.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use flockwork::io::private;
+use flockwork::model::invite::Invite;
+
+use super::node_options;
+use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
+use crate::cli::access::invites::{JOIN_VARIABLE, own_address_towards};
+use crate::cli::output::error::{Failure, Kind};
+
+/// Replaces this process by the node. Returns only after a failure.
+pub(super) fn become_node(files: &ServiceFiles) -> Failure {
+    match node_command(files) {
+        Ok(mut command) => {
+            let error = command.exec();
+            Failure::new(Kind::Failed, format!("cannot start {}: {error}", files.program().display()))
+        }
+        Err(failure) => failure,
+    }
+}
+
+fn node_command(files: &ServiceFiles) -> Result<Command, Failure> {
+    let Some(settings) = files.read_settings()? else {
+        return Err(Failure::usage("this machine has no settings for a node").with_hint("add it with `flockwork add`"));
+    };
+    let path = files.announcement();
+    let announcement = private::file_options().write(true).create(true).truncate(true).open(&path);
+    let announcement = announcement.map_err(cannot_write(&path))?;
+    // After a boot, a service of a user or of cron can start before the network. The node would choose loopback then.
+    let members = parse_invite(&settings.invite)?.addresses;
+    if !members.iter().any(|member| own_address_towards(member).is_some()) {
+        let message = format!("this machine has no route to the cluster at {}", members.join(", "));
+        return Err(Failure::new(Kind::Unreachable, message));
+    }
+    let mut command = with_settings(&files.program(), &["node", "--output", "json"], &settings, files);
+    command.stdout(announcement);
+    Ok(command)
+}
+
+pub(super) fn parse_invite(text: &str) -> Result<Invite, Failure> {
+    text.parse().map_err(|error| Failure::usage(format!("the invite of the service: {error}")))
+}
+
+/// Returns a call of `program` with the options and the environment of the node.
+pub(super) fn with_settings(
+    program: &Path,
+    subcommand: &[&str],
+    settings: &ServiceSettings,
+    files: &ServiceFiles,
+) -> Command {
+    let mut command = Command::new(program);
+    command.args(subcommand).args(node_options::with_defaults(&settings.defaults, &settings.options));
+    // Only the first start has the variables of a login. The node must be the same one after a reboot.
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let is_setting = name.starts_with("FLOCKWORK_") && !["FLOCKWORK_LOG", "FLOCKWORK_LOG_FORMAT"].contains(&&*name);
+        if is_setting || name.starts_with("SSH_") || name.starts_with("XDG_") && name.ends_with("_HOME") {
+            command.env_remove(name);
+        }
+    }
+    command.env(JOIN_VARIABLE, &settings.invite).env("PATH", &settings.path).current_dir(&files.home);
+    command
+}

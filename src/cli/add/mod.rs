@@ -1,0 +1,57 @@
+//! `flockwork add` makes other machines nodes of the cluster, over SSH.
+//!
+//! ```text
+//! this machine                         the host, over one connection
+//! command, with ssh and program  <-->  a shell script: describes the machine, receives the program
+//! messages                       <-->  installer: stores the settings, starts the service (systemd or detached)
+//!                                      launcher: runs `flockwork node` with these settings, at each start
+//! ```
+//!
+//! - The invite travels on standard input, and is in no command line.
+//! - A node that runs is never stopped or restarted, so a repeated command ends no job.
+//! - A host counts as added only when the cluster sees its node alive.
+
+pub(super) mod command;
+mod detached;
+mod installer;
+mod launcher;
+mod messages;
+mod node_options;
+mod program;
+mod service_files;
+mod ssh;
+mod systemd;
+mod tools;
+
+use clap::Subcommand;
+use futures_util::FutureExt;
+
+use self::service_files::ServiceFiles;
+use super::output::error::Outcome;
+
+/// The commands that run on a host of `flockwork add`. Services on such hosts contain these names, so they must stay.
+#[derive(Debug, Clone, Copy, Subcommand)]
+pub(crate) enum AddedNodeCommand {
+    /// Read a request from standard input, and start the node as a service
+    Install,
+    /// Become the node, with the stored settings
+    Run,
+    /// Run the node, and restart it after a failure; for machines without systemd
+    Supervise {
+        /// End if the node fails before it is ready
+        #[arg(long)]
+        first_start: bool,
+    },
+}
+
+pub(crate) fn added_node(command: AddedNodeCommand) -> Outcome {
+    match command {
+        AddedNodeCommand::Install => Ok(installer::install()),
+        AddedNodeCommand::Run => Err(launcher::become_node(&ServiceFiles::of_user()?)),
+        AddedNodeCommand::Supervise { first_start } => {
+            let files = ServiceFiles::of_user()?;
+            let supervisor = detached::supervise(&files, first_start).boxed_local();
+            super::block_on(tokio::runtime::Builder::new_current_thread(), supervisor)
+        }
+    }
+}

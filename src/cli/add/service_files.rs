@@ -1,0 +1,131 @@
+//! Names the files of a node's service on a host of `flockwork add`, and stores its settings.
+//!
+//! - The unit and the crontab line are equal on all hosts, and all that differs is in these files. So machines can
+//!   share a home directory, and no text of the user needs the quoting of systemd or cron.
+//! - The paths depend only on the user and on `HOME`, because SSH, systemd and cron set different variables.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use flockwork::io::private::{self, Access};
+use serde::{Deserialize, Serialize};
+
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::settings::shared_home;
+
+/// The program of root. The script in [`ssh`](super::ssh) has both paths, too.
+pub(super) const SYSTEM_PROGRAM: &str = "/usr/local/bin/flockwork";
+/// The program of other users, below their home directory.
+pub(super) const USER_PROGRAM: &str = ".local/bin/flockwork";
+
+/// The directory with the default data directory, below the home directory.
+const DATA_FOLDER: &str = ".local/share/flockwork";
+
+/// How the service starts its node. It has no `Debug`, because the invite is secret until it ends.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ServiceSettings {
+    /// After its end, the invite still names the cluster and the addresses of members.
+    pub(super) invite: String,
+    /// Options of `flockwork node`, each as `--name=value`, that apply unless `options` sets them.
+    pub(super) defaults: Vec<String>,
+    /// The options of `flockwork node` that the user has written.
+    pub(super) options: Vec<String>,
+    /// `PATH` of the node and its jobs.
+    pub(super) path: String,
+}
+
+/// The places of this user's service on this machine.
+#[derive(Debug)]
+pub(super) struct ServiceFiles {
+    pub(super) is_root: bool,
+    pub(super) home: PathBuf,
+    dir: PathBuf,
+}
+
+impl ServiceFiles {
+    pub(super) fn of_user() -> Result<Self, Failure> {
+        let home = std::env::var_os("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
+        let home = home.ok_or_else(|| Failure::usage("HOME is not set"))?;
+        let is_root = rustix::process::geteuid().is_root();
+        let dir = if is_root {
+            PathBuf::from("/var/lib/flockwork-service")
+        } else {
+            shared_home::own_path(&home.join(DATA_FOLDER), "service")
+        };
+        Ok(Self { is_root, home, dir })
+    }
+
+    /// Like [`of_user`](Self::of_user), and creates the directory.
+    pub(super) fn create() -> Result<Self, Failure> {
+        let unclaimed = Self::of_user()?;
+        if !unclaimed.is_root {
+            let folder = unclaimed.home.join(DATA_FOLDER);
+            shared_home::claim(&folder).map_err(cannot_write(&folder))?;
+        }
+        // Another machine with this home directory may have been faster.
+        let files = Self::of_user()?;
+        private::create_dir(&files.dir, Access::Owner).map_err(cannot_write(&files.dir))?;
+        Ok(files)
+    }
+
+    pub(super) fn program(&self) -> PathBuf {
+        if self.is_root { SYSTEM_PROGRAM.into() } else { self.home.join(USER_PROGRAM) }
+    }
+
+    /// Returns the option for the data directory of root. Jobs of other users cannot pass through root's home directory.
+    /// A node that root has started by hand keeps its directory.
+    pub(super) fn data_dir_option(&self) -> Option<String> {
+        const DIR: &str = "/var/lib/flockwork";
+        let has_earlier_node = !Path::new(DIR).exists() && self.home.join(DATA_FOLDER).join("node").exists();
+        (self.is_root && !has_earlier_node).then(|| format!("--data-dir={DIR}"))
+    }
+
+    /// The standard output of the node's newest start. It has a line of JSON when the node is ready.
+    pub(super) fn announcement(&self) -> PathBuf {
+        self.dir.join("ready.json")
+    }
+
+    /// The log of a node without systemd.
+    pub(super) fn log(&self) -> PathBuf {
+        self.dir.join("node.log")
+    }
+
+    /// The file that the supervisor of a node without systemd locks. It has the supervisor's process id.
+    pub(super) fn pid_file(&self) -> PathBuf {
+        self.dir.join("pid")
+    }
+
+    /// The file that the installer locks.
+    pub(super) fn install_lock(&self) -> PathBuf {
+        self.dir.join("install.lock")
+    }
+
+    fn settings(&self) -> PathBuf {
+        self.dir.join("settings.json")
+    }
+
+    /// Returns `None` if this machine was not added.
+    pub(super) fn read_settings(&self) -> Result<Option<ServiceSettings>, Failure> {
+        let path = self.settings();
+        match std::fs::read(&path).and_then(|json| Ok(serde_json::from_slice(&json)?)) {
+            Ok(settings) => Ok(Some(settings)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(Failure::usage(format!("cannot read {}: {error}", path.display()))
+                .with_hint("remove the file, and repeat `flockwork add`")),
+        }
+    }
+
+    /// Replaces the settings. `None` removes them.
+    pub(super) fn write_settings(&self, settings: Option<&ServiceSettings>) -> Result<(), Failure> {
+        let path = self.settings();
+        let written = match settings {
+            Some(settings) => private::replace(&path, &serde_json::to_vec_pretty(settings)?),
+            None => std::fs::remove_file(&path),
+        };
+        written.map_err(cannot_write(&path))
+    }
+}
+
+pub(super) fn cannot_write(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| Failure::new(Kind::Failed, format!("cannot write {}: {error}", path.display()))
+}

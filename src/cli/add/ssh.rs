@@ -1,0 +1,246 @@
+//! Holds the one SSH connection over which `flockwork add` inspects a host, copies the program and calls the installer.
+//!
+//! - The user's `ssh` makes the connection, so keys, agents, jump hosts and aliases work as always.
+//! - The remote command is a constant. All values travel on standard input, so no shell reads a text of the user.
+//! - Each side sends only after a message of the other one, because `head` may read more than it is asked to.
+
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::messages::{InstallAnswer, InstallRequest, MARKER, RunningNode};
+use super::program::{BUILD_HINT, HostFacts, Program};
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::output::render::note;
+
+/// The script for `sh` on the host. The login shell reads it first, and may be fish or csh. So it is sent as one line in
+/// single quotes, and has no single quote, backslash or exclamation mark.
+const SCRIPT: &str = r#"
+say() { echo "flockwork-add: $1"; };
+if [ "$(id -u)" = 0 ]; then dir=/usr/local/bin; else dir=$HOME/.local/bin; fi;
+program=$dir/flockwork;
+libc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || { ls /lib/ld-musl-* >/dev/null 2>&1 && libc=musl; };
+say "$(uname -s),$(uname -m),$libc,$({ sha256sum <"$program"; } 2>/dev/null)";
+read -r size || exit;
+if [ "$size" -gt 0 ]; then
+    (umask 022; mkdir -p "$dir") && program=$(mktemp "$dir/.flockwork.XXXXXX") || exit;
+    remove() { rm -f "$program"; }; trap remove EXIT; trap exit HUP PIPE TERM;
+    say receiving;
+    head -c "$size" >"$program" && [ $(wc -c <"$program") -eq "$size" ] && chmod 755 "$program" || exit;
+    say received;
+fi;
+"$program" --version >/dev/null || exit;
+say runs;
+"$program" added-node install
+"#;
+
+/// The options of `ssh` after those of `--ssh-option`. `ssh` uses the first value of each.
+const SSH_OPTIONS: [&str; 5] =
+    ["ConnectTimeout=30", "ServerAliveInterval=15", "ClearAllForwardings=yes", "ForwardAgent=no", "ForwardX11=no"];
+
+/// How long a host may be silent. This covers a password prompt, and the installer's wait for the node.
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long the last messages of `ssh` are awaited. A shared connection (`ControlPersist`) keeps their pipe open.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_LINE_BYTES: u64 = 64 * 1024;
+const COPY_CHUNK_BYTES: usize = 256 * 1024;
+/// How many of the last lines of standard error a failure shows.
+const ERROR_LINES: usize = 3;
+
+/// Checks a destination for `ssh`. It may reach a shell through the `ProxyCommand` of the user's configuration.
+pub(super) fn destination(text: &str) -> Result<String, String> {
+    let rest = text.strip_prefix("ssh://").unwrap_or(text);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:%[]".contains(c);
+    let is_name = |part: &str| !part.is_empty() && !part.starts_with('-') && part.chars().all(is_allowed);
+    if !rest.split('@').all(is_name) {
+        return Err("write HOST, USER@HOST or ssh://USER@HOST:PORT, with letters, digits and . _ -".to_owned());
+    }
+    if rest == text && text.matches(':').count() == 1 {
+        return Err("write a port as ssh://USER@HOST:PORT".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+/// Whether `ssh` may ask the user for a password, or about an unknown host key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Prompts {
+    Allowed,
+    Forbidden,
+}
+
+/// Whether `ssh` has a way to ask the user.
+pub(super) fn can_prompt() -> bool {
+    std::env::var_os("SSH_ASKPASS").is_some() || std::fs::File::open("/dev/tty").is_ok()
+}
+
+/// Whether a login has failed for a reason that an answer of the user can remove.
+pub(super) fn needs_prompt(failure: &Failure) -> bool {
+    ["Permission denied", "Host key verification failed"].iter().any(|text| failure.message.contains(text))
+}
+
+/// The last lines that `ssh` and the host have written to standard error.
+#[derive(Debug, Default)]
+struct ErrorLines {
+    last: Vec<String>,
+    /// True while the user must see each line, such as the one after a wrong password.
+    is_shown: bool,
+}
+
+/// A running `ssh`. Dropping it closes the connection.
+pub(super) struct Connection {
+    ssh: Child,
+    input: Option<ChildStdin>,
+    output: BufReader<ChildStdout>,
+    errors: Arc<Mutex<ErrorLines>>,
+    error_reader: JoinHandle<()>,
+}
+
+impl Connection {
+    /// Logs in, and returns what the host reports about itself.
+    pub(super) async fn open(host: &str, options: &[String], prompts: Prompts) -> Result<(Self, HostFacts), Failure> {
+        let batch_mode = (prompts == Prompts::Forbidden).then_some("BatchMode=yes");
+        let mut command = Command::new("ssh");
+        for option in batch_mode.into_iter().chain(options.iter().map(String::as_str)).chain(SSH_OPTIONS) {
+            command.args(["-o", option]);
+        }
+        command.args(["-o", "RemoteCommand=none", "-T", "--", host]);
+        command.arg(format!("exec sh -c '{}'", SCRIPT.replace('\n', " ")));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut ssh = command.spawn().map_err(|error| {
+            Failure::new(Kind::Failed, format!("cannot start `ssh`: {error}")).with_hint("install OpenSSH's client")
+        })?;
+        let (Some(output), Some(stderr)) = (ssh.stdout.take(), ssh.stderr.take()) else {
+            return Err(Failure::internal("the output of `ssh` is not connected"));
+        };
+        let errors = Arc::new(Mutex::new(ErrorLines { last: Vec::new(), is_shown: prompts == Prompts::Allowed }));
+        let error_reader = tokio::spawn(collect_errors(BufReader::new(stderr), Arc::clone(&errors)));
+        let mut connection =
+            Self { input: ssh.stdin.take(), ssh, output: BufReader::new(output), errors, error_reader };
+        let facts = connection.receive("cannot log in").await;
+        let facts = facts.map_err(|failure| failure.with_hint(format!("`ssh {host}` must give you a shell")))?;
+        *connection.errors.lock() = ErrorLines::default();
+        Ok((connection, HostFacts::parse(&facts)))
+    }
+
+    /// Sends the program, or with `None` chooses the installed one. Returns when the program has run on the host.
+    pub(super) async fn provide(&mut self, program: Option<&Program>, bar: &ProgressBar) -> Result<(), Failure> {
+        const STEP: &str = "cannot copy the program";
+        self.send(format!("{}\n", program.map_or(0, |program| program.bytes.len())).as_bytes(), STEP).await?;
+        if let Some(program) = program {
+            self.receive(STEP).await?;
+            for chunk in program.bytes.chunks(COPY_CHUNK_BYTES) {
+                self.send(chunk, STEP).await?;
+                bar.inc(chunk.len() as u64);
+            }
+            self.receive(STEP).await?;
+        }
+        let runs = self.receive("the program does not run there").await;
+        runs.map(drop).map_err(|failure| failure.with_hint(BUILD_HINT))
+    }
+
+    /// Calls the installer, and logs out.
+    pub(super) async fn install(mut self, request: &InstallRequest) -> Result<RunningNode, Failure> {
+        const STEP: &str = "cannot start the node";
+        self.send(format!("{}\n", serde_json::to_string(request)?).as_bytes(), STEP).await?;
+        let answer: InstallAnswer = serde_json::from_str(&self.receive(STEP).await?)?;
+        self.input = None;
+        // The answer is complete, so the exit code adds nothing.
+        let _ = timeout(EXIT_TIMEOUT, self.ssh.wait()).await;
+        answer.into_result()
+    }
+
+    async fn send(&mut self, bytes: &[u8], step: &str) -> Result<(), Failure> {
+        let Some(input) = &mut self.input else { return Err(self.failure(step).await) };
+        match timeout(SILENCE_TIMEOUT, input.write_all(bytes)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(self.failure(step).await),
+            Err(_) => Err(silence(step)),
+        }
+    }
+
+    /// Returns the next message of the host. `step` begins the text of a failure.
+    async fn receive(&mut self, step: &str) -> Result<String, Failure> {
+        let next = async {
+            loop {
+                if let Some((_, message)) = read_line(&mut self.output).await?.split_once(MARKER) {
+                    return Some(message.to_owned());
+                }
+            }
+        };
+        match timeout(SILENCE_TIMEOUT, next).await {
+            Ok(Some(message)) => Ok(message),
+            Ok(None) => Err(self.failure(step).await),
+            Err(_) => Err(silence(step)),
+        }
+    }
+
+    /// Explains why the connection has ended early.
+    async fn failure(&mut self, step: &str) -> Failure {
+        self.input = None;
+        let (status, _) =
+            tokio::join!(timeout(EXIT_TIMEOUT, self.ssh.wait()), timeout(EXIT_TIMEOUT, &mut self.error_reader));
+        let lines = self.errors.lock().last.join(" ");
+        let reason = match status {
+            _ if !lines.is_empty() => lines,
+            Ok(Ok(status)) => format!("`ssh` ended with {status}"),
+            Ok(Err(_)) | Err(_) => "the connection has closed".to_owned(),
+        };
+        Failure::new(Kind::Failed, format!("{step}: {reason}"))
+    }
+}
+
+fn silence(step: &str) -> Failure {
+    let time = humantime::format_duration(SILENCE_TIMEOUT);
+    Failure::new(Kind::Failed, format!("{step}: the host has not answered for {time}"))
+}
+
+async fn collect_errors(mut stderr: BufReader<impl AsyncRead + Unpin>, errors: Arc<Mutex<ErrorLines>>) {
+    while let Some(line) = read_line(&mut stderr).await {
+        if line.is_empty() {
+            continue;
+        }
+        let mut errors = errors.lock();
+        if errors.is_shown {
+            note(&line);
+        }
+        if errors.last.len() == ERROR_LINES {
+            errors.last.remove(0);
+        }
+        errors.last.push(line);
+    }
+}
+
+/// Returns the next line without its end, or `None` at the end of the stream.
+async fn read_line(stream: &mut BufReader<impl AsyncRead + Unpin>) -> Option<String> {
+    let mut line = Vec::new();
+    let length = stream.take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await.ok()?;
+    (length > 0).then(|| String::from_utf8_lossy(&line).trim_end().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn script_has_no_character_that_a_login_shell_reads_in_single_quotes() {
+        assert!(!SCRIPT.contains(['\'', '\\', '!', '#']));
+        assert!(SCRIPT.contains(MARKER));
+    }
+
+    #[test]
+    fn destinations_are_names_and_addresses() {
+        for good in ["b", "ana@b.example", "ana@corp@10.0.0.2", "fe80::1%eth0", "ssh://ana@[::1]:2222"] {
+            assert_eq!(destination(good).as_deref(), Ok(good));
+        }
+        for bad in ["", "ana@", "@b", "-v", "ana@-v", "ssh://-v", "a b", "a;b", "$a", "a\nb", "b/c", "ana@b:22"] {
+            assert!(destination(bad).is_err(), "{bad}");
+        }
+    }
+}

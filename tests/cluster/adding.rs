@@ -1,0 +1,245 @@
+//! Tests `flockwork add` with real programs on the hosts: sshd, cron and systemd.
+
+use std::os::unix::fs::MetadataExt;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::eventually;
+use crate::program::{CommandResult, Running, program};
+use crate::ssh_hosts::{FIRST_NODE, Hosts, Init, PATIENCE};
+
+/// Runs `flockwork add`, and returns its exit code and the results of the hosts.
+async fn add(hosts: &Hosts, arguments: &[&str]) -> (Option<i32>, Vec<Value>) {
+    let result = hosts.flockwork(&[&["add", "-o", "json"], arguments].concat()).await;
+    let answer: Value = serde_json::from_str(&result.out).unwrap_or_else(|_| panic!("{result:?}"));
+    (result.code, answer["hosts"].as_array().unwrap().clone())
+}
+
+/// Adds one host, and returns its result.
+async fn added(hosts: &Hosts, arguments: &[&str]) -> Value {
+    let (code, mut results) = add(hosts, arguments).await;
+    assert_eq!(code, Some(0), "{results:#?}");
+    results.remove(0)
+}
+
+#[track_caller]
+fn assert_fails(result: &CommandResult, code: i32, texts: &[&str]) {
+    let output = format!("{}{}", result.out, result.err);
+    assert!(result.code == Some(code) && texts.iter().all(|text| output.contains(text)), "{texts:?}: {result:?}");
+}
+
+/// Returns the member of a host's result, as the first node sees it.
+async fn member(hosts: &Hosts, result: &Value) -> Value {
+    hosts.nodes().await.into_iter().find(|node| node["id"] == result["node"]).unwrap()
+}
+
+/// Waits until the cluster sees a later start of a member, and returns it.
+async fn restarted(hosts: &Hosts, before: &Value) -> Value {
+    eventually("the node starts again", PATIENCE, async || {
+        let now = member(hosts, &json!({ "node": before["id"] })).await;
+        if now["generation"] != before["generation"] && now["state"] == "alive" {
+            Ok(now)
+        } else {
+            Err(now.to_string())
+        }
+    })
+    .await
+}
+
+/// Runs shell code as a job on the node with the label `host=LABEL`, and returns its output.
+async fn run_on(hosts: &Hosts, label: &str, code: &str) -> String {
+    hosts.flockwork(&["run", "--require", &format!("host={label}"), "--", "sh", "-c", code]).await.success()
+}
+
+#[tokio::test]
+async fn each_host_gets_its_result_over_one_connection() {
+    let Some(mut hosts) = Hosts::boot(&[Init::Cron, Init::None]).await else { return };
+    let shared = ["--cluster", "lab", "--partitions", "64", "--replicas", "2", "--forget-after", "3h"];
+    hosts.start_first_node(&[&["--listen", FIRST_NODE][..], &shared].concat()).await;
+
+    // The host h2 does not exist.
+    let (code, results) = add(&hosts, &["ana@h0", "root@h1", "ana@h2", "--", "--slots", "5"]).await;
+    let words: Vec<&Value> = results.iter().map(|result| &result["result"]).collect();
+    assert_eq!(json!([code, words]), json!([1, ["added", "added", "failed"]]), "{results:#?}");
+    for result in &results[..2] {
+        let node = member(&hosts, result).await;
+        assert_eq!(json!([node["state"], node["slots"]["total"], result["service"]]), json!(["alive", 5, "detached"]));
+    }
+    assert_eq!(json!([results[0]["survives_reboot"], results[0]["warnings"]]), json!([true, []]));
+    assert_eq!(results[1]["survives_reboot"], false);
+    assert!(results[1]["warnings"][0].as_str().unwrap().contains("will not start after a reboot"), "{results:#?}");
+    assert!(results[2]["error"].as_str().unwrap().contains("10.78.0.12"), "{results:#?}");
+
+    let calls = hosts.ssh_calls();
+    assert!(calls.len() == 3 && !calls.concat().contains("fwi_"), "{calls:?}");
+    let arguments = hosts.ssh("root@h0", "cat /proc/[0-9]*/cmdline").await.out;
+    assert!(arguments.contains("--slots") && !arguments.contains("fwi_"), "{arguments}");
+    let users =
+        hosts.flockwork(&["run", "--each-node", "--", "sh", "-c", "echo $(id -un)@$(uname -n)"]).await.success();
+    assert!(users.contains("ana@h0") && users.contains("root@h1"), "{users}");
+}
+
+#[tokio::test]
+async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
+    let Some(mut hosts) = Hosts::boot(&[Init::Cron]).await else { return };
+    hosts.start_first_node(&["--listen", FIRST_NODE]).await;
+    hosts.ssh("ana@h0", "echo '0 0 1 1 * true' | crontab -").await.success();
+    let first = added(&hosts, &["ana@h0", "--", "--label", "host=a", "--only-when", "test \"$HOME\" != '%h; x'"]).await;
+    let before = member(&hosts, &first).await;
+    let program_inode = || hosts.path("h0/home/ana/.local/bin/flockwork").metadata().unwrap().ino();
+    let inode = program_inode();
+    let waits = "echo >>/tmp/starts; until test -e /tmp/end; do sleep 0.1; done";
+    let job = hosts.flockwork(&["submit", "--require", "host=a", "--", "sh", "-c", waits]).await.success();
+    eventually("the job runs", PATIENCE, async || hosts.path("h0/tmp/starts").metadata().map_err(|e| e.to_string()))
+        .await;
+
+    let same = hosts.flockwork(&["add", "ana@h0"]).await.success();
+    let name = first["name"].as_str().unwrap();
+    assert_eq!(same, format!("ana@h0: already runs as {name} (background process and crontab)\n"));
+    let changed = added(&hosts, &["ana@h0", "--", "--label", "host=b"]).await;
+    assert!(changed["warnings"][0].as_str().unwrap().contains("new options from its next start"), "{changed}");
+    assert_fails(&hosts.flockwork(&["add", "ana@h0", "--", "--slots", "0"]).await, 1, &["slots"]);
+
+    hosts.write("h0/tmp/end", "");
+    hosts.flockwork(&["wait", job.trim()]).await.success();
+    assert_eq!(hosts.read("h0/tmp/starts"), "\n");
+    assert_eq!((&member(&hosts, &first).await["generation"], program_inode()), (&before["generation"], inode));
+    let crontab = hosts.read("h0/var/spool/cron/crontabs/ana");
+    assert!(crontab.contains("0 0 1 1 * true\n") && crontab.matches("@reboot").count() == 1, "{crontab}");
+
+    hosts.reboot(0).await;
+    let rebooted = restarted(&hosts, &before).await;
+    assert_eq!(run_on(&hosts, "b", "command -v flockwork").await, "/home/ana/.local/bin/flockwork\n");
+
+    hosts.ssh("ana@h0", "kill -KILL $(cat .local/share/flockwork/node/node.lock)").await.success();
+    restarted(&hosts, &rebooted).await;
+    hosts.ssh("ana@h0", "pid=.local/share/flockwork/service/pid; kill $(cat $pid) && flock $pid true").await.success();
+    let again = added(&hosts, &["ana@h0"]).await;
+    assert_eq!(json!([again["result"], again["node"]]), json!(["added", first["node"]]));
+}
+
+#[tokio::test]
+async fn systemd_runs_the_nodes_of_root_and_of_a_lingering_user() {
+    let Some(mut hosts) = Hosts::boot(&[Init::Systemd, Init::Systemd]).await else { return };
+    hosts.start_first_node(&["--listen", FIRST_NODE]).await;
+
+    hosts.write("h0/etc/systemd/system/flockwork.service", "[Service]\nExecStart=/bin/true\n");
+    assert_fails(&hosts.flockwork(&["add", "root@h0"]).await, 1, &["has a service in /etc/systemd/system"]);
+    hosts.ssh("root@h0", "rm /etc/systemd/system/flockwork.service").await.success();
+    // This port belongs to sshd.
+    assert_fails(&hosts.flockwork(&["add", "root@h0", "--", "--http", ":22"]).await, 1, &["in use"]);
+    let state = hosts.ssh("root@h0", "systemctl is-enabled flockwork || systemctl is-active flockwork").await;
+    assert!(state.code != Some(0) && !state.out.contains("activating"), "{state:?}");
+
+    // Without polkit, only root can let a user linger.
+    hosts.ssh("root@h1", "loginctl enable-linger ana").await.success();
+    let mut members = Vec::new();
+    for (host, service, verify) in [
+        ("root@h0", "systemd_system", "systemd-analyze verify /etc/systemd/system/flockwork.service"),
+        ("ana@h1", "systemd_user", "systemd-analyze --user verify .config/systemd/user/flockwork.service"),
+    ] {
+        let result = added(&hosts, &[host, "--", "--label", &format!("host={service}")]).await;
+        assert_eq!(json!([result["service"], result["survives_reboot"]]), json!([service, true]), "{result}");
+        let verified = hosts.ssh(host, verify).await;
+        assert!(verified.code == Some(0) && verified.err.is_empty(), "{verified:?}");
+        let before = member(&hosts, &result).await;
+        assert_eq!(added(&hosts, &[host]).await["result"], "already_running");
+        assert_eq!(member(&hosts, &result).await["generation"], before["generation"]);
+        members.push((service, before));
+    }
+    for (host, (service, before)) in members.iter().enumerate() {
+        hosts.reboot(host).await;
+        restarted(&hosts, before).await;
+        assert!(run_on(&hosts, service, "cat /proc/self/cgroup").await.contains("flockwork.service"));
+    }
+}
+
+#[tokio::test]
+async fn user_who_cannot_linger_gets_a_process_that_outlasts_the_logout_or_a_refusal() {
+    let Some(mut hosts) = Hosts::boot(&[Init::Systemd]).await else { return };
+    hosts.start_first_node(&["--listen", FIRST_NODE]).await;
+    hosts.write("h0/etc/systemd/logind.conf", "[Login]\nKillUserProcesses=yes\n");
+    hosts.reboot(0).await;
+    assert_fails(&hosts.flockwork(&["add", "ana@h0"]).await, 1, &["end at the logout", "enable-linger ana"]);
+
+    hosts.write("h0/etc/systemd/logind.conf", "[Login]\nKillUserProcesses=no\n");
+    hosts.reboot(0).await;
+    assert_eq!(added(&hosts, &["ana@h0", "--", "--label", "host=a"]).await["service"], "detached");
+    assert_eq!(run_on(&hosts, "a", "id -un").await, "ana\n");
+}
+
+#[tokio::test]
+async fn password_is_asked_once_and_a_node_of_another_cluster_stays() {
+    let Some(mut hosts) = Hosts::boot(&[Init::None]).await else { return };
+    hosts.start_first_node(&["--listen", FIRST_NODE]).await;
+    let result = added(&hosts, &["bob@h0"]).await;
+    assert_eq!(hosts.read("prompts").lines().count(), 1);
+
+    // Both names mean one host. The node of bob has the ports.
+    let (code, results) = add(&hosts, &["bob@10.78.0.10", "ana@h0"]).await;
+    assert_eq!(json!([code, results[0]["node"], results[1]["result"]]), json!([1, result["node"], "failed"]));
+    assert!(results[1]["error"].as_str().unwrap().contains("in use"), "{results:#?}");
+    assert_eq!(hosts.read("prompts").lines().count(), 2);
+    assert!(!hosts.path("h0/var/spool/cron/crontabs/ana").exists());
+
+    let settings = hosts.read("h0/home/bob/.local/share/flockwork/service/settings.json");
+    let other = hosts.flockwork(&["invite", "--new-cluster", "10.78.0.1:7081"]).await.success();
+    hosts.start_first_node(&["--listen", "10.78.0.1:7081", "--data-dir", "other", "--join", other.trim()]).await;
+    assert_fails(&hosts.flockwork(&["add", "bob@h0"]).await, 1, &["a node of another cluster runs there"]);
+    assert_eq!(hosts.read("h0/home/bob/.local/share/flockwork/service/settings.json"), settings);
+}
+
+#[tokio::test]
+async fn program_that_cannot_run_is_refused_and_leaves_no_file() {
+    let Some(mut hosts) = Hosts::boot(&[Init::None]).await else { return };
+    hosts.start_first_node(&["--listen", FIRST_NODE]).await;
+    let header = std::fs::read("/bin/true").unwrap()[..20].to_vec();
+    let for_s390x = [&header[..18], &[22, 0]].concat();
+    for (content, texts) in [
+        (for_s390x, &["the program is for s390x", "--program"][..]),
+        ([&header, &b"\0GLIBC_2.999\0"[..]].concat(), &["needs glibc 2.999", "packaging/build"]),
+        (header, &["does not run there", "packaging/build"]),
+    ] {
+        hosts.write("program", content);
+        assert_fails(&hosts.flockwork(&["add", "--program", "program", "root@h0"]).await, 1, texts);
+        assert_eq!(hosts.path("h0/local/bin").read_dir().unwrap().count(), 0);
+    }
+    hosts.write("h0/local/bin/flockwork", "#!/bin/sh\necho flockwork 99.0.0\n");
+    assert_fails(&hosts.flockwork(&["add", "root@h0"]).await, 1, &["99.0.0, which is newer"]);
+    assert!(hosts.read("h0/local/bin/flockwork").contains("99.0.0"));
+}
+
+#[tokio::test]
+async fn cluster_that_hosts_cannot_join_is_refused_before_any_login() {
+    let Some(mut hosts) = Hosts::boot(&[]).await else { return };
+    assert_fails(&hosts.flockwork(&["add", "h0"]).await, 5, &["start the first node"]);
+    hosts.start_first_node(&[]).await;
+    assert_fails(&hosts.flockwork(&["add", "h0"]).await, 4, &["listens on 127.0.0.1:7071", "--listen ADDRESS:7071"]);
+    hosts.start_first_node(&["--listen", FIRST_NODE, "--insecure", "--data-dir", "insecure"]).await;
+    assert_fails(&hosts.flockwork(&["add", "h0"]).await, 4, &["without --insecure", "--seed"]);
+    assert_eq!(hosts.ssh_calls(), [""; 0]);
+}
+
+#[tokio::test]
+async fn invalid_arguments_are_usage_errors() {
+    let home = TempDir::new().unwrap();
+    for (arguments, text) in [
+        (&["ana@-v"][..], "USER@HOST"),
+        (&["a b"], "USER@HOST"),
+        (&["ana@b:22"], "ssh://"),
+        (&["b", "b"], "named twice"),
+        (&["b", "--", "--slot", "4"], "--slot"),
+        (&["b", "--", "--slots", "many"], "whole number"),
+        (&["b", "--", "c"], "hosts stand before"),
+        (&["b", "--", "--join", "-"], "--join"),
+        (&["b", "--", "--insecure"], "--insecure"),
+        (&["b", "c", "--", "--name=x"], "same name"),
+        (&["b", "--program", "/dev/null"], "no file"),
+    ] {
+        // Without `ssh` and without a node, a command that is wrongly accepted does nothing.
+        let mut command = program(home.path());
+        command.env("PATH", home.path()).env("FLOCKWORK_ADDR", "127.0.0.1:0").arg("add");
+        assert_fails(&Running::start(command, arguments).finish().await, 2, &[text]);
+    }
+}
