@@ -93,6 +93,7 @@ mod tests {
             jobs: JobCounts::default(),
             statistics: JobStatistics::default(),
             counters: Vec::new(),
+            paths: Default::default(),
             clock_skews_ms: Vec::new(),
             round_trips: Histogram::default(),
             commit_times: Histogram::default(),

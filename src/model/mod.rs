@@ -24,6 +24,8 @@ pub use self::deprecated::record;
 #[doc(hidden)]
 pub use self::capacity::sharing;
 pub use self::capacity::{gpu, ports, resources, shape};
+#[doc(hidden)]
+pub use self::cluster::reach;
 pub use self::cluster::{config, features, invite, member, ring, roster, scale};
 #[doc(hidden)]
 pub use self::jobs::headline;

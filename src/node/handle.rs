@@ -17,6 +17,7 @@ use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::invite::{Invite, Token};
 use crate::model::job::{Update, Version};
 use crate::model::member::PartitionSet;
+use crate::model::member::{DrainOrder, DrainProgress};
 use crate::model::queue::QueueStatus;
 use crate::model::request::{
     EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, JobToCreate, ListCursor,
@@ -360,6 +361,18 @@ impl Handle {
     /// The node is too busy, or shutting down.
     pub async fn drain_now(&self) -> Result<(), RequestError> {
         self.send(Command::DrainNow).await
+    }
+
+    /// Gives another node an order to drain, or only asks it for its progress.
+    pub(crate) async fn drain_other(
+        &self,
+        node: NodeId,
+        order: Option<DrainOrder>,
+    ) -> Result<DrainProgress, RequestError> {
+        let Response::Drain(progress) = self.ask_node(node, Request::Drain(order)).await? else {
+            return Err(wrong_answer());
+        };
+        Ok(progress)
     }
 
     /// Sets whether this node takes jobs. If not, it stops its jobs so that they continue elsewhere, and keeps its records.

@@ -7,6 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a node has a clock and tasks, and passes them to the lower layers")]
 
+mod address;
 pub(crate) mod counters;
 pub(crate) mod export;
 pub mod files;
@@ -52,6 +53,7 @@ use crate::model::features::FEATURE_LEVEL;
 use crate::model::gpu::GpuShares;
 use crate::model::id::{Generation, Incarnation, NodeId};
 use crate::model::member::{Fingerprint, Load, NodeInfo, PartitionSet, Status, WIRE_VERSION};
+use crate::model::reach::{alias, node_of_alias};
 use crate::model::spec::{Driver as PodDriver, InvalidField};
 use crate::model::wire::Hello;
 use crate::protocol::effect::PodEvent;
@@ -208,10 +210,13 @@ impl Node {
             bound => bound?,
         };
         let bound = tcp.local_addr().map_err(|error| StartError::Listen { addr: options.listen, error })?;
-        let cluster_addr = advertised_addr(bound, options.advertise.as_deref()).await?;
+        let dialled_at = advertised_addr(bound, options.advertise.as_deref()).await?;
 
         let (store, loaded, commits_done) = open_store(&options, &clock).await?;
+        let finds_address = options.advertise.is_none() && !bound.ip().is_loopback();
+        let reach = if finds_address { address::check(bound, &options.seeds, &loaded).await } else { None };
         let identity = loaded.identity;
+        let cluster_addr = if reach.is_some() { alias(identity.node, bound.port()) } else { dialled_at };
         let name = identity.name.clone().unwrap_or_else(|| format!("node-{}", identity.node));
         let hello = Hello {
             cluster: options.config.cluster.name.clone(),
@@ -232,7 +237,8 @@ impl Node {
         };
         // This check comes before all services. Otherwise peers and pods would treat this process as a restart of the
         // other process, which still runs.
-        if let Some(addr) = identity.last_cluster_addr.filter(|addr| *addr != cluster_addr)
+        if let Some(addr) =
+            identity.last_cluster_addr.filter(|addr| *addr != dialled_at && node_of_alias(*addr).is_none())
             && ask_who_listens(&transport_config, addr, LAST_ADDRESS_TIMEOUT).await == Listener::Duplicate
         {
             return Err(StartError::Duplicate { node: identity.node, addr });
@@ -261,7 +267,7 @@ impl Node {
             blobs: Some(blob_reader.clone()),
             docker: options.docker.clone(),
             client_addr: loopback_addr(options.http_addr),
-            address: cluster_addr.ip(),
+            address: dialled_at.ip(),
             credentials: credentials.clone(),
             ..ExecutorConfig::new(options.data_dir.join(PODS_DIR), name.clone())
         };
@@ -269,7 +275,7 @@ impl Node {
         offer_gpus(&mut config);
         let (executor, previous_run) = start_executor(executor_config, &mut config, pod_events, &tracker).await?;
 
-        let http_addr = SocketAddr::new(client_ip(cluster_addr.ip(), options.http_addr.ip()), options.http_addr.port());
+        let http_addr = SocketAddr::new(client_ip(dialled_at.ip(), options.http_addr.ip()), options.http_addr.port());
         let mut node_info =
             initial_node_info(&config, identity.node, identity.generation, &name, cluster_addr, http_addr);
         let (saved_shares, earlier_shares) = saved_shares::SavedShares::load(&options.data_dir).await;
@@ -277,6 +283,7 @@ impl Node {
         let (incoming_to, incoming) = mpsc::channel(MAX_WAITING_INCOMING);
         let (transport, gossip_frames) =
             Transport::start(tcp, transport_config.clone(), incoming_to, tracker.clone(), stop.clone());
+        transport.change_own_reach(|own| *own = reach);
         let (probes_to, probes) = mpsc::channel(MAX_WAITING_PROBES);
         let listen_error = |error| StartError::Listen { addr: bound, error };
         let (datagrams, gossip_packets) = Datagrams::start(
@@ -299,6 +306,11 @@ impl Node {
             stop.clone(),
         )
         .await?;
+        // Without encryption, the node must not appear in a network that the user has not named.
+        if finds_address && !options.insecure {
+            let (following, stop) = (address::follow(bound, transport.clone(), gossip.clone()), stop.clone());
+            tracker.spawn(async move { stop.run_until_cancelled(following).await });
+        }
         let others = loaded.members.iter().filter(|member| member.node != node_info.node);
         gossip.contact(others.map(|member| member.cluster_addr));
         let seeds = Seeds::watch(
@@ -326,7 +338,9 @@ impl Node {
         let mut peer = Peer::new(now, start);
         peer.set_open(now, options.starts_open);
         let (commands_to, commands) = mpsc::channel(MAX_WAITING_COMMANDS);
-        let (snapshots_to, snapshots) = watch::channel(Arc::new(peer.snapshot(now)));
+        let mut first_snapshot = peer.snapshot(now);
+        address::add_paths(&mut first_snapshot, &transport, &datagrams);
+        let (snapshots_to, snapshots) = watch::channel(Arc::new(first_snapshot));
         let (events, _) = broadcast::channel(MAX_EVENT_LAG);
         let leave = CancellationToken::new();
         let (fetched_to, fetched) = mpsc::unbounded_channel();
@@ -364,7 +378,7 @@ impl Node {
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
         let node_loop = NodeLoop::new(peer, services, snapshots_to, events.clone(), options.config.retention);
         let stopped = supervise(tokio::spawn(node_loop.run(inputs)), stop, tracker);
-        Ok(Self { handle, credentials, id: identity.node, name, cluster_addr, leave, stopped })
+        Ok(Self { handle, credentials, id: identity.node, name, cluster_addr: dialled_at, leave, stopped })
     }
 
     /// Returns a handle, which sends requests to the node.

@@ -316,7 +316,7 @@ impl NodeLoop {
             Incoming::Frame { from, frame, memory: _memory } => match frame {
                 Frame::Message(message) => self.peer.handle_message(now, from, message),
                 // The transport handles these frames itself, or passes them directly to gossip.
-                Frame::Gossip(_) | Frame::Roster { .. } => {}
+                Frame::Gossip(_) | Frame::Roster { .. } | Frame::Relay(_) => {}
                 Frame::Probe(probe) => {
                     if let Some(addr) = self.addr_of(from) {
                         self.peer.handle_probe(now, addr, probe, true);
@@ -539,12 +539,7 @@ impl NodeLoop {
                 Effect::Probe { to, addr, probe, by_link: true } => {
                     self.services.transport.send(to, addr, &Frame::Probe(probe));
                 }
-                Effect::Probe { to, addr, probe, by_link: false } => {
-                    if !self.services.datagrams.send_probe(addr, &probe) {
-                        // The connection brings the keys for the next datagrams.
-                        self.services.transport.send(to, addr, &Frame::Probe(probe));
-                    }
-                }
+                Effect::Probe { to, addr, probe, by_link: false } => self.send_probe(to, addr, probe),
                 Effect::Gossip { node_info, urgent } => {
                     self.publisher.publish(*node_info, urgent);
                 }
@@ -579,6 +574,16 @@ impl NodeLoop {
             }
         }
         LoopAction::Continue
+    }
+
+    /// Sends a probe as a datagram where that may work, and over the link where it may not.
+    fn send_probe(&self, to: NodeId, addr: SocketAddr, probe: Probe) {
+        let IoServices { transport, datagrams, .. } = &self.services;
+        // A node without keys for datagrams gets them by the connection.
+        let is_sent = !transport.needs_link(to, addr) && datagrams.send_probe(addr, &probe);
+        if !is_sent || datagrams.are_in_doubt(addr) && transport.is_connected(to) {
+            transport.send(to, addr, &Frame::Probe(probe));
+        }
     }
 
     fn send(&self, to: NodeId, frame: &Frame) {
@@ -672,6 +677,7 @@ impl NodeLoop {
             Some((*node, skew))
         };
         snapshot.clock_skews_ms = snapshot.view.iter().filter_map(skew_of).collect();
+        super::address::add_paths(&mut snapshot, &self.services.transport, &self.services.datagrams);
         snapshot.commit_times = self.commit_times;
         snapshot.free_disk_bytes = self.services.machine.free_disk_bytes();
         snapshot

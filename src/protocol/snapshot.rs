@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::id::{Generation, NodeId, ObjectId, Partition};
-use crate::model::member::{ClusterView, Fingerprint, NodeInfo, Status};
+use crate::model::member::{ClusterView, DrainProgress, Fingerprint, NodeInfo};
+use crate::model::reach::PathReport;
 use crate::model::ring::Placement;
 use crate::model::time::{Moment, Now, Timestamp};
 
@@ -59,6 +60,8 @@ pub struct Snapshot {
     /// How far the wall clock of each member is ahead of this node's, in milliseconds. Members without a measurement
     /// are missing.
     pub clock_skews_ms: Vec<(NodeId, i64)>,
+    /// The path to each member. The node loop sets it, because `Peer` has no links.
+    pub paths: BTreeMap<NodeId, PathReport>,
     /// The free space on the disk of the node, in bytes. The node loop sets it, because `Peer` has no disk.
     pub free_disk_bytes: u64,
 }
@@ -128,9 +131,13 @@ impl Snapshot {
 
     /// Whether the node has drained: no job runs on it, and other nodes have all of its records.
     pub fn has_drained(&self) -> bool {
-        let Convergence { misplaced_copies, replicated_partitions, .. } = self.convergence;
-        self.node_info.status == Status::Draining
-            && (self.jobs.pods, misplaced_copies, replicated_partitions) == (0, 0, 0)
+        self.drain_progress().is_done()
+    }
+
+    /// What the node must still do until it has drained.
+    pub fn drain_progress(&self) -> DrainProgress {
+        let Convergence { misplaced_copies: to_hand_off, replicated_partitions: partitions, .. } = self.convergence;
+        DrainProgress { status: self.node_info.status, running: self.jobs.pods, to_hand_off, partitions }
     }
 }
 

@@ -647,6 +647,7 @@ fn snapshot(state: &State) -> Arc<Snapshot> {
         jobs: JobCounts { held: 3, ..JobCounts::default() },
         statistics: JobStatistics::default(),
         counters: vec![("probes_sent", 42)],
+        paths: Default::default(),
         clock_skews_ms: Vec::new(),
         round_trips: Histogram::default(),
         commit_times: Histogram::default(),

@@ -98,6 +98,23 @@ impl Machines {
         assert!(timeout(NODE_TIMEOUT, child.wait()).await.unwrap().unwrap().success());
     }
 
+    /// Moves `home` into a network of its own behind `router`, with the address 192.168.1.2.
+    pub fn put_behind(&self, router: usize, home: usize) {
+        self.shell(home, "ip link delete eth0");
+        let link = format!("ip link add lan up type veth peer name eth0 netns {}", self.namespace(home));
+        self.shell(router, &format!("{link}; ip address add 192.168.1.1/24 dev lan"));
+        self.shell(router, "echo 1 >/proc/sys/net/ipv4/ip_forward");
+        self.shell(home, "ip address add 192.168.1.2/24 dev eth0; ip link set eth0 up");
+        self.shell(home, "ip route add default via 192.168.1.1");
+    }
+
+    /// Runs a shell script in the network of a machine. It must succeed.
+    pub fn shell(&self, machine: usize, script: &str) {
+        let arguments = ["netns", "exec", &self.namespace(machine), "sh", "-ec", script];
+        let output = std::process::Command::new("ip").args(arguments).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
     pub fn disconnect(&self, machine: usize) {
         ip(&format!("-n {} link set m{machine} nomaster", self.network));
     }

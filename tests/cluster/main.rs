@@ -47,6 +47,7 @@ mod leases;
 mod limits;
 mod local_clusters;
 mod misbehaving_jobs;
+mod networks;
 mod node_caches;
 mod old_behaviour;
 mod options;

@@ -101,8 +101,13 @@ async fn nodes_name_the_protocol_that_a_firewall_blocks() {
         }
     };
     firewall("block_udp").await;
-    cluster.wait_for_complaint(0, "answers over TCP and not over UDP").await;
-    cluster.wait_for_complaint(1, "node node-0 at").await;
+    for observer in [0, 1] {
+        eventually("the path has no UDP", seconds(60), async || {
+            let table = cluster.flockwork(&[observer], &["nodes", "-o", "wide"]).await.success();
+            if table.contains("TCP only") { Ok(()) } else { Err(table) }
+        })
+        .await;
+    }
 
     firewall("block_tcp").await;
     cluster.wait_for_complaint(0, "answers over UDP and not over TCP").await;

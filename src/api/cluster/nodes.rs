@@ -13,7 +13,8 @@ use crate::api::http::input::{NoQuery, NodePath, Query};
 use crate::api::http::json::Json;
 use crate::api::jobs::views::NodeRef;
 use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{Load, Member, MemberState, NodeInfo, Status};
+use crate::model::member::{DrainOrder, Load, Member, MemberState, NodeInfo, Status};
+use crate::model::reach::Path;
 use crate::model::resources::Resources;
 use crate::model::spec::Driver;
 use crate::model::time::Timestamp;
@@ -40,6 +41,8 @@ pub(crate) struct NodeView {
     is_self: bool,
     /// The addresses of the node.
     addresses: AddressesView,
+    /// How the answering node reaches the node.
+    path: PathView,
     /// State of the node, as the answering node sees it: `alive`, `suspect` (does not answer at the moment), `down`,
     /// `left` (was shut down), or `draining` (alive, but takes no new work).
     #[schema(value_type = String, example = "alive")]
@@ -88,6 +91,36 @@ pub(crate) struct AddressesView {
     /// The address for clients.
     #[schema(value_type = String, example = "127.0.0.1:7070")]
     http: SocketAddr,
+}
+
+/// The path from the answering node to a node.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct PathView {
+    /// `direct`, `tcp` (direct, but without UDP), `relayed`, `unused` (no link is open now), `failed`, or `self`.
+    #[schema(value_type = String, example = "direct")]
+    kind: &'static str,
+    /// Name of the member that relays the link.
+    through: Option<String>,
+    /// What the answering node observed when its last call failed.
+    reason: Option<String>,
+    /// True if the node cannot be dialled, or has changed its address since its start.
+    is_indirect: bool,
+}
+
+impl PathView {
+    fn new(node: NodeId, snapshot: &Snapshot) -> Self {
+        let report = snapshot.paths.get(&node);
+        let name = |hub: &NodeId| snapshot.view.get(hub).map_or_else(|| hub.to_string(), |hub| hub.info.name.clone());
+        let (kind, through, reason) = match report.map(|report| &report.path) {
+            _ if node == snapshot.node => ("self", None, None),
+            Some(Path::Direct) => ("direct", None, None),
+            Some(Path::TcpOnly) => ("tcp", None, None),
+            Some(Path::Through(hub)) => ("relayed", Some(name(hub)), None),
+            Some(Path::Unused) | None => ("unused", None, None),
+            Some(Path::Failed(reason)) => ("failed", None, Some(reason.clone())),
+        };
+        Self { kind, through, reason, is_indirect: report.is_some_and(|report| report.is_indirect) }
+    }
 }
 
 /// Resources of a node, all of them or those in use.
@@ -188,6 +221,7 @@ impl NodeView {
             name,
             is_self: node == snapshot.node,
             addresses: AddressesView { cluster: cluster_addr, http: http_addr },
+            path: PathView::new(node, snapshot),
             state: state_word(member),
             status,
             since: since(member, snapshot),
@@ -276,7 +310,8 @@ pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<Node
 /// Drain a node
 ///
 /// The node finishes its jobs, hands off its job records to other nodes, and takes no new work. Send the request to the
-/// node itself. Any other node answers 409, and `hint` has the right address.
+/// node itself. Any other node answers 409, and `hint` has the right address. But if the node has `path.is_indirect`,
+/// every node passes the request on.
 #[utoipa::path(post, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "drain_node",
     security(("token" = ["admin"])),
     params(("id" = String, Path, description = "ID or name of the node"),
@@ -290,11 +325,7 @@ pub(crate) async fn drain(
 ) -> Result<Json<NodeView>, ApiError> {
     let is_now = query.take_flag("now")?;
     query.finish()?;
-    let node = set_draining(&app, &text, true).await?;
-    if is_now {
-        app.answer(app.handle().drain_now()).await?;
-    }
-    Ok(node)
+    set_draining(&app, &text, if is_now { DrainOrder::BeginNow } else { DrainOrder::Begin }).await
 }
 
 /// Stop draining a node
@@ -309,7 +340,7 @@ pub(crate) async fn undrain(
     NodePath(text): NodePath,
     _: NoQuery,
 ) -> Result<Json<NodeView>, ApiError> {
-    set_draining(&app, &text, false).await
+    set_draining(&app, &text, DrainOrder::End).await
 }
 
 /// The progress of draining a node.
@@ -340,11 +371,17 @@ pub(crate) async fn drain_progress(
     _: NoQuery,
 ) -> Result<Json<DrainView>, ApiError> {
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
-    own_node(&app, &snapshot, &text, &Method::GET)?;
-    let draining = snapshot.node_info.status == Status::Draining;
-    let (running, convergence) = (snapshot.jobs.pods, &snapshot.convergence);
-    let (to_hand_over, partitions) = (convergence.misplaced_copies, convergence.replicated_partitions);
-    Ok(Json(DrainView { draining, done: snapshot.has_drained(), running, to_hand_over, partitions }))
+    let progress = match indirect_member(&snapshot, &text)? {
+        Some(member) => app.answer(app.handle().drain_other(member.info.node, None)).await?,
+        None => own_node(&app, &snapshot, &text, &Method::GET).map(|_| snapshot.drain_progress())?,
+    };
+    Ok(Json(DrainView {
+        draining: progress.status == Status::Draining,
+        done: progress.is_done(),
+        running: progress.running,
+        to_hand_over: progress.to_hand_off,
+        partitions: progress.partitions,
+    }))
 }
 
 /// Forget a node
@@ -387,10 +424,25 @@ fn own_node(app: &App, snapshot: &Snapshot, text: &str, method: &Method) -> Resu
     Err(ApiError::conflict(format!("this is not the node {name}: send the request to {name} itself")).with_hint(hint))
 }
 
-async fn set_draining(app: &App, text: &str, on: bool) -> Result<Json<NodeView>, ApiError> {
+/// Returns the member that `text` names, if it is another node that clients may be unable to dial.
+fn indirect_member<'a>(snapshot: &'a Snapshot, text: &str) -> Result<Option<&'a Member>, ApiError> {
+    let member = find_node(snapshot, text)?;
+    let is_indirect = snapshot.paths.get(&member.info.node).is_some_and(|report| report.is_indirect);
+    Ok((is_indirect && member.info.node != snapshot.node).then_some(member))
+}
+
+async fn set_draining(app: &App, text: &str, order: DrainOrder) -> Result<Json<NodeView>, ApiError> {
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    if let Some(mut member) = indirect_member(&snapshot, text)?.cloned() {
+        member.info.status = app.answer(app.handle().drain_other(member.info.node, Some(order))).await?.status;
+        return Ok(Json(NodeView::new(&member, &snapshot)));
+    }
+    let on = order != DrainOrder::End;
     let node = own_node(app, &snapshot, text, if on { &Method::POST } else { &Method::DELETE })?;
     app.answer(app.handle().drain(on)).await?;
+    if order == DrainOrder::BeginNow {
+        app.answer(app.handle().drain_now()).await?;
+    }
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     let member =
         snapshot.view.get(&node).ok_or_else(|| ApiError::internal("the node is missing in its own list of members"))?;

@@ -1,5 +1,6 @@
 //! Serves connections, reads requests and writes errors, for all routes alike.
 
+mod address_moves;
 pub(super) mod compression;
 pub(super) mod errors;
 pub(super) mod input;

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 use tracing::{debug, warn};
 
+use super::address_moves::AddressMoves;
 use super::errors::{ApiError, ErrorBody};
 use super::timeout_stream::TimeoutStream;
 use crate::api::app::App;
@@ -61,7 +62,7 @@ const UNKNOWN_JOBS_SHARE: usize = 16;
 
 /// Serves clients until `stop` is cancelled. Open connections then have `shutdown_grace` to end.
 pub(crate) async fn run(
-    listeners: Vec<TcpListener>,
+    mut listeners: Vec<TcpListener>,
     router: Router,
     app: App,
     stop: CancellationToken,
@@ -78,6 +79,7 @@ pub(crate) async fn run(
         JobConnections::new(max_of_jobs.div_ceil(PERSON_SHARE), max_of_jobs.div_ceil(UNKNOWN_JOBS_SHARE));
     let reserve_for_job =
         |user| slots_of_owners.try_reserve(user).zip(Arc::clone(&slots_of_jobs).try_acquire_owned().ok());
+    let mut moves = AddressMoves::new(app.handle().snapshots(), &listeners);
     let own_user = rustix::process::geteuid().as_raw();
     let (mut connections, mut limited) = (JoinSet::new(), OpenConnections::default());
     loop {
@@ -92,7 +94,8 @@ pub(crate) async fn run(
                     limited.remove(ended.as_ref().map_or_else(JoinError::id, |(id, ())| *id));
                     note_panic(&app, ended.map(drop));
                 }
-                (accepted, _, _) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))) => break Some(accepted),
+                address = moves.next() => moves.listen(address, &mut listeners).await,
+                accepted = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).map(|(first, ..)| first) => break Some(accepted),
             }
         };
         match accepted {

@@ -5,6 +5,7 @@
 
 mod impact;
 mod membership;
+mod path;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -83,6 +84,8 @@ pub(crate) struct Node {
     pub(crate) state: String,
     #[serde(default)]
     pub(crate) addresses: Addresses,
+    #[serde(default)]
+    path: path::Path,
     #[serde(default)]
     status: String,
     #[serde(default)]
@@ -180,8 +183,11 @@ pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
     }
     let (nodes, warnings) = list(&client).await?;
     let printer = session.printer;
+    let expected = nodes.iter().map(|(node, _)| node).filter(|node| node.state != "left");
+    let failures: Vec<String> = expected.filter_map(|node| node.path.failure(&node.name)).collect();
     table(printer, nodes).print(printer)?;
     if form == OutputForm::Wide {
+        failures.iter().try_for_each(|failure| printer.line(failure))?;
         let report: membership::MembersReport = client.read(&Request::get("/debug/members")).await?;
         printer.line(&format!("\n{}", membership::format_members(printer, &report, now())))?;
     }
@@ -225,6 +231,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
             if printer.form == OutputForm::Wide { printable(&labels).into_owned() } else { shortened(&labels, 40) },
             printable(&node.version).into_owned(),
         ]);
+        row.extend((printer.form == OutputForm::Wide).then(|| node.path.summary()));
         Entry { id: node.id, raw, row: row.join("\t"), state: state_hash(&state) }
     };
     let entries = nodes.into_iter().map(entry).collect();
@@ -232,6 +239,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
     header.extend(has_gpus.then_some("GPUS"));
     header.extend(has_named_resources.then_some("RESOURCES"));
     header.extend(["HTTP", "BACKLOG", "LOAD", "LABELS", "VERSION"]);
+    header.extend((printer.form == OutputForm::Wide).then_some("PATH"));
     List { header, texts: &["NAME"], entries }
 }
 
@@ -379,9 +387,11 @@ pub(crate) async fn forget(session: &Session, args: &NodeNameArgs) -> Outcome {
 }
 
 /// Returns the node that `text` names, and a client of that node only, because a node accepts `drain` only for itself.
+/// For a node that cannot be dialled, any node passes the requests on.
 async fn find(session: &Session, text: &str) -> Result<(Node, Client), Failure> {
     let node = named(&session.client()?, text).await?;
-    let itself = session.client_of(std::slice::from_ref(&node.addresses.http))?;
+    let address = std::slice::from_ref(&node.addresses.http);
+    let itself = if node.path.is_indirect { session.client()? } else { session.client_of(address)? };
     Ok((node, itself))
 }
 

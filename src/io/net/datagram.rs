@@ -11,7 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -25,10 +25,11 @@ use tokio_util::task::TaskTracker;
 use crate::model::encoding;
 use crate::model::member::WIRE_VERSION;
 use crate::model::time::Timestamp;
-use crate::model::wire::Probe;
+use crate::model::wire::{Probe, ProbeBody};
 use crate::protocol::membership::Protocol;
 
 use super::skew::Skews;
+use super::unanswered::Unanswered;
 use crate::io::clock::Clock;
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
@@ -109,6 +110,7 @@ struct Shared {
     faults: Faults,
     credentials: Option<Arc<Credentials>>,
     skews: Skews,
+    unanswered: Unanswered,
 }
 
 impl Datagrams {
@@ -137,6 +139,7 @@ impl Datagrams {
             faults,
             credentials,
             skews: Skews::default(),
+            unanswered: Unanswered::default(),
         });
         let (gossip, gossip_inbox) = mpsc::channel(MAX_QUEUED_GOSSIP);
         let receiving = Arc::clone(&shared);
@@ -157,6 +160,9 @@ impl Datagrams {
             rmp_serde::encode::write(&mut payload, &self.shared.clock.wall())?;
             Ok(payload)
         });
+        if matches!(probe.body, ProbeBody::Ping { .. }) {
+            self.note_question(addr);
+        }
         match stamped {
             Ok(payload) => self.send(addr, Kind::Probe, &payload),
             Err(error) => {
@@ -206,6 +212,26 @@ impl Datagrams {
     /// `None` if no probe has arrived from there recently.
     pub fn skew_of(&self, addr: SocketAddr) -> Option<i64> {
         self.shared.skews.of(addr, self.shared.clock.moment())
+    }
+
+    /// Notes a datagram to `addr` that a datagram should answer.
+    pub(super) fn note_question(&self, addr: SocketAddr) {
+        self.shared.unanswered.note_question(addr, Instant::now());
+    }
+
+    /// Notes that a datagram from `addr` has answered one of this node.
+    pub(super) fn note_answer(&self, addr: SocketAddr) {
+        self.shared.unanswered.note_answer(addr);
+    }
+
+    /// Whether the last question to `addr` got no answer, so that a copy of each datagram should take the link.
+    pub(crate) fn are_in_doubt(&self, addr: SocketAddr) -> bool {
+        self.shared.unanswered.is_in_doubt(addr, Instant::now())
+    }
+
+    /// Whether datagrams to `addr` have got no answer for some seconds.
+    pub(crate) fn are_blocked(&self, addr: SocketAddr) -> bool {
+        self.shared.unanswered.is_blocked(addr)
     }
 
     /// The traffic of the socket since the start.
@@ -273,6 +299,9 @@ async fn receive(shared: &Shared, probes: &mpsc::Sender<(SocketAddr, Probe)>, go
                 if let Some(sent_at) = sent_at {
                     let now = shared.clock.now();
                     shared.skews.add_measurement(from, now, sent_at);
+                }
+                if matches!(probe.body, ProbeBody::Ack { .. }) {
+                    shared.unanswered.note_answer(from);
                 }
                 probes.try_send((from, probe)).is_ok()
             }

@@ -8,3 +8,4 @@ mod pause;
 pub mod reserved_ports;
 mod skew;
 pub mod transport;
+mod unanswered;

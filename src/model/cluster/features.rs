@@ -23,6 +23,10 @@ pub const UNCREATED_TASKS_LEVEL: u16 = 2;
 /// The lowest feature level of nodes that run [flows](crate::model::flow), and keep the jobs that others need.
 pub const FLOWS_LEVEL: u16 = 2;
 
+/// The lowest feature level of nodes that call through [hubs](super::reach), and serve as one.
+#[doc(hidden)]
+pub const RELAYS_LEVEL: u16 = 2;
+
 /// A field of a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
 struct Feature {

@@ -73,6 +73,37 @@ impl Status {
     }
 }
 
+/// A change of whether a node drains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DrainOrder {
+    /// The node finishes its jobs, and takes no new ones.
+    Begin,
+    /// The node stops its jobs, so that they continue elsewhere.
+    BeginNow,
+    /// The node takes jobs again.
+    End,
+}
+
+/// What a node must still do until it has drained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainProgress {
+    /// The status of the node.
+    pub status: Status,
+    /// The number of jobs that run on the node.
+    pub running: u64,
+    /// The number of records that the node has not handed off.
+    pub to_hand_off: u32,
+    /// The number of partitions that the node still serves.
+    pub partitions: u32,
+}
+
+impl DrainProgress {
+    /// Whether the node drains, no job runs on it, and other nodes have all of its records.
+    pub fn is_done(&self) -> bool {
+        self.status == Status::Draining && (self.running, self.to_hand_off, self.partitions) == (0, 0, 0)
+    }
+}
+
 /// The load that a node reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Load {

@@ -16,6 +16,7 @@ use crate::model::encoding::{at_most, read_untrusted};
 use crate::model::export::records::ExportedJob;
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version};
+use crate::model::member::{DrainOrder, DrainProgress};
 use crate::model::member::{MemberState, PartitionSet, Status};
 use crate::model::queue::QueueStatus;
 use crate::model::schedule::ScheduleAction;
@@ -125,6 +126,8 @@ pub enum Request {
     /// partitions that it owns. The answer is [`Response::NodeImpact`].
     #[serde(rename = "Dependents")]
     NodeImpact(NodeId),
+    /// Change whether the answering node drains, or only ask. The answer is [`Response::Drain`].
+    Drain(Option<DrainOrder>),
     /// Read the state of the queues of `partitions`. The answer is [`Response::Queues`].
     Queues {
         /// The partitions for which the node shall answer.
@@ -279,6 +282,7 @@ impl Request {
             | Self::Explain(_)
             | Self::List { .. }
             | Self::NodeImpact(_)
+            | Self::Drain(_)
             | Self::Queues { .. }
             | Self::EqualJobs { .. }
             | Self::Copy(_) => Duration::ZERO,
@@ -474,6 +478,8 @@ pub enum Response {
     /// The answer to [`Request::NodeImpact`].
     #[serde(rename = "Dependents")]
     NodeImpact(NodeImpact),
+    /// The answer to [`Request::Drain`].
+    Drain(DrainProgress),
     /// The answer to [`Request::Queues`], in no certain order.
     Queues(#[serde(deserialize_with = "at_most::<_, _, MAX_QUEUES>")] Vec<QueueStatus>),
     /// The answer to [`Request::EqualJobs`]. Each node names at most one job for each key.

@@ -105,6 +105,42 @@ pub enum Frame {
         /// The part of the blob, or why there is none.
         part: BlobPart,
     },
+    /// Helps to open a connection to a node that cannot be dialled.
+    Relay(RelayMessage),
+}
+
+/// A random number by which a new connection names the call that it belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CallTicket(#[serde(with = "serde_bytes")] pub [u8; 16]);
+
+/// A message between a hub and another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RelayMessage {
+    /// Keeps the link to a hub open.
+    Keep,
+    /// Asks a hub to pass a call on.
+    Connect {
+        /// The ticket of the call.
+        ticket: CallTicket,
+        /// The node to call.
+        to: NodeId,
+        /// The address of the caller, if the node shall connect to it. Otherwise the hub relays the connection.
+        join_at: Option<SocketAddr>,
+    },
+    /// Answers a `Connect`.
+    Answer {
+        /// The ticket of the call.
+        ticket: CallTicket,
+        /// The reason why the hub does not pass the call on.
+        refusal: Option<String>,
+    },
+    /// Tells the called node to open a connection.
+    Come {
+        /// The ticket of the call.
+        ticket: CallTicket,
+        /// The address to connect to, if it is not that of the hub.
+        join_at: Option<SocketAddr>,
+    },
 }
 
 /// The error for a frame that cannot be read.

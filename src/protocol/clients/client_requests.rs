@@ -127,6 +127,7 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
             let (part, _, empty) = replicas(Response::EqualJobs(Vec::new()));
             (part, REQUEST_TIMEOUT, empty)
         }
+        Request::Drain(_) => (Part::Node(routing.me), REQUEST_TIMEOUT, None),
         Request::Copy(_) | Request::Events { .. } => (Part::Node(routing.me), GATHER_TIMEOUT, None),
     }
 }
@@ -424,6 +425,7 @@ impl ClientRequests {
             // The answer can be large.
             Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => self.resend_after,
             Request::Job(_)
+            | Request::Drain(_)
             | Request::Watch { .. }
             | Request::Cancel { .. }
             | Request::Pause { .. }

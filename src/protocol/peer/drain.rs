@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use crate::model::id::{ObjectId, Partition};
+use crate::model::member::{DrainOrder, DrainProgress};
 use crate::model::member::{Member, MemberState, Status};
 use crate::model::time::{Moment, Now};
 
@@ -46,6 +47,17 @@ impl Peer {
     pub fn drain_now(&mut self, now: Now) {
         self.drain(now, true);
         self.return_pods(now, "the node was drained with --now");
+    }
+
+    /// Carries out an order that another node has passed on, for a client that cannot dial this node.
+    pub(super) fn serve_drain(&mut self, now: Now, order: Option<DrainOrder>) -> DrainProgress {
+        match order {
+            Some(DrainOrder::Begin) => self.drain(now, true),
+            Some(DrainOrder::BeginNow) => self.drain_now(now),
+            Some(DrainOrder::End) => self.drain(now, false),
+            None => {}
+        }
+        self.snapshot(now).drain_progress()
     }
 
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.

@@ -96,6 +96,7 @@ impl Peer {
             round_trips: self.membership.round_trips(),
             commit_times: Histogram::default(),
             counters,
+            paths: Default::default(),
             clock_skews_ms: Vec::new(),
             free_disk_bytes: 0,
         }

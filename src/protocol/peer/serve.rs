@@ -94,7 +94,7 @@ impl Peer {
             Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
             Request::Watch { job, .. } => *job,
             Request::EqualJobs { keys } => return Some(keys.len().clamp(1, MAX_WEIGHT_PER_STEP)),
-            Request::Submit { .. } | Request::Events { .. } => {
+            Request::Submit { .. } | Request::Events { .. } | Request::Drain(_) => {
                 return None;
             }
         };
@@ -152,6 +152,10 @@ impl Peer {
             }
             // The asking owner stores its own copy, so this answer need not wait for the disk.
             Request::EqualJobs { keys } => return self.answer_at_once(caller, self.equal_jobs(&keys)),
+            Request::Drain(order) => {
+                let progress = self.serve_drain(now, order);
+                return self.answer_at_once(caller, Response::Drain(progress));
+            }
             Request::NodeImpact(node) => {
                 return self.answer_at_once(caller, Response::NodeImpact(self.node_impact(node)));
             }

@@ -333,7 +333,8 @@ impl MessageCheck {
     }
 
     /// The address of the latest run of `node`.
-    pub(super) fn addr_of(&self, node: NodeId) -> Option<SocketAddr> {
+    #[cfg(test)]
+    fn addr_of(&self, node: NodeId) -> Option<SocketAddr> {
         let runs = self.known.keys().filter(|run| run.node == node);
         runs.max_by_key(|run| run.generation).map(|run| run.addr)
     }

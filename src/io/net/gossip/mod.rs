@@ -29,6 +29,7 @@
 
 #[cfg(test)]
 mod growth_tests;
+mod hubs;
 mod message_check;
 mod news;
 mod node_info;
@@ -221,6 +222,8 @@ struct Shared {
     has_pressing_infos: Notify,
     /// Other nodes know more of this run of the node than it has published.
     overtaken: Notify,
+    /// The infos, or the reach of this node, have changed.
+    may_have_new_hub: Notify,
     contacts: Mutex<BTreeSet<SocketAddr>>,
     restarts: AtomicU64,
     last_failure: Mutex<Option<String>>,
@@ -251,6 +254,8 @@ impl Gossip {
         if me.generation.0 >> (u64::BITS - EPOCH_BITS) != 0 {
             return Err(GossipError::Generation(me.generation));
         }
+        let mut keys = node_info::encode(me)?;
+        node_info::add_reach(&mut keys, transport.own_reach().as_ref());
         let shared = Arc::new(Shared {
             node: me.node,
             generation: me.generation,
@@ -260,7 +265,7 @@ impl Gossip {
             round: config.interval.saturating_mul(INTERVALS_PER_ROUND),
             seeds: config.seeds,
             wire: Arc::new(Wire::new(me.node, datagrams, datagram_inbox, transport, frame_inbox)),
-            published: Mutex::new(node_info::encode(me)?),
+            published: Mutex::new(keys),
             running: Mutex::default(),
             view: Mutex::default(),
             infos: watch::Sender::default(),
@@ -273,6 +278,7 @@ impl Gossip {
             has_pressing_news: Notify::new(),
             has_pressing_infos: Notify::new(),
             overtaken: Notify::new(),
+            may_have_new_hub: Notify::new(),
             contacts: Mutex::default(),
             restarts: AtomicU64::new(0),
             last_failure: Mutex::default(),
@@ -290,6 +296,7 @@ impl Gossip {
         tracker.spawn(Arc::clone(&shared).refer_newcomers());
         tracker.spawn(Arc::clone(&shared).compare_regularly());
         tracker.spawn(Arc::clone(&shared).keep_contact());
+        tracker.spawn(Arc::clone(&shared).keep_hubs());
         tracker.spawn(Arc::clone(&shared).greet(tracker.clone(), false));
         tracker.spawn(Arc::clone(&shared).greet(tracker.clone(), true));
         Ok(Self { shared })
@@ -307,18 +314,10 @@ impl Gossip {
             for old in published.keys() {
                 keys.entry(old.clone()).or_insert_with(|| "{}".to_owned());
             }
+            node_info::add_reach(&mut keys, self.shared.wire.transport().own_reach().as_ref());
             published.clone_from(&keys);
         }
-        let Some(handle) = self.shared.handle() else {
-            // The library is being restarted and will begin with the keys that were just stored.
-            return Ok(());
-        };
-        self.shared.set(&handle, &keys).await;
-        if urgent {
-            self.shared.spread_urgently(NodeRun::of(handle.chitchat_id())).await;
-        } else {
-            self.shared.own_change.notify_one();
-        }
+        self.shared.spread(&keys, urgent).await;
         Ok(())
     }
 
@@ -459,6 +458,18 @@ impl Shared {
         self.set(&handle, &keys).await;
         self.wire.changed.notify_one();
         Ok(handle)
+    }
+
+    /// Sends the published `keys` to other nodes: at once if `urgent`.
+    async fn spread(&self, keys: &Keys, urgent: bool) {
+        // While the library is restarted there is no handle. It begins with the published keys.
+        let Some(handle) = self.handle() else { return };
+        self.set(&handle, keys).await;
+        if urgent {
+            self.spread_urgently(NodeRun::of(handle.chitchat_id())).await;
+        } else {
+            self.own_change.notify_one();
+        }
     }
 
     /// Sets the library's keys. Keys whose value is equal keep their version.
@@ -610,7 +621,15 @@ impl Shared {
         let publishing = async {
             loop {
                 self.has_changed_infos.notified().await;
-                self.infos.send_replace(Arc::new(lock(&self.view).node_infos()));
+                let (directory, infos) = {
+                    let view = lock(&self.view);
+                    (view.directory(), view.node_infos())
+                };
+                self.wire.transport().set_directory(directory);
+                self.infos.send_replace(Arc::new(infos));
+                if self.wire.transport().own_reach().is_some() {
+                    self.may_have_new_hub.notify_one();
+                }
                 self.update_copies();
                 let scale = self.scale();
                 if !scale.is_small() {

@@ -23,6 +23,7 @@ use crate::model::id::{Generation, Incarnation, NodeId};
 use crate::model::member::{
     ClusterSettings, Fingerprint, Load, NodeInfo, PartitionSet, Status, WaitingDemand, known_drivers,
 };
+use crate::model::reach::Reach;
 use crate::model::resources::Resources;
 use crate::model::service::ServiceInstance;
 use crate::model::spec::Driver;
@@ -39,6 +40,8 @@ const DISMISSED: &str = "dismissed";
 const LOAD: &str = "load";
 const RING: &str = "ring";
 const HELD: &str = "held";
+/// Only a node that does not listen at its cluster address has this key.
+const REACH: &str = "reach";
 /// A node's labels take as many keys as they need: `labels.0`, `labels.1`, …
 const LABELS: &str = "labels.";
 /// The GPUs of a node, [`GPUS_PER_VALUE`] in each key: `gpus.0`, `gpus.1`, …
@@ -51,7 +54,7 @@ const SERVICES: &str = "services.";
 const SERVICE_KEYS: usize = 7;
 
 /// The keys whose changes are sent on at once. They decide which members are considered alive.
-pub(super) const URGENT: [&str; 2] = [STATUS, SUSPICIONS];
+pub(super) const URGENT: [&str; 3] = [STATUS, SUSPICIONS, REACH];
 
 /// The keys that change often. [`update`] reads them without the others.
 pub(super) const FREQUENT: [&str; 3] = [LOAD, RING, SUSPICIONS];
@@ -192,6 +195,19 @@ pub(super) fn encode(info: &NodeInfo) -> Result<Keys, EncodeNodeInfoError> {
         Some((key, value)) => Err(EncodeNodeInfoError::TooLarge { key: key.clone(), bytes: value.len() }),
         None => Ok(keys),
     }
+}
+
+/// Adds the reach of this node to its keys. If it has none any more, the key holds an empty object.
+pub(super) fn add_reach(keys: &mut Keys, reach: Option<&Reach>) {
+    match reach.and_then(|reach| json(REACH, reach).ok()) {
+        Some(value) => drop(keys.insert(REACH.to_owned(), value)),
+        None => keys.get_mut(REACH).into_iter().for_each(|value| "{}".clone_into(value)),
+    }
+}
+
+/// Reads the reach of a node from all its keys.
+pub(super) fn decode_reach(keys: &Keys) -> Option<Reach> {
+    read(keys, REACH).ok()
 }
 
 /// Encodes the suspicion votes that fit into one value: those against the lowest node ids. If many members fail at

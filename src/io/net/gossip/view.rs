@@ -14,8 +14,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::io::transport::Entry;
 use crate::model::id::{Generation, Incarnation, NodeId};
 use crate::model::member::{NodeInfo, Status};
+use crate::model::reach::Reach;
 use crate::model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
 use crate::protocol::membership::MAX_VOTES_PER_SUSPECT;
 
@@ -77,6 +79,8 @@ struct KnownNode {
     urgent: u64,
     /// The last valid info. It is that of an earlier run until the keys of the latest run are complete.
     info: Option<Arc<NodeInfo>>,
+    /// The reach that came with `info`.
+    reach: Option<Reach>,
     /// The version of `run` from which `info` was read.
     decoded_version: Option<u64>,
     decode_error: Option<DecodeNodeInfoError>,
@@ -136,6 +140,7 @@ impl GossipView {
                 version: 0,
                 urgent: 0,
                 info: None,
+                reach: None,
                 decoded_version: None,
                 decode_error: None,
                 listed_at: now,
@@ -159,6 +164,11 @@ impl GossipView {
                 Ok(info) => {
                     seen.decoded_version = Some(version);
                     let info = Arc::new(info);
+                    let reach = if are_changes { seen.reach.clone() } else { node_info::decode_reach(&keys) };
+                    if reach != seen.reach {
+                        (seen.reach, changes.info, changes.pressing) = (reach, true, true);
+                        self.news.insert(run);
+                    }
                     if std::mem::replace(&mut seen.urgent, urgent) < urgent {
                         urgent_changes.push((run, seen.info.clone(), Arc::clone(&info)));
                     }
@@ -255,6 +265,16 @@ impl GossipView {
 
     /// The addresses to gossip with: for each node, the one of its latest run. Nodes that have left are omitted.
     pub(super) fn addresses(&self) -> Vec<(NodeId, SocketAddr)> {
+        self.latest_runs().filter(|seen| !seen.has_left()).map(|seen| (seen.run.node, seen.run.addr)).collect()
+    }
+
+    /// Where the latest run of each node can be reached.
+    pub(super) fn directory(&self) -> BTreeMap<NodeId, Entry> {
+        let entry = |seen: &KnownNode| Entry { cluster_addr: seen.run.addr, reach: seen.reach.clone() };
+        self.latest_runs().map(|seen| (seen.run.node, entry(seen))).collect()
+    }
+
+    fn latest_runs(&self) -> impl Iterator<Item = &KnownNode> {
         let mut latest: BTreeMap<NodeId, &KnownNode> = BTreeMap::new();
         for seen in self.seen.values() {
             let known = latest.entry(seen.run.node).or_insert(seen);
@@ -262,7 +282,7 @@ impl GossipView {
                 *known = seen;
             }
         }
-        latest.values().filter(|seen| !seen.has_left()).map(|seen| (seen.run.node, seen.run.addr)).collect()
+        latest.into_values()
     }
 }
 

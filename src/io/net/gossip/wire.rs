@@ -2,6 +2,8 @@
 //!
 //! - A message that fits into one safe packet travels as a datagram. It is compressed if that makes it smaller.
 //! - A larger message travels over the peer connection. It is compressed if the receiver can read that.
+//! - So does an answer to a message that came that way, and each message from or to a node with a
+//!   [`Reach`](crate::model::reach::Reach). While datagrams get no answer, an open link carries a copy.
 //! - Datagrams are sent only to addresses where a handshake over TCP with a node of this cluster has succeeded. They
 //!   are accepted only from such addresses. The first message to any other address is not sent. Instead a handshake
 //!   begins ([`AddressQueue`]), and after its success the library gossips with that node again. So a forged datagram
@@ -29,6 +31,7 @@ use crate::io::datagram::{self, Datagrams, GossipPacket};
 use crate::io::limits::throttle::Throttle;
 use crate::io::transport::{GossipFrame, Transport};
 use crate::model::id::NodeId;
+use crate::model::reach::{alias, node_of_alias};
 use crate::model::scale::QUICK_CLUSTER;
 use crate::model::wire::Frame;
 
@@ -242,21 +245,40 @@ impl Wire {
         let payload = self.packer.lock().pack(plain);
         // The library may still know an earlier run of this node.
         for to in addresses.iter().copied().filter(|to| !self.transport.is_own(*to)) {
+            if let Some(node) = self.transport.indirect_node_at(to) {
+                // An answer has no address of its own.
+                let addr = if to == alias(node, 0) { self.transport.address_of(node) } else { Some(to) };
+                addr.into_iter().for_each(|addr| self.send_by_link(node, addr, plain, &payload));
+                continue;
+            }
             let Some(greeted) = self.transport.node_at(to) else {
                 self.wanted.add(to);
                 continue;
             };
-            if payload.len() <= datagram::SAFE_BYTES && self.datagrams.send_gossip(to, &payload) {
+            let fits = payload.len() <= datagram::SAFE_BYTES && !self.transport.needs_link(greeted, to);
+            if fits && self.datagrams.send_gossip(to, &payload) {
                 self.by_datagram.count(payload.len());
-                continue;
+                // A node that knows no member sends no pings, which would show that datagrams are lost.
+                if digest_entries_of_call(plain) == 1 {
+                    self.datagrams.note_question(to);
+                }
+                if !(self.datagrams.are_in_doubt(to) && self.transport.is_connected(greeted)) {
+                    continue;
+                }
             }
             // Another node may have taken the address since the handshake.
-            let run = self.check().run_at(to);
-            let reads_compressed = run.is_some_and(|run| self.reading_compressed.lock().contains(&run));
-            let message = if payload[0] == COMPRESSED && reads_compressed { &payload } else { plain };
-            self.by_link.count(message.len());
-            self.transport.send(run.map_or(greeted, |run| run.node), to, &Frame::Gossip(message.to_vec()));
+            let node = self.check().run_at(to).map_or(greeted, |run| run.node);
+            self.send_by_link(node, to, plain, &payload);
         }
+    }
+
+    /// Sends a message, which is `packed` as a datagram, over the link to `node`.
+    fn send_by_link(&self, node: NodeId, addr: SocketAddr, plain: &[u8], packed: &[u8]) {
+        let run = self.check().run_at(addr);
+        let reads_compressed = run.is_some_and(|run| run.node == node && self.reading_compressed.lock().contains(&run));
+        let message = if packed[0] == COMPRESSED && reads_compressed { packed } else { plain };
+        self.by_link.count(message.len());
+        self.transport.send(node, addr, &Frame::Gossip(message.to_vec()));
     }
 
     /// The next message that is safe for the library. Never returns after the node has stopped.
@@ -279,19 +301,20 @@ impl Wire {
                     }
                     Some((from, message)) = frames.recv() => {
                         self.from_link.count(message.len());
-                        let addr = self.transport.address_of(from).or_else(|| self.check().addr_of(from));
-                        let Some(addr) = addr else {
+                        if self.transport.address_of(from).is_none() {
                             count(&self.dropped);
                             continue;
-                        };
+                        }
                         // A message of the library begins with another byte.
                         let is_compressed = message.first() == Some(&COMPRESSED);
-                        (addr, true, if is_compressed { unpacker.unpack(&message) } else { Some(message) })
+                        // The alias sends the answer back over the link.
+                        (alias(from, 0), true, if is_compressed { unpacker.unpack(&message) } else { Some(message) })
                     }
                     // Both channels have closed, so the node stops and will end this task.
                     else => std::future::pending().await,
                 }
             };
+            let sender = || node_of_alias(from).and_then(|node| self.transport.address_of(node)).unwrap_or(from);
             let named = message.as_deref().map_or(0, digest_entries_of_call);
             if is_behind && named > QUICK_CLUSTER && self.busy_answers.admit().is_none() {
                 continue;
@@ -316,6 +339,9 @@ impl Wire {
                     introduced,
                     is_first_call,
                 }) => {
+                    if !by_link && matches!(message, ChitchatMessage::SynAck { .. }) {
+                        self.datagrams.note_answer(from);
+                    }
                     // A new node repeats its call if the seed is slow. Nodes of version 0.2.0 need the library's answer.
                     let is_repeated = || calls_alone && self.lone_answers.admit().is_none();
                     if self.refers_newcomers.load(Ordering::Relaxed) && (is_first_call || is_repeated()) {
@@ -337,7 +363,7 @@ impl Wire {
                     if kept_out > 0 {
                         self.kept_out.fetch_add(kept_out as u64, Ordering::Relaxed);
                         if let Some(left_out) = self.refusals.admit() {
-                            tracing::error!(%from, kept_out, left_out, "refused new nodes: too many runs are known");
+                            tracing::error!(from = %sender(), kept_out, left_out, "refused new nodes: too many runs are known");
                         }
                     }
                     return (from, message);
@@ -345,7 +371,7 @@ impl Wire {
                 Err(reason) => {
                     count(&self.refused);
                     if let Some(left_out) = self.refusals.admit() {
-                        tracing::warn!(%from, reason, left_out, "refused a gossip message");
+                        tracing::warn!(from = %sender(), reason, left_out, "refused a gossip message");
                     }
                 }
             }

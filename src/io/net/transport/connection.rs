@@ -48,6 +48,8 @@ const LARGE_FRAME_BYTES: usize = 256 << 10;
 /// it then checks.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The bytes that may wait in the kernel to be sent. A probe cannot overtake them.
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
 
 /// The reason for the end of a connection that one side has closed on purpose. It says nothing about the peer's health.
 pub(super) const UNUSED: &str = "it was not used for a while";
@@ -192,6 +194,8 @@ pub(super) struct HandshakeResult {
     pub(super) hello: Hello,
     /// The key of the other node. `None` without encryption.
     pub(super) key: Option<KeyId>,
+    /// The member that relays the connection.
+    pub(super) hub: Option<NodeId>,
     reader: Reader,
     writer: Writer,
 }
@@ -263,7 +267,7 @@ impl Handshake {
     }
 
     /// Does the handshake on the connection that `connecting` opens.
-    async fn call_over(
+    pub(super) async fn call_over(
         &self,
         connecting: impl Future<Output = io::Result<TcpStream>>,
         expected: Option<NodeId>,
@@ -314,18 +318,27 @@ impl Handshake {
         Ok(self.greeted(hello, channel))
     }
 
-    /// Prepares a socket for frames. All bytes enter and leave the process here.
-    async fn open(&self, stream: TcpStream, side: Side) -> Result<Channel, HandshakeError> {
+    /// Sets the options of a socket that carries frames.
+    pub(super) fn prepare(&self, stream: &TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_DELAY).with_interval(KEEPALIVE_INTERVAL);
-        socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+        socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive)?;
+        // Some sandboxes lack this option. Probes then wait longer behind large frames.
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
         // The kernel sends no keepalive packets while sent data is unacknowledged. This timeout covers that case.
         #[cfg(target_os = "linux")]
         rustix::net::sockopt::set_tcp_user_timeout(
-            &stream,
+            stream,
             u32::try_from(self.write_within.as_millis()).unwrap_or(u32::MAX),
         )
         .map_err(io::Error::from)?;
+        Ok(())
+    }
+
+    /// Begins the encryption on a socket. All frames enter and leave the process here.
+    async fn open(&self, stream: TcpStream, side: Side) -> Result<Channel, HandshakeError> {
+        self.prepare(&stream)?;
         let is_encrypted = match side {
             Side::Caller => None,
             Side::Called => {
@@ -428,7 +441,7 @@ impl Handshake {
         self.completed.fetch_add(1, Ordering::Relaxed);
         let Channel { mut reader, writer, tls } = channel;
         reader.decoder_mut().set_max_frame_length(self.max_frame_bytes);
-        HandshakeResult { hello, key: tls.map(|tls| tls.key), reader, writer }
+        HandshakeResult { hello, key: tls.map(|tls| tls.key), hub: None, reader, writer }
     }
 }
 
@@ -466,6 +479,8 @@ async fn receive<T: DeserializeOwned>(reader: &mut Reader) -> Result<T, Handshak
 pub(super) struct Connection {
     /// The key of the other node. `None` without encryption.
     pub(super) key: Option<KeyId>,
+    /// The member that relays the connection.
+    pub(super) hub: Option<NodeId>,
     writer: Writer,
     end: End,
 }
@@ -528,9 +543,9 @@ impl HandshakeResult {
         receive: impl Fn(Received) -> R + Send + Sync,
         on_end: impl FnOnce() + Send,
     ) -> (Connection, impl Future<Output = ()> + Send) {
-        let Self { mut reader, writer, key, .. } = self;
+        let Self { mut reader, writer, key, hub, .. } = self;
         let end = End { ended: CancellationToken::new(), reason: Arc::default() };
-        let connection = Connection { key, writer, end: end.clone() };
+        let connection = Connection { key, hub, writer, end: end.clone() };
         let reading = async move {
             let frames = async {
                 loop {

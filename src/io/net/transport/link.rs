@@ -1,8 +1,7 @@
 //! Manages the connections between this node and one peer, with a send queue and a circuit breaker.
 //!
-//! - [`LinkHandle`] is the link as other tasks see it. It holds the send queue and the state of the breaker. The queue
-//!   is one buffer of encoded frames, so all frames that arrive while a batch is written leave together in the next
-//!   one.
+//! - [`LinkHandle`] is the link as other tasks see it. It holds the send queue and the state of the breaker. Frames
+//!   that arrive while a batch is written leave together in the next one.
 //! - [`Link`] is the task behind it. Only this task opens connections, chooses the connection to write to, and changes
 //!   the breaker after a connection or a failure.
 //! - In a large cluster, an encrypted connection is closed if it carries no frames. Its keys for datagrams stay.
@@ -10,7 +9,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -21,7 +20,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::model::id::{Generation, NodeId};
 use crate::protocol::membership::Protocol;
 
-use super::connection::{self, Connection, HandshakeError, HandshakeResult, Received, UNUSED};
+use super::connection::{Connection, HandshakeError, HandshakeResult, Received, UNUSED};
+use super::frame_queue::FrameQueue;
 use super::{Incoming, LinkEvent, LinkState, LinkStatus, Shared};
 
 /// The maximum number of connections with one peer. Two exist if both nodes call each other at the same moment. The
@@ -31,8 +31,6 @@ const MAX_CONNECTIONS: usize = 3;
 const MAX_ARRIVALS: usize = 4;
 /// How long a stopping node tries to send its last frames.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(300);
-/// If the buffer of the send queue has grown larger than this, its memory is freed after it was sent.
-const MAX_KEPT_CAPACITY: usize = 256 << 10;
 
 /// A new connection for the link, or the failure of a call.
 #[derive(Debug)]
@@ -54,6 +52,8 @@ pub(super) struct LinkHandle {
     sent: AtomicU64,
     received: AtomicU64,
     dropped: AtomicU64,
+    /// Whether the task must end its connections, because their address is gone.
+    must_reconnect: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -62,9 +62,9 @@ struct SendQueue {
     state: LinkState,
     retry_at: Option<Instant>,
     last_error: Option<String>,
-    /// Encoded frames with their length fields, ready to be written.
-    buffer: BytesMut,
-    frames: usize,
+    /// The member that relays the connection to which the link writes.
+    hub: Option<NodeId>,
+    frames: FrameQueue,
 }
 
 impl LinkHandle {
@@ -82,11 +82,28 @@ impl LinkHandle {
         self.wake.notify_one();
     }
 
-    /// Queues an encoded frame for the peer.
+    /// Ends the connections. The next frame opens a new one.
+    pub(super) fn reconnect(&self) {
+        self.must_reconnect.store(true, Ordering::Relaxed);
+        self.wake.notify_one();
+    }
+
+    /// The member that relays the link.
+    pub(super) fn hub(&self) -> Option<NodeId> {
+        self.send_queue().hub
+    }
+
+    /// Queues an encoded frame for the peer. An urgent frame overtakes the others.
     ///
     /// # Errors
     /// The reason why the frame was not queued.
-    pub(super) fn queue(&self, addr: SocketAddr, encoded: Bytes, max_bytes: usize) -> Result<(), &'static str> {
+    pub(super) fn queue(
+        &self,
+        addr: SocketAddr,
+        encoded: Bytes,
+        is_urgent: bool,
+        max_bytes: usize,
+    ) -> Result<(), &'static str> {
         let mut send_queue = self.send_queue();
         if send_queue.addr != addr {
             // The peer has a new address. Failures at the old address say nothing about the new one.
@@ -99,11 +116,7 @@ impl LinkHandle {
         if send_queue.state == LinkState::Backoff {
             return Err("the link is in backoff after a failed connection");
         }
-        if send_queue.buffer.len() + encoded.len() > max_bytes {
-            return Err("the peer's queue is full");
-        }
-        connection::append(encoded, &mut send_queue.buffer).map_err(|_| "the frame is too long")?;
-        send_queue.frames += 1;
+        send_queue.frames.push(encoded, is_urgent, max_bytes).map_err(|_| "the peer's queue is full")?;
         drop(send_queue);
         self.wake.notify_one();
         Ok(())
@@ -129,8 +142,8 @@ impl LinkHandle {
             addr: send_queue.addr,
             state: send_queue.state,
             retry_in_ms: send_queue.retry_at.map(|at| at.duration_since(Instant::now()).as_millis() as u64),
-            queued_frames: send_queue.frames,
-            queued_bytes: send_queue.buffer.len(),
+            queued_frames: send_queue.frames.frames(),
+            queued_bytes: send_queue.frames.bytes(),
             sent_frames: self.sent.load(Ordering::Relaxed),
             received_frames: self.received.load(Ordering::Relaxed),
             dropped_frames: self.dropped.load(Ordering::Relaxed),
@@ -138,20 +151,12 @@ impl LinkHandle {
         }
     }
 
-    /// Takes all queued frames. `spare` becomes the next buffer of the queue.
-    fn take(&self, spare: BytesMut) -> Option<(BytesMut, usize)> {
-        let mut send_queue = self.send_queue();
-        if send_queue.frames == 0 {
-            return None;
-        }
-        let frames = std::mem::take(&mut send_queue.frames);
-        Some((std::mem::replace(&mut send_queue.buffer, spare), frames))
+    fn take(&self) -> Option<(BytesMut, usize)> {
+        self.send_queue().frames.take()
     }
 
     fn drop_queued(&self) {
-        if let Some((_, frames)) = self.take(BytesMut::new()) {
-            self.count_dropped(frames);
-        }
+        self.count_dropped(std::mem::take(&mut self.send_queue().frames).frames());
     }
 }
 
@@ -163,8 +168,8 @@ pub(super) fn start(shared: &Arc<Shared>, node: NodeId, addr: SocketAddr) -> Arc
         state: LinkState::Closed,
         retry_at: None,
         last_error: None,
-        buffer: BytesMut::new(),
-        frames: 0,
+        hub: None,
+        frames: FrameQueue::default(),
     };
     let peer = Arc::new(LinkHandle {
         node,
@@ -174,6 +179,7 @@ pub(super) fn start(shared: &Arc<Shared>, node: NodeId, addr: SocketAddr) -> Arc
         sent: AtomicU64::new(0),
         received: AtomicU64::new(0),
         dropped: AtomicU64::new(0),
+        must_reconnect: AtomicBool::new(false),
     });
     let link = Link {
         shared: Arc::clone(shared),
@@ -215,8 +221,10 @@ struct Link {
 impl Link {
     async fn run(mut self) {
         let stop = self.shared.stop.clone();
-        let mut spare = BytesMut::new();
         loop {
+            if self.peer.must_reconnect.swap(false, Ordering::Relaxed) {
+                self.connections.iter().for_each(|connection| connection.end("the address of this node has changed"));
+            }
             self.remove_closed_connections().await;
             if self.shared.config.faults.blocks(Protocol::Tcp, self.peer.addr()) {
                 self.connections.iter().for_each(|connection| connection.end("a simulated fault blocks TCP"));
@@ -224,7 +232,8 @@ impl Link {
             }
             self.end_revoked_connections().await;
             if let Some(current) = self.connections.last_mut() {
-                if let Some((mut batch, frames)) = self.peer.take(std::mem::take(&mut spare)) {
+                self.peer.send_queue().hub = current.hub;
+                if let Some((mut batch, frames)) = self.peer.take() {
                     let written = tokio::select! {
                         written = current.write(&mut batch, self.shared.config.write_within) => written,
                         () = async { stop.cancelled().await; sleep(FAREWELL_TIMEOUT).await } => false,
@@ -235,10 +244,6 @@ impl Link {
                     }
                     let count = if written { &self.peer.sent } else { &self.peer.dropped };
                     count.fetch_add(frames as u64, Ordering::Relaxed);
-                    if batch.capacity() <= MAX_KEPT_CAPACITY {
-                        batch.clear();
-                        spare = batch;
-                    }
                     while let Ok(arrival) = self.arrivals.try_recv() {
                         self.handle_arrival(arrival).await;
                     }
@@ -263,10 +268,14 @@ impl Link {
                 }
             }
         }
-        if let (Some(current), Some((mut batch, _))) = (self.connections.last_mut(), self.peer.take(BytesMut::new())) {
-            // The last frames may announce that this node leaves. The peer then need not suspect it first.
-            let _ = timeout(FAREWELL_TIMEOUT, current.write(&mut batch, FAREWELL_TIMEOUT)).await;
-        }
+        let Some(current) = self.connections.last_mut() else { return };
+        // The last frames may announce that this node leaves. The peer then need not suspect it first.
+        let farewell = async {
+            while let Some((mut batch, _)) = self.peer.take()
+                && current.write(&mut batch, FAREWELL_TIMEOUT).await
+            {}
+        };
+        let _ = timeout(FAREWELL_TIMEOUT, farewell).await;
     }
 
     /// Closes the connections if they have carried no frame since the last check, and the cluster is large.
@@ -301,7 +310,7 @@ impl Link {
     /// Opens a connection if frames are waiting, or if a call must be repeated, unless the link is in backoff.
     fn call_if_wanted(&mut self) {
         let mut send_queue = self.peer.send_queue();
-        let is_wanted = send_queue.frames > 0 || self.call_again;
+        let is_wanted = send_queue.frames.frames() > 0 || self.call_again;
         if self.calling || !is_wanted || send_queue.state == LinkState::Backoff {
             return;
         }
@@ -316,7 +325,7 @@ impl Link {
         self.shared.tracker.spawn(async move {
             let called = tokio::select! {
                 () = shared.stop.cancelled() => return,
-                called = shared.handshake.call(Some(peer.node), addr) => called,
+                called = shared.call(peer.node, addr) => called,
             };
             // Unlike for calls of the peer, this waits until there is space, because `calling` is reset only by this
             // message.
@@ -488,7 +497,7 @@ impl Link {
     /// so none can be added at the same time.
     fn remove_if_idle(&mut self) -> bool {
         let mut peers = self.shared.peers();
-        let idle = self.peer.send_queue().frames == 0 && self.arrivals.is_empty();
+        let idle = self.peer.send_queue().frames.frames() == 0 && self.arrivals.is_empty();
         if idle {
             peers.remove(&self.peer.node);
         }

@@ -22,24 +22,31 @@
 //!
 //! - [`Transport::send`] never blocks. The queue of each peer is limited in bytes. A peer that does not read delays
 //!   only itself.
-//! - Nothing that arrives before a valid `Hello` has any effect.
+//! - Nothing that arrives before a valid `Hello` has any effect, except a `preamble`: it joins a call whose ticket a
+//!   member has made (`relay`), or makes this node dial the sender (`call_back`).
 //! - A connection is closed, and the reason is logged, if the peer belongs to another cluster, uses another wire
 //!   version, sends unreadable bytes or a frame that is too long, or sends no `Hello` in time.
 //! - A well-formed frame that only a newer version knows is ignored, or reported as [`Incoming::Unknown`].
 //! - Received frames take a limited amount of memory until they have been handled (`connection::FRAMES_MEMORY_BYTES`).
-//! - Frames of one connection are delivered in order. If two nodes call each other at the same moment, both connections
+//! - Frames of one connection are delivered in order, but probes and `relay` messages overtake others.
+//!   If two nodes call each other at the same moment, both connections
 //!   stay. Each node writes to its latest connection and reads from both.
 //! - If a peer has restarted, only connections of its latest run are accepted.
 //! - Connections are encrypted, and both ends belong to the cluster ([`Credentials`]). A node that is removed from the
 //!   roster loses its connections at once. Without credentials, as with `--insecure`, a process can claim any node id.
 //!
-//! This module handles only the frames with which nodes compare their rosters (`roster_exchange`). It passes on all
-//! other frames.
+//! This module handles only the frames with which nodes compare their rosters (`roster_exchange`) or pass calls on
+//! (`relay`). It passes on all other frames.
 
+mod call_back;
 mod callers;
 mod connection;
+mod directory;
+mod frame_queue;
 mod greeted;
 mod link;
+mod preamble;
+mod relay;
 mod roster_exchange;
 mod traffic;
 
@@ -59,9 +66,14 @@ use tokio_util::task::TaskTracker;
 use crate::model::id::NodeId;
 use crate::model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
 
+pub use self::call_back::{Dialled, ask_to_be_dialled};
 use self::callers::{Caller, Callers};
 use self::connection::{FRAMES_MEMORY_BYTES, Handshake, HandshakeError, HandshakeResult, Received};
+use self::directory::Directory;
+pub(crate) use self::directory::Entry;
 use self::link::{Arrival, LinkHandle};
+use self::preamble::Preamble;
+use self::relay::Relays;
 use self::traffic::Meters;
 pub use self::traffic::{Count, Traffic};
 use crate::io::credentials::Credentials;
@@ -291,6 +303,10 @@ struct Shared {
     /// The memory for received frames that were not handled yet, in bytes.
     memory: Arc<Semaphore>,
     callers: Arc<Callers>,
+    /// The places of connections that have not sent their `Hello`.
+    unknown_places: Arc<Semaphore>,
+    directory: Mutex<Directory>,
+    relays: Relays,
 }
 
 impl Shared {
@@ -308,7 +324,7 @@ impl Shared {
     }
 
     /// Passes on a frame that `peer` has sent. Returns false if this node is stopping.
-    async fn take(&self, peer: &LinkHandle, received: Received) -> bool {
+    async fn take(self: &Arc<Self>, peer: &LinkHandle, received: Received) -> bool {
         if self.config.faults.drops_from(peer.addr()) {
             return true;
         }
@@ -328,6 +344,10 @@ impl Shared {
             self.handle_roster(peer, version, statements, wants_answer);
             return true;
         }
+        if let Frame::Relay(message) = frame {
+            self.handle_relay_message(from, peer.addr(), message);
+            return true;
+        }
         let Frame::Gossip(message) = frame else {
             return self.incoming.send(Incoming::Frame { from, frame, memory }).await.is_ok();
         };
@@ -335,6 +355,42 @@ impl Shared {
             peer.count_dropped(1);
         }
         true
+    }
+
+    /// See [`Transport::send`].
+    fn send(self: &Arc<Self>, to: NodeId, addr: SocketAddr, frame: &Frame) {
+        let is_urgent = matches!(frame, Frame::Probe(_) | Frame::Relay(_));
+        let (dropped, reason) = match connection::encode(frame, self.config.max_frame_bytes) {
+            Ok(_) if self.config.faults.drops_to(addr) => (None, "a simulated fault separates the nodes".to_owned()),
+            Ok(_) if to == self.config.hello.node => (None, "the receiver is this node itself".to_owned()),
+            Ok(encoded) => {
+                let mut peers = self.peers();
+                if !peers.contains_key(&to) && peers.len() >= self.config.max_peers {
+                    (None, "too many links".to_owned())
+                } else {
+                    let peer = self.peer(&mut peers, to, addr);
+                    // The lock on `peers` keeps the link from being removed before the frame is queued.
+                    let bytes = encoded.len();
+                    match peer.queue(addr, encoded, is_urgent, self.config.queue_bytes) {
+                        Ok(()) => return self.meters.count_sent(frame, bytes),
+                        Err(reason) => (Some(peer.clone()), reason.to_owned()),
+                    }
+                }
+            }
+            Err(error) => (self.peers().get(&to).cloned(), error.to_string()),
+        };
+        if let Some(peer) = dropped {
+            peer.count_dropped(1);
+        }
+        if let Some(left_out) = self.drops.admit() {
+            tracing::debug!(%to, %addr, %reason, left_out, "dropped a frame");
+        }
+    }
+
+    /// Runs `task` until it ends or the transport stops.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
+        self.tracker.spawn(async move { stop.run_until_cancelled(task).await });
     }
 
     /// Counts a refused connection and logs the reason. The log is throttled.
@@ -364,6 +420,9 @@ impl Transport {
         let shared = Arc::new(Shared {
             handshake: Handshake::new(&config),
             callers: Arc::new(Callers::new(config.max_unknown_per_address, config.max_unknown)),
+            unknown_places: Arc::new(Semaphore::new(config.max_unknown)),
+            directory: Mutex::default(),
+            relays: Relays::default(),
             config,
             incoming,
             gossip,
@@ -386,32 +445,18 @@ impl Transport {
     /// Sends `frame` to node `to`, which listens at `addr`. Never blocks. The frame is dropped and counted if the link
     /// is in backoff, if the queue is full, or if the frame is too long.
     pub fn send(&self, to: NodeId, addr: SocketAddr, frame: &Frame) {
-        let shared = &self.shared;
-        let (dropped, reason) = match connection::encode(frame, shared.config.max_frame_bytes) {
-            Ok(_) if shared.config.faults.drops_to(addr) => (None, "a simulated fault separates the nodes".to_owned()),
-            Ok(_) if to == shared.config.hello.node => (None, "the receiver is this node itself".to_owned()),
-            Ok(encoded) => {
-                let mut peers = shared.peers();
-                if !peers.contains_key(&to) && peers.len() >= shared.config.max_peers {
-                    (None, "too many links".to_owned())
-                } else {
-                    let peer = shared.peer(&mut peers, to, addr);
-                    // The lock on `peers` keeps the link from being removed before the frame is queued.
-                    let bytes = encoded.len();
-                    match peer.queue(addr, encoded, shared.config.queue_bytes) {
-                        Ok(()) => return shared.meters.count_sent(frame, bytes),
-                        Err(reason) => (Some(peer.clone()), reason.to_owned()),
-                    }
-                }
-            }
-            Err(error) => (shared.peers().get(&to).cloned(), error.to_string()),
-        };
-        if let Some(peer) = dropped {
-            peer.count_dropped(1);
-        }
-        if let Some(left_out) = shared.drops.admit() {
-            tracing::debug!(%to, %addr, %reason, left_out, "dropped a frame");
-        }
+        self.shared.send(to, addr, frame);
+    }
+
+    /// Accepts connections on a further listener, until `stop` is cancelled or the transport stops.
+    pub(crate) fn accept_on(&self, listener: TcpListener, stop: CancellationToken) {
+        let accepting = accept(Arc::clone(&self.shared), listener);
+        self.shared.spawn(async move { stop.run_until_cancelled(accepting).await.unwrap_or_default() });
+    }
+
+    /// Ends all connections, because the machine no longer has their address.
+    pub(crate) fn reconnect_all(&self) {
+        self.shared.peers().values().for_each(|peer| peer.reconnect());
     }
 
     /// The state of every link.
@@ -476,10 +521,9 @@ impl Transport {
 /// connections wait in the kernel's queue. So a flood of silent connections delays real peers, but does not refuse
 /// them.
 async fn accept(shared: Arc<Shared>, listener: TcpListener) {
-    let unknown = Arc::new(Semaphore::new(shared.config.max_unknown));
     loop {
         let next = async {
-            let permit = Arc::clone(&unknown).acquire_owned().await;
+            let permit = Arc::clone(&shared.unknown_places).acquire_owned().await;
             (permit, listener.accept().await)
         };
         let (permit, accepted) = tokio::select! {
@@ -512,8 +556,28 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-/// Does the handshake with a caller, and gives the connection to that peer's link.
-async fn answer(shared: &Arc<Shared>, stream: tokio::net::TcpStream, remote: SocketAddr) {
+/// Serves a preamble, or does the handshake with a caller and gives the connection to that peer's link.
+async fn answer(shared: &Arc<Shared>, mut stream: tokio::net::TcpStream, remote: SocketAddr) {
+    match tokio::time::timeout(shared.config.hello_within, Preamble::read(&mut stream)).await {
+        Err(_) => return shared.note_refusal(&remote, &HandshakeError::Silent),
+        Ok(Err(error)) => return shared.note_refusal(&remote, &error),
+        Ok(Ok(None)) => {}
+        Ok(Ok(Some(Preamble::Knock))) => return,
+        Ok(Ok(Some(Preamble::Join(ticket)))) => {
+            if !shared.relays.handle_join(ticket, stream) {
+                tracing::debug!(%remote, "closed a connection for which no call waits");
+            }
+            return;
+        }
+        Ok(Ok(Some(Preamble::DialMe(claimed)))) => {
+            // The verdict of a node that cannot be dialled itself would hold only for its own network.
+            let can_judge = shared.directory.lock().own.is_none();
+            if can_judge && let Err(error) = call_back::answer(stream, claimed).await {
+                tracing::debug!(%remote, %error, "cannot tell a node whether it can be dialled");
+            }
+            return;
+        }
+    }
     match shared.handshake.answer(stream).await {
         Ok(greeted) => add_connection(shared, greeted, remote),
         Err(refusal) => shared.note_refusal(&remote, &refusal),

@@ -93,7 +93,7 @@ impl Shared {
         statements.truncate(MAX_ROSTER_STATEMENTS);
         let frame = Frame::Roster { version: credentials.roster_version(), statements, wants_answer };
         if let Ok(encoded) = connection::encode(&frame, self.config.max_frame_bytes)
-            && peer.queue(peer.addr(), encoded, self.config.queue_bytes).is_err()
+            && peer.queue(peer.addr(), encoded, false, self.config.queue_bytes).is_err()
         {
             // The next comparison repeats it.
             peer.count_dropped(1);
@@ -144,7 +144,7 @@ impl Transport {
     /// # Errors
     /// See [`RosterError`].
     pub fn invite(&self, valid_for: Duration) -> Result<(Invite, Timestamp), RosterError> {
-        let addresses = vec![self.shared.config.hello.cluster_addr.to_string()];
+        let addresses = self.addresses_for_joining().iter().map(ToString::to_string).collect();
         self.roster_editor()?.invite(valid_for, addresses)
     }
 

@@ -32,6 +32,7 @@ impl Peer {
             | Request::Submit { .. }
             | Request::List { .. }
             | Request::Queues { .. }
+            | Request::Drain(_)
             | Request::EqualJobs { .. }
             | Request::Copy(_)
             | Request::NodeImpact(_)

@@ -1,0 +1,103 @@
+//! Knows for the transport which nodes do not listen at their cluster address, and where the others do.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use super::{LinkState, Transport};
+use crate::model::id::NodeId;
+use crate::model::reach::{Path, PathReport, Reach, node_of_alias};
+
+/// What gossip says about the latest run of another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Entry {
+    pub(crate) cluster_addr: SocketAddr,
+    pub(crate) reach: Option<Reach>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Directory {
+    /// `None` while this node listens at its cluster address.
+    pub(super) own: Option<Reach>,
+    pub(super) others: BTreeMap<NodeId, Entry>,
+}
+
+impl Directory {
+    /// The reach of the run of `node` with the cluster address `addr`.
+    pub(super) fn reach(&self, node: NodeId, addr: SocketAddr) -> Option<&Reach> {
+        self.others.get(&node).filter(|entry| entry.cluster_addr == addr)?.reach.as_ref()
+    }
+
+    /// The address at which a hub listens.
+    pub(super) fn hub_address(&self, hub: NodeId) -> Option<SocketAddr> {
+        self.others.get(&hub).filter(|entry| entry.reach.is_none()).map(|entry| entry.cluster_addr)
+    }
+}
+
+impl Transport {
+    /// Replaces what is known about the other nodes.
+    pub(crate) fn set_directory(&self, others: BTreeMap<NodeId, Entry>) {
+        self.shared.directory.lock().others = others;
+    }
+
+    /// The reach of this node. `None` while it listens at its cluster address.
+    pub(crate) fn own_reach(&self) -> Option<Reach> {
+        self.shared.directory.lock().own.clone()
+    }
+
+    /// Changes the reach of this node, and returns whether it differs now.
+    pub(crate) fn change_own_reach(&self, change: impl FnOnce(&mut Option<Reach>)) -> bool {
+        let own = &mut self.shared.directory.lock().own;
+        let before = own.clone();
+        change(own);
+        *own != before
+    }
+
+    /// The reach of the node with this id and cluster address, which may be this node.
+    pub(crate) fn reach_of(&self, node: NodeId, addr: SocketAddr) -> Option<Reach> {
+        let directory = self.shared.directory.lock();
+        if node == self.shared.config.hello.node { directory.own.clone() } else { directory.reach(node, addr).cloned() }
+    }
+
+    /// Whether datagrams cannot pass between this node and `node`, because one of them is not at its cluster address.
+    pub(crate) fn needs_link(&self, node: NodeId, addr: SocketAddr) -> bool {
+        let directory = self.shared.directory.lock();
+        directory.own.is_some() || node_of_alias(addr).is_some() || directory.reach(node, addr).is_some()
+    }
+
+    /// The node whose cluster address is `addr`, and that does not listen there. A node that does listen there has priority.
+    pub(crate) fn indirect_node_at(&self, addr: SocketAddr) -> Option<NodeId> {
+        node_of_alias(addr).or_else(|| {
+            let directory = self.shared.directory.lock();
+            let there = directory.others.iter().filter(|(_, entry)| entry.cluster_addr == addr);
+            let (node, entry) = there.min_by_key(|(_, entry)| entry.reach.is_some())?;
+            entry.reach.is_some().then_some(*node)
+        })
+    }
+
+    /// Whether there is a connection with `node`.
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.shared.peers().get(&node).is_some_and(|peer| peer.is_open())
+    }
+
+    /// The addresses at which a new node can ask to join: those of this node's hubs, and its own.
+    pub(super) fn addresses_for_joining(&self) -> Vec<SocketAddr> {
+        let directory = self.shared.directory.lock();
+        let Some(own) = &directory.own else { return vec![self.shared.config.hello.cluster_addr] };
+        own.hubs.iter().filter_map(|hub| directory.hub_address(*hub)).chain([own.listens_at]).collect()
+    }
+
+    /// The path to `node`. `lacks_datagrams` tells that datagrams to `addr` get no answer.
+    pub(crate) fn path_to(&self, node: NodeId, addr: SocketAddr, lacks_datagrams: bool) -> PathReport {
+        let peer = self.shared.peers().get(&node).cloned();
+        let (state, error) = peer.as_ref().map(|peer| peer.status()).map(|link| (link.state, link.last_error)).unzip();
+        let needs_link = lacks_datagrams || self.needs_link(node, addr);
+        let path = match (state, peer.and_then(|peer| peer.hub())) {
+            (Some(LinkState::Open), Some(hub)) => Path::Through(hub),
+            (Some(LinkState::Open), None) if needs_link => Path::TcpOnly,
+            (Some(LinkState::Backoff | LinkState::HalfOpen), _) => Path::Failed(error.flatten().unwrap_or_default()),
+            (Some(LinkState::Closed | LinkState::Connecting) | None, _) if needs_link => Path::Unused,
+            (Some(LinkState::Open | LinkState::Closed | LinkState::Connecting) | None, _) => Path::Direct,
+        };
+        PathReport { path, is_indirect: node_of_alias(addr).is_some() || self.reach_of(node, addr).is_some() }
+    }
+}

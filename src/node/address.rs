@@ -1,0 +1,120 @@
+//! Finds out at the start whether other machines can dial the node, and follows a change of the machine's address.
+//!
+//! Neither happens on loopback, or if the user has named the address with `advertise`.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rand::seq::IteratorRandom;
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::io::datagram::Datagrams;
+use crate::io::gossip::Gossip;
+use crate::io::machine::own_ip_towards;
+use crate::io::store::Loaded;
+use crate::io::transport::{Dialled, Transport, ask_to_be_dialled};
+use crate::model::features::RELAYS_LEVEL;
+use crate::model::reach::{Reach, node_of_alias};
+use crate::protocol::snapshot::Snapshot;
+
+/// The number of known members that are asked to dial this node.
+const ASKED_MEMBERS: usize = 4;
+/// How long a seed or member may take to accept the question: at the first start, and if the last start gives an answer.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
+const LATER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time between two checks whether the machine still has the address.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns the reach of a node that listens at `bound`, if other machines cannot dial it there. Without a verdict of a
+/// member, that of the last start holds.
+pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) -> Option<Reach> {
+    let last = loaded.identity.last_cluster_addr;
+    let within = if last.is_some() { LATER_TIMEOUT } else { FIRST_TIMEOUT };
+    let members = loaded.members.iter().filter(|member| member.node != loaded.identity.node);
+    // A node of version 0.2.0 would log the question as a refused connection.
+    let (current, old): (Vec<_>, Vec<_>) = members.partition(|member| member.feature_level >= RELAYS_LEVEL);
+    let current = current.iter().map(|member| member.cluster_addr).filter(|addr| node_of_alias(*addr).is_none());
+    let mut asked = current.sample(&mut rand::rng(), ASKED_MEMBERS);
+    let resolved = join_all(seeds.iter().map(|seed| timeout(within, tokio::net::lookup_host(seed)))).await;
+    asked.extend(
+        resolved.into_iter().filter_map(|found| found.ok()?.ok()?.find(|addr| addr.is_ipv4() == bound.is_ipv4())),
+    );
+    asked.retain(|addr| addr.ip() != bound.ip() && old.iter().all(|member| member.cluster_addr != *addr));
+    asked.sort_unstable();
+    asked.dedup();
+    let (router, cause) = match ask_to_be_dialled(bound, &asked, within).await {
+        Some(Dialled::Reached) => return None,
+        Some(Dialled::Blocked) => (None, format!("a member could not connect to {bound}")),
+        Some(Dialled::Translated(router)) => {
+            (Some(router), format!("a member sees it as {router}, and not as {}", bound.ip()))
+        }
+        None => (last.and_then(node_of_alias).map(|_| None)?, "it was so at the last start".to_owned()),
+    };
+    tracing::info!(cause, "this node cannot be dialled, so it keeps its own links open");
+    Some(Reach { listens_at: bound, first_ip: bound.ip(), router, hubs: Vec::new() })
+}
+
+/// Moves the node to the machine's new address whenever its present one is gone. `bound` is the address of its start,
+/// which it takes again if that returns. Never returns.
+pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Gossip) {
+    let first_reach = transport.own_reach();
+    let (mut present, mut _listening) = (bound.ip(), CancellationToken::new().drop_guard());
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let next = if is_own(bound.ip()) {
+            bound.ip()
+        } else if is_own(present) {
+            present
+        } else {
+            successor(SocketAddr::new(present, bound.port()), &gossip).unwrap_or(present)
+        };
+        if next == present {
+            continue;
+        }
+        let (listens_at, stop) = (SocketAddr::new(next, bound.port()), CancellationToken::new());
+        let reach = if listens_at == bound {
+            first_reach.clone()
+        } else {
+            match TcpListener::bind(listens_at).await {
+                Ok(listener) => transport.accept_on(listener, stop.clone()),
+                Err(error) => {
+                    tracing::warn!(%listens_at, %error, "cannot listen at the new address: others reach this node through its hubs")
+                }
+            }
+            Some(Reach { listens_at, first_ip: bound.ip(), router: None, hubs: Vec::new() })
+        };
+        tracing::info!(from = %present, to = %next, "the address of this machine has changed");
+        (present, _listening) = (next, stop.drop_guard());
+        transport.reconnect_all();
+        gossip.set_reach(reach).await;
+    }
+}
+
+/// Whether the machine has this address. Another error says nothing, so the node stays where it is.
+fn is_own(ip: IpAddr) -> bool {
+    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// The address from which the machine now reaches a member, or the network of its address `gone`.
+fn successor(gone: SocketAddr, gossip: &Gossip) -> Option<IpAddr> {
+    let infos = gossip.shared_infos().borrow().clone();
+    let members = infos.iter().map(|info| info.cluster_addr).filter(|addr| node_of_alias(*addr).is_none());
+    members.chain([gone]).filter_map(own_ip_towards).find(|ip| !ip.is_loopback())
+}
+
+/// Adds the path to each member to a snapshot, and replaces addresses at which nothing listens by the real ones.
+pub(super) fn add_paths(snapshot: &mut Snapshot, transport: &Transport, datagrams: &Datagrams) {
+    for (node, member) in &snapshot.view {
+        let addr = member.info.cluster_addr;
+        snapshot.paths.insert(*node, transport.path_to(*node, addr, datagrams.are_blocked(addr)));
+    }
+    for info in snapshot.view.values_mut().map(|member| &mut member.info).chain([&mut snapshot.node_info]) {
+        if let Some(reach) = transport.reach_of(info.node, info.cluster_addr) {
+            (info.cluster_addr, info.http_addr) = (reach.listens_at, reach.present(info.http_addr));
+        }
+    }
+}
