@@ -46,6 +46,15 @@ const POD_START_TIMEOUT: Duration = Duration::from_millis(500);
 /// For how many seconds a due job may wait although a node has free capacity: its owner may have to take over first.
 const MAX_NEEDLESS_WAIT_SECONDS: u32 = 20;
 
+/// Whether `job` is a task that was created before its array got a lower `parallel`, and enough others are ahead of it.
+fn exceeds_parallel(peer: &Peer, job: ObjectId) -> bool {
+    let records = peer.records();
+    let Some(array) = records.array_of_task(job) else { return false };
+    let is_running = |task: &ObjectId| records.get(*task).is_some_and(|held| held.state() == JobState::Running);
+    let ahead = records.open_tasks(array).filter(|task| *task < job || is_running(task)).count();
+    records.get(array).and_then(|held| held.record().parallel()).is_some_and(|most| ahead >= most as usize)
+}
+
 /// The findings of the checkers.
 #[derive(Debug, Default)]
 pub struct Findings {
@@ -164,6 +173,7 @@ impl World {
             };
             // An exclusive job also waits for attempts that may still run elsewhere, and a job in a queue for its place.
             let has_to_wait = record.spec().on_partition == OnPartition::Pause
+                || peers().any(|peer| exceeds_parallel(peer, *job))
                 || record.spec().queue.as_ref().is_some_and(|queue| {
                     peers().any(|peer| peer.records().queues().running(&queue.name, |_| true) > 0)
                 });
