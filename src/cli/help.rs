@@ -75,6 +75,8 @@ Examples:
 
 `flockwork invite` prints the command that adds a machine. Nodes of one user on one machine need no invite.
 
+The data directory remembers the options, so a plain `flockwork node` brings the node back as it was. A start with options keeps only the name, the addresses and the seeds. --insecure is never remembered.
+
 With SIGTERM or Ctrl-C, the node leaves the cluster and ends. A second signal ends it at once. FLOCKWORK_LOG=debug writes a more detailed log.";
 
 pub(crate) const RUN: &str = "\

@@ -59,7 +59,7 @@ use self::submit::{run, warnings};
 #[derive(Debug, Parser)]
 #[command(name = "flockwork", version, after_help = help::TOP, max_term_width = 110)]
 struct Cli {
-    /// Addresses of nodes, separated by commas. If a node does not answer, the next one is tried
+    /// Addresses of nodes, separated by commas. If the first does not answer, the others are tried
     /// [default: those of `flockwork login`, else 127.0.0.1:7070 and the nodes of a running `flockwork up`]
     #[arg(
         long,
@@ -287,7 +287,7 @@ enum LocalCommand {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Print every setting and its source: flag, environment, file or default
+    /// Print every setting and its source: flag, environment, file, remembered or default
     #[command(after_help = help::CONFIG)]
     Show(Box<options::NodeFlags>),
 }
@@ -445,7 +445,7 @@ fn perform<'a>(
         ClusterCommand::Down => background_cluster::down(session).boxed_local(),
         ClusterCommand::Demo(args) => demo::demo(session, args).boxed_local(),
         ClusterCommand::Node(args) => async move {
-            let plan = options::NodePlan::settle(&args.settings, matches, sources)?.claim_data_dir()?;
+            let plan = options::NodePlan::for_start(&args.settings, matches, sources)?;
             serve::serve(session, &plan, args).await
         }
         .boxed_local(),

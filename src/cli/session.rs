@@ -29,7 +29,13 @@ pub(crate) struct Session {
 impl Session {
     /// Returns a client of the nodes in `addresses`.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        self.client_of(&self.addresses.value)
+        let client = self.client_of(&self.addresses.value)?;
+        let stored =
+            self.login.as_ref().filter(|login| !login.is_from_environment && self.addresses.source == Source::Login);
+        Ok(match stored {
+            Some(login) => client.renewing(login.token.clone(), self.state.clone()),
+            None => client,
+        })
     }
 
     /// Returns a client of the nodes at these addresses. It checks who listens there, unless the user has named an address.

@@ -16,6 +16,7 @@ mod info_changes;
 mod joining;
 mod log_requests;
 mod logs;
+mod naming;
 mod node_loop;
 pub mod options;
 mod publisher;
@@ -45,7 +46,7 @@ use crate::io::executor::{
     Executor, ExecutorConfig, GuardProgram, Handlers, remove_containers_of, remove_work_dirs_of,
 };
 use crate::io::gossip::{Gossip, GossipConfig, GossipError};
-use crate::io::machine::{DiskSpace, Machine};
+use crate::io::machine::{DiskSpace, Machine, hostname};
 use crate::io::store::{CommitDone, Loaded, Store, StoreError, lock_dir};
 use crate::io::transport::{Listener, Transport, TransportConfig, ask_who_listens};
 use crate::model::config::Config;
@@ -64,10 +65,12 @@ use crate::protocol::snapshot::QuarantinedRecord;
 
 use files::ClusterFiles;
 use handle::Handle;
+use naming::{Naming, NodeName};
 use node_loop::{Inputs, IoServices, NodeLoop};
 use options::NodeOptions;
 pub use results::WaitError;
 use seeds::Seeds;
+pub use seeds::Unreached;
 
 /// The directory of the executor, in the data directory.
 const PODS_DIR: &str = "pods";
@@ -174,7 +177,8 @@ pub struct Node {
     handle: Handle,
     credentials: Option<Arc<Credentials>>,
     id: NodeId,
-    name: String,
+    name: NodeName,
+    seeds: Seeds,
     cluster_addr: SocketAddr,
     leave: CancellationToken,
     stopped: watch::Receiver<Option<Stopped>>,
@@ -215,9 +219,9 @@ impl Node {
         let (store, loaded, commits_done) = open_store(&options, &clock).await?;
         let finds_address = options.advertise.is_none() && !bound.ip().is_loopback();
         let reach = if finds_address { address::check(bound, &options.seeds, &loaded).await } else { None };
-        let identity = loaded.identity;
+        let naming = Naming::new(&loaded, options.name.is_some(), hostname().as_deref());
+        let (identity, name) = (loaded.identity, naming.name());
         let cluster_addr = if reach.is_some() { alias(identity.node, bound.port()) } else { dialled_at };
-        let name = identity.name.clone().unwrap_or_else(|| format!("node-{}", identity.node));
         let hello = Hello {
             cluster: options.config.cluster.name.clone(),
             wire_version: WIRE_VERSION,
@@ -247,6 +251,9 @@ impl Node {
         if let Some(credentials) = &credentials {
             credentials.store()?;
         }
+        if identity.name.is_none() {
+            store.set_name(name.get().to_owned());
+        }
         store.set_cluster_addr(cluster_addr);
         let quarantined = loaded.damaged.into_iter();
         let quarantined =
@@ -269,7 +276,7 @@ impl Node {
             client_addr: loopback_addr(options.http_addr),
             address: dialled_at.ip(),
             credentials: credentials.clone(),
-            ..ExecutorConfig::new(options.data_dir.join(PODS_DIR), name.clone())
+            ..ExecutorConfig::new(options.data_dir.join(PODS_DIR), name.get())
         };
         let mut config = options.config.clone();
         offer_gpus(&mut config);
@@ -277,7 +284,7 @@ impl Node {
 
         let http_addr = SocketAddr::new(client_ip(dialled_at.ip(), options.http_addr.ip()), options.http_addr.port());
         let mut node_info =
-            initial_node_info(&config, identity.node, identity.generation, &name, cluster_addr, http_addr);
+            initial_node_info(&config, identity.node, identity.generation, name.get(), cluster_addr, http_addr);
         let (saved_shares, earlier_shares) = saved_shares::SavedShares::load(&options.data_dir).await;
         node_info.load.sharing = earlier_shares;
         let (incoming_to, incoming) = mpsc::channel(MAX_WAITING_INCOMING);
@@ -350,7 +357,8 @@ impl Node {
             transport,
             datagrams,
             gossip: gossip.clone(),
-            seeds,
+            seeds: seeds.clone(),
+            naming,
             executor,
             blobs,
             fetched: fetched_to,
@@ -378,7 +386,7 @@ impl Node {
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
         let node_loop = NodeLoop::new(peer, services, snapshots_to, events.clone(), options.config.retention);
         let stopped = supervise(tokio::spawn(node_loop.run(inputs)), stop, tracker);
-        Ok(Self { handle, credentials, id: identity.node, name, cluster_addr: dialled_at, leave, stopped })
+        Ok(Self { handle, credentials, id: identity.node, name, seeds, cluster_addr: dialled_at, leave, stopped })
     }
 
     /// Returns a handle, which sends requests to the node.
@@ -396,9 +404,17 @@ impl Node {
         self.id
     }
 
-    /// The name of the node.
+    /// The name of the node. A node that is named after its host adds its id when it meets a member with that name.
     pub fn name(&self) -> &str {
-        &self.name
+        self.name.get()
+    }
+
+    /// Calls the seeds and some of the known members, and returns what it observes at each address. This explains why a
+    /// node is alone. The list is empty if the node knows of no other one. Takes at most four seconds.
+    pub async fn unreached(&self) -> Vec<Unreached> {
+        let snapshot = self.handle.snapshot();
+        let others = snapshot.view.values().filter(|member| member.info.node != self.id);
+        self.seeds.check_with(others.map(|member| member.info.cluster_addr).collect()).await
     }
 
     /// The address for other nodes.

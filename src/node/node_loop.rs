@@ -45,6 +45,7 @@ use super::counters::IoCounts;
 use super::handle::{Command, ReplySender};
 use super::info_changes::InfoChanges;
 use super::log_requests::LogRequests;
+use super::naming::Naming;
 use super::publisher::Publisher;
 use super::reminders::Reminders;
 use super::saved_shares::SavedShares;
@@ -75,6 +76,7 @@ pub(super) struct IoServices {
     pub(super) datagrams: Datagrams,
     pub(super) gossip: Gossip,
     pub(super) seeds: Seeds,
+    pub(super) naming: Naming,
     pub(super) executor: Executor,
     pub(super) blobs: BlobExchange,
     /// Receives the results of blob fetches.
@@ -186,6 +188,7 @@ impl NodeLoop {
         let mut info_changes = InfoChanges::new();
         self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
         let stopped = loop {
+            self.rename_if_name_is_taken();
             if let LoopAction::Stop(why) = self.carry_out_effects() {
                 break why;
             }
@@ -287,6 +290,17 @@ impl NodeLoop {
         };
         self.close().await;
         stopped
+    }
+
+    fn rename_if_name_is_taken(&mut self) {
+        let Some(name) = self.services.naming.poll_new_name(self.peer.membership(), self.conflict.is_some()) else {
+            return;
+        };
+        tracing::info!(name, "another member has the name of this host, so this node adds its id");
+        self.services.store.set_name(name.clone());
+        self.services.executor.rename_node(name.clone());
+        self.peer.rename(name);
+        self.snapshot_is_stale = true;
     }
 
     fn wake_at(&self) -> Instant {

@@ -26,7 +26,8 @@ pub const DEFAULT_LOG_LIMIT_BYTES: u64 = 64 << 20;
 /// The options with which a node starts.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeOptions {
-    /// The name of the node, unique in the cluster. By default, it is made from the node's id.
+    /// The name of the node, unique in the cluster. By default, a new node has the name of its host, followed by its
+    /// id if another member has that name. A node keeps the name of its last start.
     pub name: Option<String>,
     /// The directory for the node's identity, its records and the logs of its jobs. Only one running node can use it.
     pub data_dir: PathBuf,

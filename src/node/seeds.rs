@@ -4,13 +4,14 @@
 //! if a seed address was mistyped. So the node warns until it has reached a member:
 //!
 //! - A seed address of this node itself does not count.
-//! - Gossip with a seed uses UDP. If the seed answers over TCP only, UDP is blocked on the way.
+//! - The reason for each address is the result of a call to it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -29,11 +30,37 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of IP addresses that are asked for one name.
 const MAX_ADDRESSES: usize = 4;
 
+/// The maximum number of known members that are called in addition to the seeds.
+const MAX_MEMBERS: usize = 8;
+
+/// An address through which a node has not reached its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Unreached {
+    /// The address of a seed or of a known member.
+    pub address: String,
+    /// What the node has observed there, for example "connection refused".
+    pub cause: String,
+    /// Whether a node of the cluster has answered. Its list of members may still arrive.
+    #[serde(skip)]
+    pub has_answered: bool,
+    #[serde(skip)]
+    is_resolved: bool,
+}
+
+impl std::fmt::Display for Unreached {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}{} {}", self.address, if self.is_resolved { ":" } else { "" }, self.cause)
+    }
+}
+
 /// The seed addresses that do not answer. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Seeds {
     /// Each seed address that has not answered, with the reason. Empty once the node has reached any member.
     unanswered: watch::Receiver<Vec<String>>,
+    addresses: Vec<String>,
+    transport: TransportConfig,
 }
 
 impl Seeds {
@@ -49,6 +76,7 @@ impl Seeds {
     ) -> Self {
         let (found, unanswered) = watch::channel(Vec::new());
         let own = transport.hello.node;
+        let this = Self { unanswered, addresses: seeds.clone(), transport: transport.clone() };
         let checks = async move {
             if seeds.is_empty() {
                 return;
@@ -57,17 +85,28 @@ impl Seeds {
             loop {
                 let other_member = node_infos.wait_for(|infos| infos.iter().any(|info| info.node != own));
                 let Err(_) = timeout(interval, other_member).await else { break };
-                let silent = join_all(seeds.iter().map(|seed| unanswered_reason(seed, &transport))).await;
+                let silent = join_all(seeds.iter().map(|seed| check(seed, &transport))).await;
                 // A seed that has just started answers over TCP before it answers gossip.
                 let other_member = node_infos.wait_for(|infos| infos.iter().any(|info| info.node != own));
                 let Err(_) = timeout(GOSSIP_TIMEOUT, other_member).await else { break };
-                found.send_replace(silent.into_iter().flatten().collect());
+                found.send_replace(silent.iter().flatten().map(Unreached::to_string).collect());
                 interval = (interval * 2).min(MAX_CHECK_INTERVAL);
             }
             found.send_replace(Vec::new());
         };
         tracker.spawn(async move { stop.run_until_cancelled(checks).await });
-        Self { unanswered }
+        this
+    }
+
+    /// Calls the seeds and the first of `members` now, and returns the result for each.
+    pub(super) async fn check_with(&self, members: Vec<SocketAddr>) -> Vec<Unreached> {
+        let mut addresses = Vec::new();
+        for address in self.addresses.iter().cloned().chain(members.iter().take(MAX_MEMBERS).map(ToString::to_string)) {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        join_all(addresses.iter().map(|address| check(address, &self.transport))).await.into_iter().flatten().collect()
     }
 
     /// The number of seed addresses that have not answered. 0 once the node has reached any member.
@@ -87,25 +126,25 @@ impl Seeds {
     }
 }
 
-/// Returns the reason why the seed address does not answer. `None` if it belongs to this node itself.
-async fn unanswered_reason(seed: &str, transport: &TransportConfig) -> Option<String> {
-    let addresses: Vec<SocketAddr> = match timeout(ANSWER_TIMEOUT, tokio::net::lookup_host(seed)).await {
+/// Calls an address, and returns what happens. `None` if it belongs to this node itself.
+async fn check(address: &str, transport: &TransportConfig) -> Option<Unreached> {
+    let unresolved = |cause| Unreached { address: address.to_owned(), cause, has_answered: false, is_resolved: false };
+    let resolved = |cause, has_answered| Unreached { has_answered, is_resolved: true, ..unresolved(cause) };
+    let found: Vec<SocketAddr> = match timeout(ANSWER_TIMEOUT, tokio::net::lookup_host(address)).await {
         Ok(Ok(found)) => found.take(MAX_ADDRESSES).collect(),
-        Ok(Err(error)) => return Some(format!("{seed} cannot be resolved ({error})")),
-        Err(_) => return Some(format!("{seed} cannot be resolved in time")),
+        Ok(Err(error)) => return Some(unresolved(format!("cannot be resolved ({error})"))),
+        Err(_) => return Some(unresolved("cannot be resolved in time".to_owned())),
     };
-    let ask = |addr| ask_who_listens(transport, addr, ANSWER_TIMEOUT);
-    let answers = join_all(addresses.iter().map(|addr| ask(*addr))).await;
-    let mut reason = "has no address".to_owned();
-    for (addr, answer) in addresses.iter().zip(answers) {
-        reason = match answer {
+    let mut cause = "has no address".to_owned();
+    for answer in join_all(found.iter().map(|addr| ask_who_listens(transport, *addr, ANSWER_TIMEOUT))).await {
+        cause = match answer {
             Listener::Itself => return None,
-            Listener::Node(_) | Listener::Duplicate => {
-                let port = addr.port();
-                return Some(format!("{seed} answers over TCP and not over UDP: a firewall may block UDP port {port}"));
+            Listener::Node(_) => {
+                return Some(resolved("a node answers, but has not sent its members".to_owned(), true));
             }
+            Listener::Duplicate => "another process with the id of this node answers".to_owned(),
             Listener::NoPeer(reason) | Listener::NotAdmitted(reason) => reason,
         };
     }
-    Some(format!("{seed}: {reason}"))
+    Some(resolved(cause, false))
 }

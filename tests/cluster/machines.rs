@@ -166,6 +166,25 @@ impl Machines {
         serde_json::from_str(&self.flockwork(machine, &arguments).await.success()).unwrap()
     }
 
+    /// Begins a command on a machine with the host name `host`. The machine has a home directory of its own.
+    pub fn begin_at_home(&self, machine: usize, host: &str, arguments: &[&str]) -> Running {
+        std::fs::create_dir_all(self.home(machine)).unwrap();
+        let mut command = program_at("ip".as_ref(), &self.home(machine));
+        command.env_remove("XDG_DATA_HOME").args(["netns", "exec", &self.namespace(machine), "unshare", "--uts"]);
+        command.args(["sh", "-c", r#"hostname "$0" && exec "$@""#, host, env!("CARGO_BIN_EXE_flockwork")]);
+        Running::start(command, arguments)
+    }
+
+    pub fn home(&self, machine: usize) -> PathBuf {
+        self.dir().join(format!("home-{machine}"))
+    }
+
+    /// Replaces the address of a machine, which has no running node.
+    pub fn renumber(&self, machine: usize, new_address: &str) {
+        ip(&format!("-n {} -4 address flush dev eth0", self.namespace(machine)));
+        ip(&format!("-n {} address add {new_address}/24 dev eth0", self.namespace(machine)));
+    }
+
     /// The directory in which commands run. All machines share it.
     pub fn dir(&self) -> &Path {
         self.dir.path()

@@ -61,6 +61,7 @@ mod queues;
 mod random_flows;
 mod recipes;
 mod reports;
+mod returning;
 mod scheduling;
 mod security;
 mod service_manager;

@@ -2,6 +2,7 @@
 //!
 //! - A client has one or more addresses. It begins with the node that answered last. If a node refuses the connection,
 //!   does not answer, or is not ready, the client tries the next address. Any node answers for the whole cluster.
+//! - A [`race`] of connections selects the first address, and each next one. The request goes to one node at a time.
 //! - A request whose answer was lost may have been carried out. Reads can be repeated, and so can submits, whose jobs
 //!   have idempotency keys. All other requests have [`RetrySafety::OnlyIfUnsent`]: a lost answer is then an error.
 //! - With a token, requests go over HTTPS to nodes of the token's cluster (`login`). Without one, they go over HTTP to
@@ -12,6 +13,8 @@
 pub(super) mod answers;
 pub(super) mod job_status;
 pub(super) mod jobs;
+mod known_nodes;
+mod race;
 mod reserved_port;
 pub(super) mod task_names;
 pub(super) mod waiting;
@@ -25,8 +28,9 @@ use std::time::Duration;
 use flockwork::io::https::client_config;
 use flockwork::io::socket_user::user_of_listener;
 use flockwork::model::id::KeyId;
-use futures_util::TryStreamExt;
+use flockwork::model::invite::Token;
 use futures_util::future::LocalBoxFuture;
+use futures_util::{FutureExt, TryStreamExt};
 use indicatif::ProgressBar;
 use reqwest::tls::TlsInfo;
 use reqwest::{Body, Method, StatusCode, header};
@@ -36,10 +40,12 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
+use self::known_nodes::StoredLogin;
 use super::json;
 use super::output::error::{Failure, Kind};
 use super::output::render::{note, span};
 use super::settings::login::Login;
+use super::settings::state::StateFolder;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -231,6 +237,8 @@ pub(crate) struct Client {
     /// Whether the user has not named the addresses. Then only programs of this user and of root get requests without a
     /// token.
     has_guessed_addresses: bool,
+    /// The login whose addresses this client renews.
+    stored_login: Option<StoredLogin>,
 }
 
 /// Why a node gave no answer.
@@ -292,6 +300,7 @@ impl Client {
             retry_timeout: Duration::ZERO,
             has_answer: AtomicBool::new(false),
             has_guessed_addresses: false,
+            stored_login: None,
         })
     }
 
@@ -299,6 +308,11 @@ impl Client {
     /// can wait for requests, which can contain passwords.
     pub(crate) fn with_guessed_addresses(self) -> Self {
         Self { has_guessed_addresses: true, ..self }
+    }
+
+    /// Returns the same client for the addresses of the stored login `token`. It keeps them current in `state`.
+    pub(crate) fn renewing(self, token: Token, state: StateFolder) -> Self {
+        Self { stored_login: Some(StoredLogin { token, state }), ..self }
     }
 
     /// Returns the same client for a long-running command. After the first answer, it retries for
@@ -394,13 +408,17 @@ impl Client {
         loop {
             let preferred = self.preferred.load(Ordering::Relaxed);
             let mut errors = Vec::new();
-            for step in 0..self.bases.len() {
-                let at = (preferred + step) % self.bases.len();
+            let mut untried: Vec<usize> = (preferred..self.bases.len()).chain(0..preferred).collect();
+            // A node that has answered needs no race.
+            let mut proven = self.has_answer.load(Ordering::Relaxed).then_some(preferred);
+            while let Some(at) = self.select_address(proven.take(), &mut untried, &mut errors).await {
                 let base = &self.bases[at];
                 match attempt(base).await {
                     Ok(answer) => {
                         self.preferred.store(at, Ordering::Relaxed);
-                        self.has_answer.store(true, Ordering::Relaxed);
+                        if !self.has_answer.swap(true, Ordering::Relaxed) {
+                            self.learn_nodes(at).boxed_local().await;
+                        }
                         return Ok(answer);
                     }
                     Err(AddressError::Lost(why)) if request.repeat == RetrySafety::OnlyIfUnsent => {
@@ -426,6 +444,20 @@ impl Client {
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(RETRY_DELAYS.1);
         }
+    }
+
+    /// Takes the next address out of `untried`: `proven`, or else the winner of a race. Moves those that have failed in the
+    /// race to `errors`.
+    async fn select_address<'a>(
+        &'a self,
+        proven: Option<usize>,
+        untried: &mut Vec<usize>,
+        errors: &mut Vec<(&'a str, AddressError)>,
+    ) -> Option<usize> {
+        let race = self.race(if proven.is_some() { proven.as_slice() } else { untried }).boxed_local().await;
+        untried.retain(|at| Some(*at) != race.winner && race.failed.iter().all(|(failed, _)| failed != at));
+        errors.extend(race.failed.into_iter().map(|(at, why)| (self.bases[at].as_str(), AddressError::Unsent(why))));
+        race.winner
     }
 
     async fn send(

@@ -1,6 +1,6 @@
 //! Starts and stops `flockwork node` as a child process, for `up` and `demo`.
 //!
-//! - A child does not get the settings of this shell.
+//! - A child gets neither the settings of this shell nor the options of its last start.
 //! - A child prints one line of JSON when it is ready, with the ports that it listens on.
 //! - The standard input of a child is a pipe from the parent. The pipe closes when the parent ends for any reason, and
 //!   the node then leaves the cluster.
@@ -152,7 +152,7 @@ impl NodeProcess {
         }
         let mut child = command
             .args(launch.arguments())
-            .args(["--config", "/dev/null", "--output", "json", "--until-stdin-closes"])
+            .args(["--config", "/dev/null", "--output", "json", "--until-stdin-closes", "--reset-options"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)

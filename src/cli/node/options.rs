@@ -1,4 +1,4 @@
-//! Builds the options of `flockwork node` from flags, the environment and the settings file.
+//! Builds the options of `flockwork node` from flags, the environment, the settings file and the last start.
 //!
 //! - All settings are checked before the node opens a file or a port.
 //! - Without `--insecure`, other nodes need an invite, and clients on other machines a token.
@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use clap::builder::FalseyValueParser;
-use clap::{ArgMatches, Args};
+use clap::{ArgMatches, Args, FromArgMatches};
 use flockwork::io::executor::DEFAULT_CACHE_LIMIT_BYTES;
 use flockwork::io::gpus::GpuList;
 use flockwork::io::telemetry::LogFormat;
@@ -21,6 +21,8 @@ use flockwork::model::time::duration;
 use flockwork::node::options::{DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, NodeOptions};
 use std::time::Duration;
 
+use super::own_address;
+use super::remembered::{Remembered, Start};
 use crate::cli::access::invites;
 use crate::cli::output::error::{Failure, Kind};
 use crate::cli::output::render::note;
@@ -52,7 +54,7 @@ pub(crate) struct NodeArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Node")]
 pub(crate) struct NodeFlags {
-    /// Name of the node, unique in the cluster [default: derived from its id]
+    /// Name of the node, unique in the cluster [default: the host name, with the node's id if that name is taken]
     #[arg(long, value_name = "NAME", env = "FLOCKWORK_NAME")]
     name: Option<String>,
     /// Directory for its identity, job records and job logs [default: ~/.local/share/flockwork/node]
@@ -74,6 +76,9 @@ pub(crate) struct NodeFlags {
     /// input
     #[arg(long, value_name = "INVITE", env = invites::JOIN_VARIABLE, hide_env_values = true)]
     join: Option<String>,
+    /// Forget the options that the data directory remembers from earlier starts
+    #[arg(long)]
+    reset_options: bool,
     /// How many jobs run here at once [default: one per processor]
     #[arg(long, value_name = "N", env = "FLOCKWORK_SLOTS")]
     slots: Option<u32>,
@@ -170,36 +175,86 @@ pub(crate) struct NodePlan {
     pub(crate) insecure: Setting<bool>,
     /// The hosts in `listen` and `http` as the user wrote them, before they were resolved.
     own_hosts: [String; 2],
+    /// Whether the node would listen on loopback only because no option and no invite names a host.
+    pub(super) is_on_loopback_by_default: bool,
+    /// The address for other nodes, if the node listens on all addresses and has no `advertise`.
+    pub(super) detected_host: Option<IpAddr>,
+    remembered: Remembered,
     timing: flockwork::model::config::Timing,
 }
 
 impl NodePlan {
     /// Selects the value of every setting, and checks all that can be checked without opening a file or a port.
     pub(crate) fn settle(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
-        let flags = flags.clone();
+        let file = &sources.file.node;
+        let default_dir = data_folder().map(|folder| shared_home::own_path(&folder, DATA_DIR_NAME));
+        let data_dir = sources
+            .settle("data_dir", flags.data_dir.clone(), file.data_dir.clone(), default_dir.unwrap_or_default())
+            .map(crate::cli::settings::config::with_home);
+        let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
+        let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
+        let start = Start {
+            data_dir: &data_dir.value,
+            invite_addresses: join.as_ref().map_or(&[], |invite| &invite.addresses),
+            is_insecure: flags.insecure || file.insecure == Some(true),
+            resets: flags.reset_options,
+        };
+        let remembered = Remembered::read(start, matches, sources)?;
+        let (matches, ids) = remembered.add_to(matches)?;
+        let flags = NodeFlags::from_arg_matches(&matches).map_err(|error| Failure::usage(error.to_string()))?;
+        Self::from_all(flags, &matches, &sources.with_remembered(&matches, ids), data_dir, join, remembered)
+    }
+
+    /// Returns the plan for a node that starts now, and tells the user what comes from its data directory.
+    pub(crate) fn for_start(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
+        let plan = Self::settle(flags, matches, sources)?;
+        let expected_dir = plan.data_dir.value.clone();
+        let mut plan = plan.claim_data_dir()?;
+        if plan.data_dir.value != expected_dir {
+            plan = Self::settle(flags, matches, sources)?;
+        }
+        plan.remembered.report();
+        own_address::adapt(&mut plan)?;
+        Ok(plan)
+    }
+
+    /// Stores the options for the next start. Call this when the node has started.
+    pub(crate) fn remember(&self) {
+        self.remembered.store();
+    }
+
+    /// Like [`settle`](Self::settle), for `flags` that include the remembered options.
+    fn from_all(
+        flags: NodeFlags,
+        matches: &ArgMatches,
+        sources: &Sources<'_>,
+        data_dir: Setting<PathBuf>,
+        join: Option<Invite>,
+        remembered: Remembered,
+    ) -> Result<Self, Failure> {
         let file = sources.file.node.clone();
-        let data_dir = data_folder().map(|folder| shared_home::own_path(&folder, DATA_DIR_NAME));
         let profile = sources.settle("profile", flags.profile, file.profile, Profile::default());
         // A flag that is off counts as not given, so the settings file can still turn it on.
         let insecure = flags.insecure.then_some(true);
-        let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
-        let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
         let listen = sources.settle("listen", flags.listen, file.listen, format!(":{DEFAULT_CLUSTER_PORT}"));
         let http = sources.settle("http", flags.http, file.http, format!(":{DEFAULT_HTTP_PORT}"));
-        let members = join.as_ref().map_or(&[][..], |invite| &invite.addresses);
+        let members = remembered.invite_addresses();
         let default_host = match default_host(members) {
-            Err(failure) if port_alone(&listen.value).is_some() => return Err(failure),
+            // The names in an earlier invite may be gone for ever.
+            Err(failure) if join.is_some() && port_alone(&listen.value).is_some() => return Err(failure),
             host => host.unwrap_or(Ipv4Addr::LOCALHOST.into()),
         };
+        let is_on_loopback_by_default = default_host.is_loopback() && port_alone(&listen.value).is_some();
         let with_host =
             |text: String| port_alone(&text).map_or(text, |port| SocketAddr::new(default_host, port).to_string());
         let (listen, http) = (listen.map(with_host), http.map(with_host));
         let was_typed = matches.value_source("insecure") != Some(clap::parser::ValueSource::DefaultValue);
         let plan = Self {
             name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
-            data_dir: sources
-                .settle("data_dir", flags.data_dir, file.data_dir, data_dir.unwrap_or_default())
-                .map(crate::cli::settings::config::with_home),
+            data_dir,
+            is_on_loopback_by_default,
+            detected_host: None,
+            remembered,
             own_hosts: [&listen, &http].map(|setting| host_in(&setting.value).to_owned()),
             listen: address("listen", listen)?,
             http: address("http", http)?,
@@ -262,7 +317,7 @@ impl NodePlan {
     }
 
     /// Reserves the default data directory for this machine, if the node uses it.
-    pub(crate) fn claim_data_dir(mut self) -> Result<Self, Failure> {
+    fn claim_data_dir(mut self) -> Result<Self, Failure> {
         let Some(folder) = data_folder().filter(|_| self.data_dir.source == Source::Default) else { return Ok(self) };
         shared_home::claim(&folder).map_err(|error| {
             Failure::new(Kind::Failed, format!("cannot write to the directory {}: {error}", folder.display()))
@@ -325,8 +380,8 @@ impl NodePlan {
             data_dir: self.data_dir.value.clone(),
             listen: self.listen.value,
             http_addr: advertised(http_addr, advertise.as_deref())?,
-            advertise,
-            seeds: self.seeds.value.iter().chain(self.join.iter().flat_map(|join| &join.addresses)).cloned().collect(),
+            advertise: advertise.or_else(|| self.detected_host.map(|host| host.to_string())),
+            seeds: self.seeds.value.iter().chain(self.remembered.invite_addresses()).cloned().collect(),
             invite: self.join.clone(),
             config: Config {
                 retention: self.retention.value,

@@ -27,11 +27,10 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::options::{NodeArgs, NodePlan, docker_socket};
-use super::{only_when, systemd};
-use crate::cli::local::node_process::Announcement;
+use super::{announce, only_when, systemd};
 use crate::cli::local::signals::Interrupts;
 use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note};
+use crate::cli::output::render::note;
 use crate::cli::session::Session;
 
 /// How long the HTTP server may take to finish its last answers after the node has left.
@@ -84,6 +83,7 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
         | StartError::Executor(_)
         | StartError::Gossip(_)) => failed(format!("the node cannot start: {error}")),
     })?;
+    plan.remember();
     let handle = node.handle();
     let stop = CancellationToken::new();
     let config = ApiConfig {
@@ -98,7 +98,7 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     // This task ends with the node.
     tokio::spawn(systemd::report(handle.clone()));
     let ended = tokio::select! {
-        ended = announce_when_ready(session, &handle, &data_dir, plan.insecure.value) => ended,
+        ended = announce::when_ready(session.printer, &node, &data_dir, plan.insecure.value) => ended,
         why = node.stopped() => Err(match why {
             Stopped::Refused(reason) => Failure::new(Kind::Refused, reason),
             Stopped::Left | Stopped::Failed(_) => failed(format!("the node stopped: {why}")),
@@ -149,44 +149,6 @@ async fn listen_on_loopback(bound: SocketAddr, listeners: &mut Vec<TcpListener>)
 
 fn failed(message: String) -> Failure {
     Failure::new(Kind::Failed, message)
-}
-
-/// Prints the addresses of the node when it is ready. Never returns after that.
-async fn announce_when_ready(
-    session: &Session,
-    handle: &Handle,
-    data_dir: &std::path::Path,
-    is_insecure: bool,
-) -> Result<(), Failure> {
-    let mut snapshots = handle.snapshots();
-    let ready = snapshots.wait_for(|snapshot| snapshot.not_ready.is_none()).await;
-    let Some(node_info) = ready.ok().map(|snapshot| snapshot.node_info.clone()) else {
-        // The node has stopped. `Node::stopped` returns the reason.
-        return std::future::pending().await;
-    };
-    let announcement = Announcement {
-        node: node_info.node.to_string(),
-        name: node_info.name,
-        cluster_addr: node_info.cluster_addr.to_string(),
-        http_addr: node_info.http_addr.to_string(),
-        pid: std::process::id(),
-    };
-    match session.printer.form {
-        OutputForm::Json | OutputForm::Jsonl => session.printer.line(&serde_json::to_string(&announcement)?)?,
-        OutputForm::Id => session.printer.line(&announcement.node)?,
-        OutputForm::Table | OutputForm::Wide => session.printer.line(&format!(
-            "node     {} ({})\ncluster  {}\nhttp     {}://{}\npid      {}\ndata     {}\nready",
-            announcement.name,
-            announcement.node,
-            announcement.cluster_addr,
-            // Other machines can use only https.
-            if is_insecure || node_info.http_addr.ip().is_loopback() { "http" } else { "https" },
-            announcement.http_addr,
-            announcement.pid,
-            data_dir.display(),
-        ))?,
-    }
-    std::future::pending().await
 }
 
 /// Drains the node when no job has run on it for `idle`, and returns when it has drained.

@@ -39,6 +39,7 @@ pub(crate) async fn report(node: Handle) {
             let live = snapshot.view.values().filter(|member| member.is_live()).count();
             match &snapshot.not_ready {
                 Some(reason) => format!("not ready: {}", reason.replace('\n', " ")),
+                None if snapshot.seeds_unanswered > 0 => "alone: no seed has answered".to_owned(),
                 None => format!("{live} of {} nodes are live", snapshot.view.len()),
             }
         };

@@ -1,5 +1,5 @@
 //! Reads settings for all commands: from a flag, else an environment variable, else the settings file, else the
-//! default.
+//! default. For a node, the options of its last start come before the default.
 //!
 //! The file is TOML, `~/.config/flockwork/config.toml` unless `--config` or FLOCKWORK_CONFIG names another:
 //!
@@ -19,7 +19,7 @@
 //! - An unknown setting is an error, because it is most likely misspelt.
 //! - Every value has its source, which `flockwork config show` prints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -108,6 +108,8 @@ pub(crate) enum Source {
     Flag,
     Environment,
     File,
+    /// An earlier start of the node.
+    Remembered,
     Default,
     /// The cluster that `flockwork up` runs now.
     LocalCluster,
@@ -121,6 +123,7 @@ impl fmt::Display for Source {
             Self::Flag => "flag",
             Self::Environment => "environment",
             Self::File => "file",
+            Self::Remembered => "remembered",
             Self::Default => "default",
             Self::LocalCluster => "running local cluster",
             Self::Login => "login",
@@ -151,6 +154,12 @@ pub(crate) struct Sources<'a> {
     pub(crate) file: SettingsFile,
     /// Path of the settings file.
     pub(crate) path: Option<PathBuf>,
+    /// Whether the user has named the settings file.
+    is_named: bool,
+    /// The names of the settings in the file's table `[node]`.
+    node_keys: BTreeSet<String>,
+    /// The arguments in `matches` that come from an earlier start of the node.
+    remembered: BTreeSet<String>,
 }
 
 impl<'a> Sources<'a> {
@@ -160,14 +169,31 @@ impl<'a> Sources<'a> {
             Some(named) => Some(named.to_owned()),
             None => user_folder("XDG_CONFIG_HOME", ".config").map(|f| f.join("config.toml")).filter(|p| p.exists()),
         };
-        let file = path.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        Ok(Self { matches, file, path })
+        let (file, node_keys) = path.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        Ok(Self { matches, file, path, is_named: named.is_some(), node_keys, remembered: BTreeSet::new() })
+    }
+
+    /// Returns the same sources with other arguments. Those with the ids in `remembered` come from an earlier start.
+    pub(crate) fn with_remembered<'b>(&self, matches: &'b ArgMatches, remembered: BTreeSet<String>) -> Sources<'b> {
+        let (file, path, node_keys) = (self.file.clone(), self.path.clone(), self.node_keys.clone());
+        Sources { matches, file, path, is_named: self.is_named, node_keys, remembered }
+    }
+
+    /// Whether the table `[node]` of the settings file has this setting.
+    pub(crate) fn file_has_node_setting(&self, id: &str) -> bool {
+        self.node_keys.contains(id)
+    }
+
+    /// Whether the user has named a file with settings of a node.
+    pub(crate) fn has_named_node_settings(&self) -> bool {
+        self.is_named && !self.node_keys.is_empty()
     }
 
     /// Selects the value of one setting. `id` is the name of its argument in `clap`, and `given` the value from the
     /// command line or the environment.
     pub(crate) fn settle<T>(&self, id: &str, given: Option<T>, file: Option<T>, default: T) -> Setting<T> {
         match (given, file) {
+            (Some(value), _) if self.remembered.contains(id) => Setting { value, source: Source::Remembered },
             (Some(value), _) => {
                 let from_environment = self.matches.value_source(id) == Some(ValueSource::EnvVariable);
                 Setting { value, source: if from_environment { Source::Environment } else { Source::Flag } }
@@ -202,11 +228,16 @@ impl<'a> Sources<'a> {
     }
 }
 
-fn read_file(path: &Path) -> Result<SettingsFile, Failure> {
+/// Returns the settings, and the names of those in the table `[node]`.
+fn read_file(path: &Path) -> Result<(SettingsFile, BTreeSet<String>), Failure> {
     let wrong = |why: String| Failure::usage(format!("cannot use the settings file {}: {why}", path.display()));
     let file = std::fs::File::open(path).map_err(|error| wrong(error.to_string()))?;
     let text = text::read_from(&path.to_string_lossy(), file, text::SMALL)?.text()?;
-    toml::from_str(&text).map_err(|error| wrong(one_line(&error.to_string())))
+    let invalid = |error: toml::de::Error| wrong(one_line(&error.to_string()));
+    let settings = toml::from_str(&text).map_err(invalid)?;
+    let table: toml::Table = toml::from_str(&text).map_err(invalid)?;
+    let node = table.get("node").and_then(toml::Value::as_table);
+    Ok((settings, node.into_iter().flat_map(toml::Table::keys).cloned().collect()))
 }
 
 /// Replaces `~` at the beginning of a path by the home directory. No shell does this in a file, or after `=`.

@@ -13,6 +13,7 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use flockwork::io::keys::found_cluster;
 use flockwork::io::private::{self, Access};
@@ -29,6 +30,8 @@ const LOCAL_CLUSTER: &str = "local-cluster.json";
 const CLUSTER_LOG: &str = "local-cluster.log";
 const INVITE: &str = "invite";
 const LOGIN: &str = "login";
+/// An empty file. It is written whenever the addresses of the login were compared with the nodes.
+const LOGIN_CHECKED: &str = "login-checked";
 
 /// The running local cluster, as `flockwork up` stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,12 +117,33 @@ impl StateFolder {
 
     /// Stores a token with the addresses of nodes.
     pub(crate) fn write_login(&self, token: &Token) -> io::Result<()> {
+        self.remove(LOGIN_CHECKED)?;
         self.write(LOGIN, token.to_string().as_bytes())
+    }
+
+    /// Replaces the addresses of the stored login, unless the login is no longer `token`.
+    pub(crate) fn renew_login(&self, token: &Token, addresses: Vec<String>) -> io::Result<()> {
+        if self.login().as_ref() != Some(token) {
+            return Ok(());
+        }
+        if addresses != token.addresses {
+            self.write(LOGIN, Token { addresses, ..token.clone() }.to_string().as_bytes())?;
+        }
+        self.write(LOGIN_CHECKED, &[])
+    }
+
+    /// Returns the time since [`renew_login`](Self::renew_login). `None` for a new login.
+    pub(crate) fn age_of_login_addresses(&self) -> Option<Duration> {
+        std::fs::metadata(self.path(LOGIN_CHECKED)?).ok()?.modified().ok()?.elapsed().ok()
     }
 
     /// Removes the stored token. It is no error if there is none.
     pub(crate) fn remove_login(&self) -> io::Result<()> {
-        match self.path(LOGIN).map(std::fs::remove_file) {
+        self.remove(LOGIN).and_then(|()| self.remove(LOGIN_CHECKED))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match self.path(name).map(std::fs::remove_file) {
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }

@@ -65,6 +65,8 @@ pub(super) struct Core {
     pub(super) workers: Workers,
     /// Set when the node can reach others.
     pub(super) files: OnceLock<Arc<dyn FileStore>>,
+    /// The name of the node, if it has changed since the start.
+    pub(super) new_node_name: OnceLock<String>,
     pub(super) launching: Launching,
     pub(super) cgroups: Cgroups,
     pub(super) sandboxing: Sandboxing,
@@ -139,6 +141,10 @@ impl Tasks {
 }
 
 impl Core {
+    pub(super) fn node_name(&self) -> &str {
+        self.new_node_name.get().unwrap_or(&self.config.node_name)
+    }
+
     /// Prepares the directory and the control groups, and starts the guard and the pod API.
     pub(super) fn start(
         config: ExecutorConfig,
@@ -194,6 +200,7 @@ impl Core {
             caches: Caches::open(&config, &layout, origin.start),
             workers: Workers::new(Machine::new(&layout.dir)),
             files: OnceLock::new(),
+            new_node_name: OnceLock::new(),
             registry: Registry::new(events),
             tasks: Tasks { tracker, runtime, closing: closing.clone() },
             cgroups: Cgroups { of_pods: pod_cgroups, of_node: node_cgroup, oom_kills: MemoryWatch::new() },

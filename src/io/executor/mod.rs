@@ -222,6 +222,11 @@ impl Executor {
         let _ = self.core.files.set(files);
     }
 
+    /// Sets the name of the node for the pods that start from now on. Only the first call has an effect.
+    pub(crate) fn rename_node(&self, name: String) {
+        let _ = self.core.new_node_name.set(name);
+    }
+
     /// Number of pods that were started and are not reported as ended yet.
     pub fn pods(&self) -> usize {
         self.core.registry.count()

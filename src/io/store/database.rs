@@ -41,7 +41,7 @@ use crate::protocol::effect::Commit;
 use super::disk_reserve::DiskReserve;
 use super::envelope;
 use super::unpacking::{self, StoredRow, UnpackedRow};
-use super::{BlobRead, CommitError, DamagedRecord, Identity, Loaded, StoreError};
+use super::{BlobRead, CommitError, DamagedRecord, Identity, LastAddresses, Loaded, StoreError};
 
 const DATABASE_FILE: &str = "node.db";
 const LOCK_FILE: &str = "node.lock";
@@ -439,6 +439,14 @@ impl Database {
         }
     }
 
+    pub(super) fn set_name(&mut self, name: String) {
+        self.stored.name = Some(name);
+        if let Err(error) = self.write_self() {
+            // The name is written again when the store is closed.
+            self.handle_write_error(&error);
+        }
+    }
+
     fn write_self(&mut self) -> rusqlite::Result<()> {
         envelope::pack(&self.stored, &mut self.buffer);
         write_value(&self.connection, SELF_KEY, &self.buffer)
@@ -609,6 +617,19 @@ impl Database {
         transaction.commit()?;
         Ok(unreadable.into_iter().map(|row| row.damaged).collect())
     }
+}
+
+/// See [`LastAddresses::read`].
+pub(super) fn last_addresses(dir: &Path) -> Option<LastAddresses> {
+    let (dir, _lock) = dir.join(DATABASE_FILE).exists().then(|| lock_dir(dir))?.ok()?;
+    let connection = connect(&dir, &dir.join(DATABASE_FILE)).ok()?;
+    let read = |key: &str| -> Option<Vec<u8>> {
+        connection.query_row("SELECT value FROM node WHERE key = ?1", [key], |row| row.get(0)).ok()
+    };
+    let stored: StoredSelf = envelope::unpack(&read(SELF_KEY)?).ok()?;
+    let members: Vec<NodeInfo> = read(MEMBERS_KEY).and_then(|bytes| envelope::unpack(&bytes).ok()).unwrap_or_default();
+    let others = members.iter().filter(|member| member.node != stored.node);
+    Some(LastAddresses { own: stored.cluster_addr, members: others.map(|member| member.cluster_addr).collect() })
 }
 
 /// Creates the directory if it is missing, and locks it for this process.

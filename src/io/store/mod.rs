@@ -163,6 +163,24 @@ pub struct Loaded {
     pub was_running: bool,
 }
 
+/// Where a node and the other members were when it last ran.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LastAddresses {
+    /// The cluster address of the node.
+    pub own: Option<SocketAddr>,
+    /// The cluster addresses of the other members.
+    pub members: Vec<SocketAddr>,
+}
+
+impl LastAddresses {
+    /// Reads them from the data directory of a node that does not run. `None` if no node has run there, or if the store
+    /// cannot be read; [`Store::open`] then gives the reason.
+    pub fn read(dir: &Path) -> Option<Self> {
+        database::last_addresses(dir)
+    }
+}
+
 /// The number of commits that may wait. The `Peer` waits for one commit before it sends the next, so this is a reserve.
 const MAX_WAITING_COMMITS: usize = 4;
 
@@ -183,6 +201,7 @@ const MAX_READS: usize = 16;
 enum StoreTask {
     Commit(Commit),
     SetClusterAddr(SocketAddr),
+    SetName(String),
     KeepReserve,
     ReadBlob {
         id: BlobId,
@@ -286,6 +305,12 @@ impl Store {
         let _ = self.work.try_send(StoreTask::SetClusterAddr(addr));
     }
 
+    /// Stores the name of the node. The next start finds it in its [`Identity`].
+    pub(crate) fn set_name(&self, name: String) {
+        // Called at most twice in a run, and the queue has room for that. If the store is closed, the name is not needed.
+        let _ = self.work.try_send(StoreTask::SetName(name));
+    }
+
     /// Keeps some disk space for the database from now on, so that commits succeed while a job fills the disk.
     pub fn keep_reserve(&mut self) {
         // The queue has one place for this task.
@@ -369,6 +394,7 @@ fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(
                 drop(permit);
             }
             Ok(StoreTask::SetClusterAddr(addr)) => database.set_cluster_addr(addr),
+            Ok(StoreTask::SetName(name)) => database.set_name(name),
             Ok(StoreTask::KeepReserve) => database.keep_reserve(),
             Ok(StoreTask::Close) => break,
             Ok(StoreTask::Commit(commit)) => {

@@ -78,6 +78,12 @@ impl Peer {
         });
     }
 
+    /// Changes the name of this node, and tells the other members at once.
+    pub fn rename(&mut self, name: String) {
+        self.membership.update_own(|info| info.name = name);
+        self.gossip_urgently = true;
+    }
+
     /// Sets whether this node can run jobs that need `driver`.
     pub fn handle_driver(&mut self, driver: Driver, is_available: bool) {
         if let Some(drivers) = &mut self.closed_drivers {

@@ -521,7 +521,7 @@ fn container_request<'a>(
         (docker::LABEL_OF_POD, mark.to_string()),
         (docker::LABEL_OF_JOB, start.key.job.to_string()),
         (docker::LABEL_OF_ATTEMPT, start.number.to_string()),
-        (docker::LABEL_OF_NODE, core.config.node_name.clone()),
+        (docker::LABEL_OF_NODE, core.node_name().to_owned()),
     ];
     let unbuffered = [UNBUFFERED].into_iter().map(|(name, value)| format!("{name}={value}"));
     let gpus = GpuVariables::of_container(start);

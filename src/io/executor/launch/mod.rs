@@ -126,7 +126,7 @@ pub(super) fn spawn(
     let data = DataMounts::prepare(&data_paths(spec, &own))
         .map_err(|error| could_not_start(126, format!("the data of the job cannot be mounted: {error}")))?;
     let mounts = Mounts { private: mounts, data };
-    let node = &core.config.node_name;
+    let node = core.node_name();
     let uid =
         account.as_ref().map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.rights.identity.uid);
     let tokens = core.config.credentials.as_ref().map(|credentials| credentials.tokens_ever_made());
@@ -482,7 +482,7 @@ pub(super) fn job_variables(
     // A job that was submitted as a part of another trace stays there.
     let traceparent = (!start.submission.spec.env.contains_key("TRACEPARENT")).then(|| {
         let trace = task.map_or(start.key.job, |task| task.array);
-        let span = Span::of_attempt(trace, task.map(|task| task.number), start.number, &core.config.node_name);
+        let span = Span::of_attempt(trace, task.map(|task| task.number), start.number, core.node_name());
         ("TRACEPARENT", span.to_string().into())
     });
     let variables = [
@@ -491,7 +491,7 @@ pub(super) fn job_variables(
         ("FLOCKWORK_JOB_NAME", start.submission.spec.name.clone().unwrap_or_default().into()),
         ("FLOCKWORK_ATTEMPT", start.number.to_string().into()),
         ("FLOCKWORK_FENCE", start.fence.to_string().into()),
-        ("FLOCKWORK_NODE", core.config.node_name.clone().into()),
+        ("FLOCKWORK_NODE", core.node_name().into()),
         ("FLOCKWORK_POD_URL", core.pod_api.url().into()),
         ("FLOCKWORK_POD_TOKEN", pod.token.clone().into()),
         ("FLOCKWORK_CHECKPOINT_FILE", places.checkpoint.into()),

@@ -138,7 +138,7 @@ pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, beg
 
 async fn run_handler(core: &Core, pod: &Pod, start: &PodStart) -> PodEnd {
     let (config, tracker) = (&core.config, core.tasks.tracker());
-    let host = handler::Host { handlers: &config.handlers, node: &config.node_name, grace: config.stop_grace, tracker };
+    let host = handler::Host { handlers: &config.handlers, node: core.node_name(), grace: config.stop_grace, tracker };
     match process::read_checkpoint(core, start).await {
         Ok(saved) => handler::run(host, pod, start, saved.map(|blob| blob.bytes().clone())).await,
         Err(end) => end,

@@ -1,0 +1,79 @@
+//! Replaces the addresses of a starting node that would keep it out of its cluster.
+//!
+//! - A node that knows members on other machines does not listen on loopback by default. This also covers the data
+//!   directories of version 0.2.0, which have no remembered options.
+//! - If the machine no longer has a remembered address, the node listens on all addresses, with the same port.
+//! - An address that the user gives for this start stays. So do the addresses of an insecure node: everyone who reaches it
+//!   can run commands.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+use flockwork::io::store::LastAddresses;
+
+use super::options::NodePlan;
+use crate::cli::access::invites::own_address_towards;
+use crate::cli::output::error::{Failure, Kind};
+use crate::cli::output::render::note;
+use crate::cli::settings::config::{Setting, Source};
+
+/// Changes the addresses in `plan` where that is needed, and tells the user.
+pub(super) fn adapt(plan: &mut NodePlan) -> Result<(), Failure> {
+    let is_secure = !plan.insecure.value;
+    if is_secure {
+        widen_if_gone("http", &mut plan.http);
+    }
+    let old = plan.listen.value;
+    let is_widened = is_secure && widen_if_gone("listen", &mut plan.listen);
+    if !is_widened && !plan.is_on_loopback_by_default {
+        return Ok(());
+    }
+    let last = LastAddresses::read(&plan.data_dir.value);
+    let members = last.iter().flat_map(|last| &last.members).filter(|member| !member.ip().is_loopback());
+    let members: Vec<String> = members.map(SocketAddr::to_string).collect();
+    if is_widened {
+        if plan.advertise.source == Source::Remembered && plan.advertise.value == Some(old.ip().to_string()) {
+            plan.advertise.value = None;
+        }
+        if plan.advertise.value.is_none() {
+            let others = [members, plan.seeds.value.clone(), vec![old.to_string()]].concat();
+            plan.detected_host = Some(address_towards(&others)?);
+        }
+    } else if !members.is_empty() && is_secure {
+        let own = last.and_then(|last| last.own).filter(|own| !own.ip().is_loopback());
+        let port = own.filter(|_| plan.listen.source == Source::Default).unwrap_or(old).port();
+        let ip = own.map(|own| own.ip()).filter(|ip| !is_gone(SocketAddr::new(*ip, 0)));
+        plan.listen.value = SocketAddr::new(ip.map_or_else(|| address_towards(&members), Ok)?, port);
+        note(&format!("this node knows members on other machines, so it listens on {}", plan.listen.value));
+    } else if !members.is_empty() {
+        note(&format!("warning: the members on other machines cannot reach {old}: give this insecure node --listen"));
+    }
+    Ok(())
+}
+
+/// Replaces a remembered address that this machine no longer has by all addresses. Returns whether it did.
+fn widen_if_gone(option: &str, setting: &mut Setting<SocketAddr>) -> bool {
+    let old = setting.value;
+    if setting.source != Source::Remembered || !is_gone(old) {
+        return false;
+    }
+    setting.value = SocketAddr::new(
+        if old.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() },
+        old.port(),
+    );
+    note(&format!("this machine no longer has the address {}, so --{option} is {}", old.ip(), setting.value));
+    true
+}
+
+fn is_gone(mut address: SocketAddr) -> bool {
+    address.set_port(0);
+    UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// Returns the address from which this machine reaches one of `others`. The error is no usage error, so systemd tries again.
+fn address_towards(others: &[String]) -> Result<IpAddr, Failure> {
+    others.iter().filter_map(|other| own_address_towards(other)).find(|own| !own.is_loopback()).ok_or_else(|| {
+        Failure::new(Kind::Failed, "this machine has no route to the other nodes of its cluster")
+            .with_hint("try again when the network is up, or name an address with --listen")
+    })
+}
