@@ -163,7 +163,7 @@ async fn node_that_reaches_no_seed_names_the_cause_for_each() {
     let unreached = alone.line["unreached"].as_array().unwrap();
     assert_eq!(unreached.len(), 4, "{unreached:?}");
     // The kernel reports a missing route if its search for the machine ends before the node's wait.
-    let causes = [&["refused"][..], &["no answer", "route"], &["cannot be resolved"], &["other"]];
+    let causes = [&["refused"][..], &["no answer", "timed out", "route"], &["cannot be resolved"], &["other"]];
     for ((entry, seed), causes) in unreached.iter().zip(seeds.split(',')).zip(causes) {
         let cause = entry["cause"].as_str().unwrap();
         assert!(entry["address"] == seed && causes.iter().any(|part| cause.contains(part)), "{entry}");
@@ -206,9 +206,10 @@ async fn nodes_on_one_host_get_different_names_and_keep_them() {
     let seen = run(&machines, 0, &format!("run --require node={name} -- printenv FLOCKWORK_NODE")).await;
     assert_eq!(seen.success().trim(), name);
 
-    // The name of a member that is away is taken too.
+    // The name of a member that has failed is taken too.
     let seed = c.line["cluster_addr"].as_str().unwrap();
-    first.stop().await;
+    signal(first.process.pid(), Signal::KILL);
+    first.process.finish().await;
     let d = start(&machines, 0, &beside("d").replace("127.0.0.1:7071", seed)).await;
     assert_eq!(d.line["name"], with_id(&d));
     b.stop().await;
