@@ -178,6 +178,6 @@ fn autoscaling_hooks_set_the_number_of_machines() {
     let calls = hook_calls("slurm.sh", &["8"]);
     let submits = calls.lines().filter(|line| line.starts_with("sbatch "));
     assert_eq!(submits.count(), 2, "three of five nodes exist: {calls}");
-    assert!(calls.contains("flockwork node --idle-exit 10m"), "{calls}");
+    assert!(calls.contains("flockwork node --idle-exit 10m --part-time"), "{calls}");
     assert!(!hook_calls("slurm.sh", &["6"]).contains("sbatch"), "the nodes leave by themselves");
 }

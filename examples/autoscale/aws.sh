@@ -4,13 +4,14 @@
 #
 #   GROUP=workers PERMANENT=3 flockwork autoscale --min 3 --max 20 --hook ./aws.sh
 #
-# PERMANENT is the number of nodes outside of the group. These start with `--label autoscale=keep`.
+# PERMANENT is the number of nodes outside of the group. These start with `--label autoscale=keep`, and store the jobs.
+# The nodes of the group are part-time, so they can be spot machines.
 #
 # Invites end after a day, so this script keeps a new one in the parameter /flockwork/GROUP/invite of Systems Manager.
 # The machines of the group read it, and start their node with the id of the machine as its name. In their user data:
 #
 #   until aws ssm get-parameter --name /flockwork/workers/invite --with-decryption --query Parameter.Value --output text |
-#     flockwork node --name "$(ec2-metadata --quiet --instance-id)" --data-dir /var/lib/flockwork --join -
+#     flockwork node --part-time --name "$(ec2-metadata --quiet --instance-id)" --data-dir /var/lib/flockwork --join -
 #   do sleep 30; done
 set -eu
 : "${GROUP:?set it to the name of the Auto Scaling group}"

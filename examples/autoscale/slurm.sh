@@ -3,8 +3,8 @@
 #
 #   PERMANENT=3 flockwork autoscale --min 3 --max 20 --hook ./slurm.sh
 #
-# PERMANENT is the number of nodes that run outside of Slurm, with `--label autoscale=keep`. The others leave by
-# themselves when they are idle, which ends their Slurm job.
+# PERMANENT is the number of nodes that run outside of Slurm, with `--label autoscale=keep`. They store the jobs. The
+# others are part-time, and leave by themselves when they are idle, which ends their Slurm job.
 set -eu
 : "${PERMANENT:?set it to the number of nodes outside of Slurm}"
 nodes=$1
@@ -21,6 +21,6 @@ while [ "$missing" -gt 0 ]; do
   # Several nodes can get one machine, so each has free ports and a directory of its own.
   # shellcheck disable=SC2016 # the batch job expands the variables
   sbatch --job-name flockwork-node --export ALL --wrap \
-    'exec flockwork node --idle-exit 10m --name "slurm-$SLURM_JOB_ID" --listen :0 --http :0 --data-dir "$(mktemp -d)"'
+    'exec flockwork node --idle-exit 10m --part-time --name "slurm-$SLURM_JOB_ID" --listen :0 --http :0 --data-dir "$(mktemp -d)"'
   missing=$((missing - 1))
 done

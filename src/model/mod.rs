@@ -26,7 +26,7 @@ pub use self::capacity::sharing;
 pub use self::capacity::{gpu, ports, resources, shape};
 #[doc(hidden)]
 pub use self::cluster::reach;
-pub use self::cluster::{config, features, invite, member, ring, roster, scale};
+pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};
 #[doc(hidden)]
 pub use self::jobs::headline;
 pub use self::jobs::{

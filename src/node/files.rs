@@ -25,7 +25,8 @@ use crate::model::file::{
 };
 use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
 use crate::model::job::{Job, JobState};
-use crate::model::member::MemberState;
+use crate::model::member::{MemberState, majority_in_reach};
+use crate::model::part_time::full_time_members;
 use crate::model::report::STORED_CHECKPOINTS_LEVEL;
 use crate::model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
 use crate::model::wire::MAX_LIST_RECORDS;
@@ -65,6 +66,8 @@ pub struct ClusterFiles {
     /// The large directories that were read last, newest first. Each file of a directory is requested on its own, so
     /// reading the list each time would take quadratic time. An id is a hash, so no entry gets out of date.
     recent_trees: Arc<Mutex<RecentTrees>>,
+    /// Whether a part-time node that is cut off stores a file when it is back, instead of failing.
+    outlasts_absence: bool,
 }
 
 impl ClusterFiles {
@@ -77,6 +80,7 @@ impl ClusterFiles {
             task_lists_of_people: Arc::default(),
             task_list: Arc::new(Semaphore::new(1)),
             recent_trees: Arc::default(),
+            outlasts_absence: false,
         }
     }
 
@@ -138,8 +142,28 @@ impl ClusterFiles {
 
     pub(crate) async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
         let stored = content.reference();
-        self.handle.store_file(content, blob).await?;
+        if self.outlasts_absence {
+            self.store_when_in_reach(content, blob).await?;
+        } else {
+            self.handle.store_file(content, blob).await?;
+        }
         Ok(stored)
+    }
+
+    /// Stores a part of a file, and tries again when a majority is in reach if that failed without one.
+    async fn store_when_in_reach(&self, content: FileContent, blob: Option<Blob>) -> Result<(), RequestError> {
+        let mut snapshots = self.handle.snapshots();
+        loop {
+            let had_majority = majority_in_reach(&snapshots.borrow_and_update().view);
+            let error = match self.handle.store_file(content.clone(), blob.clone()).await {
+                Err(error) if error.code == ErrorCode::Unavailable => error,
+                stored => return stored,
+            };
+            let is_cut_off = !had_majority || !majority_in_reach(&self.handle.fresh_snapshot().await?.view);
+            if !is_cut_off || snapshots.wait_for(|snapshot| majority_in_reach(&snapshot.view)).await.is_err() {
+                return Err(error);
+            }
+        }
     }
 
     /// Reads the list of a stored file's parts, and the nodes that have this record.
@@ -201,10 +225,10 @@ impl ClusterFiles {
         snapshot.possible_holders(file.id).into_iter().all(is_alive)
     }
 
-    /// Whether each member has answered that it lacks the file. A member that is down may have stored it meanwhile.
+    /// Whether each full-time member has answered that it lacks the file. A member that is down may have stored it meanwhile.
     pub(crate) async fn is_surely_missing(&self, file: FileRef) -> bool {
         let snapshot = self.handle.snapshot();
-        let members = snapshot.view.values().filter(|member| member.state != MemberState::Left);
+        let members = full_time_members(&snapshot.view);
         let members: Vec<(NodeId, bool)> = members.map(|member| (member.info.node, member.is_live())).collect();
         if members.iter().any(|(_, is_live)| !is_live) {
             return false;
@@ -398,6 +422,12 @@ impl FileStore for ClusterFiles {
         inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move { self.for_job(inputs).write_left(job, &dir, inputs).await })
+    }
+
+    fn for_outputs(&self) -> Option<Arc<dyn FileStore>> {
+        let snapshot = self.handle.snapshot();
+        let is_part_time = snapshot.placement.is_part_time(snapshot.node);
+        is_part_time.then(|| Arc::new(Self { outlasts_absence: true, ..self.clone() }) as Arc<dyn FileStore>)
     }
 
     fn check_stored_checkpoints(&self) -> Result<(), RequestError> {

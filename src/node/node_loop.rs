@@ -29,6 +29,7 @@ use crate::model::attempt::Phase;
 use crate::model::blob::{Blob, BlobId, BlobRef};
 use crate::model::id::{Actor, KeyId, NodeId};
 use crate::model::member::{Member, MemberState, NodeInfo, Status};
+use crate::model::part_time::full_time_members;
 use crate::model::request::{ErrorCode, Event, EventKind, RequestError, Response};
 use crate::model::spec::Driver as PodDriver;
 use crate::model::time::{Moment, Now};
@@ -766,7 +767,7 @@ impl NodeLoop {
     fn is_last_to_leave(&self) -> bool {
         let leaves = |member: &Member| matches!(member.info.status, Status::Draining | Status::Left);
         let placement = self.peer.placement();
-        self.peer.membership().view().values().all(|member| !member.is_live() || leaves(member))
+        full_time_members(self.peer.membership().view()).all(|member| !member.is_live() || leaves(member))
             && placement.all().all(|partition| placement.active_replicas(partition).is_empty())
             && self.peer.snapshot(self.services.clock.now()).jobs.pods == 0
     }

@@ -54,6 +54,7 @@ mod options;
 mod outages;
 mod output;
 mod parallel;
+mod part_time;
 mod partitions;
 mod peer_input;
 mod projects;

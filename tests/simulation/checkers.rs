@@ -16,6 +16,7 @@ use flockwork::model::blob::BlobId;
 use flockwork::model::id::{Dot, NodeId, ObjectId, Partition};
 use flockwork::model::job::{Job, JobState, Seal, Submission};
 use flockwork::model::member::{ClusterView, Member, MemberState, Status};
+use flockwork::model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork::model::request::Receipt;
 use flockwork::model::shape::Shape;
 use flockwork::model::spec::OnPartition;
@@ -661,23 +662,25 @@ impl World {
         });
     }
 
-    /// Whether `node` knows another node that serves, and so takes jobs and records.
+    /// Whether `node` knows another full-time node that serves, and so takes jobs and records.
     pub fn sees_serving_node(&self, node: usize) -> bool {
         let serves = |member: &Member| member.is_live() && member.info.status == Status::Serving;
         let others = |peer: &Peer| {
             let me = peer.membership().me().node;
-            peer.membership().view().values().any(|member| member.info.node != me && serves(member))
+            full_time_members(peer.membership().view()).any(|member| member.info.node != me && serves(member))
         };
         self.peer(node).is_some_and(others)
     }
 
-    /// Whether a node other than `node` serves, and has not stopped draining within the last `long`.
+    /// Whether a full-time node other than `node` serves, and has not stopped draining within the last `long`.
     pub fn another_node_serves(&self, node: usize, long: Duration) -> bool {
         let serves = |process: &Process| {
             let drained = process.drained_until.is_some_and(|until| self.now < until + long);
             !drained && process.peer.membership().me().status == Status::Serving
         };
-        self.up().into_iter().any(|other| other != node && self.process(other).is_some_and(serves))
+        self.up()
+            .into_iter()
+            .any(|other| other != node && !self.nodes[other].is_part_time && self.process(other).is_some_and(serves))
     }
 
     /// Checks a sealed record just before it is written to a disk: all seals of a job have the same final state.
@@ -712,6 +715,7 @@ impl World {
     /// - No pod of the job may run.
     /// - Nodes that have left or were forgotten do not count, if the sealer knows that. Their pods do not count either,
     ///   and neither does information that other nodes have only from them.
+    /// - The same holds for part-time nodes that the sealer sees as down.
     /// - An older copy that contains less than the seal does no harm: when the two merge, the seal stays.
     pub fn check_new_seal(&mut self, node: usize, record: &Arc<Job>) {
         let is_judged = |seal: &Seal| self.seals_judged.get(&record.id).is_some_and(|judged| judged.contains(seal));
@@ -726,7 +730,12 @@ impl World {
             return;
         };
         let view = peer.membership().view();
-        let counts = |at: &usize| view.get(&self.nodes[*at].id).is_some_and(|member| member.state != MemberState::Left);
+        let is_awaited = |member: &Member| match member.state {
+            MemberState::Alive | MemberState::Suspect => true,
+            MemberState::Down => member.info.weight != PART_TIME_WEIGHT,
+            MemberState::Left => false,
+        };
+        let counts = |at: &usize| view.get(&self.nodes[*at].id).is_some_and(is_awaited);
         let (others, ignored): (Vec<usize>, Vec<usize>) =
             (0..self.nodes.len()).filter(|at| *at != node).partition(counts);
         self.seals_judged.entry(record.id).or_default().push(seal);

@@ -28,6 +28,13 @@ impl Run {
         Self { seed, nodes: 3 + (seed % 5) as usize, minutes, pace_ms: None, planted: None }
     }
 
+    /// How many nodes are part-time at first. About one run in four has some. A run with a planted bug has none: fewer
+    /// replicas and owners would only hide the bug.
+    fn part_time_nodes(&self) -> usize {
+        let has_some = [2, 6, 8].contains(&(self.seed % 11)) && self.planted.is_none() && self.nodes > 1;
+        if has_some { 1 + (self.seed / 11) as usize % (self.nodes - 1) } else { 0 }
+    }
+
     /// The command that replays the run.
     pub fn replay(&self) -> String {
         let Self { seed, nodes, minutes, pace_ms, planted } = self;
@@ -110,6 +117,8 @@ pub fn explore(run: Run, trace: Trace) -> World {
     options.planted = run.planted;
     let mut world = World::new(options);
     world.trace = trace;
+    let has_part_time = run.part_time_nodes() > 0;
+    world.nodes.iter_mut().rev().take(run.part_time_nodes()).for_each(|node| node.starts_part_time = true);
     let kinds = choose_kinds(&mut world);
     world.write_line(|| format!("{run:?} with {kinds:?}"));
     for node in 0..run.nodes {
@@ -133,7 +142,7 @@ pub fn explore(run: Run, trace: Trace) -> World {
         } else if next_fault_at <= world.now {
             next_fault_at = world.now + world.rng.ms(300.0, 12_000.0);
             if let Some(kind) = world.rng.pick(&kinds) {
-                for (after, fault_end) in world.inject_fault(kind) {
+                for (after, fault_end) in world.inject_fault(kind, has_part_time) {
                     next_fault_end += 1;
                     fault_ends.insert((world.now + after, next_fault_end), fault_end);
                 }
@@ -160,12 +169,16 @@ fn choose_kinds(world: &mut World) -> Vec<Fault> {
 }
 
 impl World {
-    fn inject_fault(&mut self, kind: Fault) -> Vec<(Duration, FaultEnd)> {
+    /// In a run with part-time nodes, the first node stays a full-time member. Others may restart in the other role.
+    fn inject_fault(&mut self, kind: Fault, has_part_time: bool) -> Vec<(Duration, FaultEnd)> {
         let up = self.up();
         let Some(node) = self.rng.pick(&up) else {
             return Vec::new();
         };
         let lasts = if self.rng.chance(50.0) { self.rng.ms(100.0, 2_500.0) } else { self.rng.ms(2_500.0, 25_000.0) };
+        if has_part_time && node > 0 && matches!(kind, Fault::Kill | Fault::Leave) && self.rng.chance(25.0) {
+            self.nodes[node].starts_part_time ^= true;
+        }
         match kind {
             Fault::Kill => {
                 self.kill(node);
@@ -241,13 +254,14 @@ impl World {
             Fault::Join => {
                 if self.nodes.len() < self.options.nodes + 3 {
                     let node = self.add_machine();
+                    self.nodes[node].starts_part_time = has_part_time && self.rng.chance(60.0);
                     self.faults.joins += 1;
                     self.start(node);
                 }
                 Vec::new()
             }
             Fault::Leave => {
-                if self.up().len() > 2 {
+                if self.up().len() > 2 && (node > 0 || !has_part_time) {
                     self.leave(node);
                     let back = self.rng.chance(50.0);
                     return if back {

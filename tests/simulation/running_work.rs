@@ -43,7 +43,7 @@ impl World {
         self.running_work.apart_at.extend(apart.into_iter().map(|node| (node, self.now)));
     }
 
-    /// Whether the node runs, and exchanges packets without loss with more than half of the machines.
+    /// Whether the node runs, and exchanges packets without loss with more than half of the full-time machines.
     fn reaches_majority(&self, node: usize) -> bool {
         let runs = |at: usize| self.process(at).is_some_and(|process| !process.paused);
         // A machine that left while it was out of reach still counts.
@@ -51,7 +51,8 @@ impl World {
             let member = self.peer(node).and_then(|peer| peer.membership().view().get(&self.nodes[at].id));
             member.is_some_and(|member| member.state != MemberState::Left)
         };
-        let members = || (0..self.nodes.len()).filter(|at| !self.nodes[*at].has_left || still_counts(*at));
+        let full_time = || (0..self.nodes.len()).filter(|at| !self.nodes[*at].is_part_time);
+        let members = || full_time().filter(|at| !self.nodes[*at].has_left || still_counts(*at));
         let reached = members().filter(|at| runs(*at) && self.network.delivers(node, *at, true)).count();
         let loses_packets = self.network.loss > 0.0 || self.network.stragglers > 0.0;
         runs(node) && !loses_packets && reached * 2 > members().count()

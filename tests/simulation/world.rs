@@ -21,10 +21,9 @@ use flockwork::model::features::FEATURE_LEVEL;
 use flockwork::model::gpu::GpuShares;
 use flockwork::model::id::{Generation, Incarnation, NodeId, ObjectId};
 use flockwork::model::job::{Job, Seal};
-use flockwork::model::member::{
-    ClusterSettings, Fingerprint, Load, MemberState, NodeInfo, PartitionSet, Status, WIRE_VERSION,
-};
+use flockwork::model::member::{ClusterSettings, Fingerprint, Load, NodeInfo, PartitionSet, Status, WIRE_VERSION};
 use flockwork::model::packed::PackedRecord;
+use flockwork::model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork::model::request::{Event, JobDraft, Request};
 use flockwork::model::resources::Resources;
 use flockwork::model::time::{Moment, Now, Timestamp};
@@ -165,6 +164,10 @@ pub struct Node {
     /// How often its process was killed.
     pub crashes: u32,
     pub slots: u32,
+    /// Whether its next start has the option `--part-time`.
+    pub starts_part_time: bool,
+    /// Whether its last start had that option.
+    pub is_part_time: bool,
     drift_ppm: i64,
     pub skew_ms: i64,
     has_seeds: bool,
@@ -418,6 +421,8 @@ impl World {
             is_still_needed: false,
             crashes: 0,
             slots: self.options.slots,
+            starts_part_time: false,
+            is_part_time: false,
             drift_ppm: around_zero(&mut self.rng, drift),
             skew_ms: around_zero(&mut self.rng, skew),
             has_seeds: at > 0,
@@ -704,8 +709,8 @@ impl World {
         };
         if process.peer.has_handed_off() || until <= self.now {
             let in_time = process.peer.has_handed_off();
-            let mut others = process.peer.membership().view().values().filter(|member| member.info.node != me);
-            process.handed_off = in_time && others.any(|member| member.state != MemberState::Left);
+            let has_others = full_time_members(process.peer.membership().view()).any(|member| member.info.node != me);
+            process.handed_off = in_time && has_others;
             process.said_goodbye = true;
             process.peer.say_goodbye(now);
             let process = process.number;
@@ -733,6 +738,7 @@ impl World {
     fn config(&self, node: usize) -> Config {
         let slots = self.nodes[node].slots;
         let capacity = Resources { slots, gpus: GpuShares::whole(slots as usize), ..Resources::default() };
+        let usual = Config::new(Profile::Local, capacity);
         Config {
             cluster: ClusterSettings {
                 name: "sim".into(),
@@ -744,7 +750,8 @@ impl World {
             file_retention: self.options.file_retention,
             labels: BTreeMap::from([("place".to_owned(), format!("n{node}"))]),
             timing: Timing { repair_after: self.options.repair_after, ..Timing::of(Profile::Local) },
-            ..Config::new(Profile::Local, capacity)
+            weight: if self.nodes[node].starts_part_time { PART_TIME_WEIGHT } else { usual.weight },
+            ..usual
         }
     }
 
@@ -758,6 +765,7 @@ impl World {
         self.next_process += 1;
         let place = &mut self.nodes[node];
         (place.powered_off, place.has_left) = (false, false);
+        place.is_part_time = place.starts_part_time;
         place.disk.pending_deletes.clear();
         if self.options.planted != Some(Bug::ReuseCounters) || place.disk.generation == 0 {
             place.disk.generation += 1;
@@ -824,7 +832,8 @@ impl World {
             others_served: false,
             started: self.now,
         });
-        let text = || format!("n{node} starts as generation {} with {held} records", generation.0);
+        let role = if self.nodes[node].is_part_time { ", part-time" } else { "" };
+        let text = || format!("n{node} starts as generation {} with {held} records{role}", generation.0);
         if generation.0 == 1 {
             self.write_line(text);
         } else {

@@ -74,8 +74,10 @@ pub(crate) struct NodeView {
     labels: BTreeMap<String, String>,
     /// The kinds of jobs that the node can run.
     drivers: Vec<Driver>,
-    /// How many partitions the node gets, relative to other nodes.
+    /// How many partitions the node gets, relative to other nodes. Zero for a node that was started with `--part-time`.
     weight: u16,
+    /// True if the node only runs jobs: it stores no replicas, and does not count for the majority.
+    part_time: bool,
     /// Version of flockwork on the node.
     version: String,
     /// A number that grows with each version that older nodes cannot fully work with. Version 0.2.0 has 1.
@@ -239,6 +241,7 @@ impl NodeView {
             labels,
             drivers: drivers.into_iter().collect(),
             weight,
+            part_time: snapshot.placement.is_part_time(node),
             version,
             feature_level: member.info.feature_level,
         }

@@ -183,9 +183,11 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
     );
 
     let mut by_state: BTreeMap<&str, u64> =
-        ["alive", "suspect", "down", "left", "draining"].into_iter().map(|state| (state, 0)).collect();
+        ["alive", "suspect", "down", "left", "draining", "away"].into_iter().map(|state| (state, 0)).collect();
     for member in snapshot.view.values() {
-        *by_state.entry(state_word(member)).or_default() += 1;
+        // No alert is due for a part-time member that is down.
+        let is_away = state_word(member) == "down" && snapshot.placement.is_part_time(member.info.node);
+        *by_state.entry(if is_away { "away" } else { state_word(member) }).or_default() += 1;
     }
     text.family("flockwork_members", "gauge", "Members of the cluster, by the state that this node sees.");
     for (state, members) in by_state {

@@ -122,6 +122,9 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
             continue;
         }
         if member.state == MemberState::Down {
+            if snapshot.placement.is_part_time(member.info.node) {
+                continue;
+            }
             let away = span(snapshot.now.wall.since(since(member, snapshot)));
             let has_ended = snapshot.absences.get(&member.info.node).is_some_and(|it| it.evidence == Evidence::Refused);
             let (advice, command) = if has_ended || majority_in_reach(&snapshot.view) {

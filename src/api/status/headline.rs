@@ -71,6 +71,9 @@ impl Health {
     /// Returns the condition of the cluster, and the sentence about it.
     pub(super) fn describe(&self) -> (Condition, String) {
         let Self { node, members, alive, .. } = self;
+        if *members == 0 {
+            return (Condition::NoMajority, format!("{node} is part-time, and knows no node that stores jobs."));
+        }
         if alive * 2 <= *members {
             let others = if members - alive == 1 { "The other one" } else { "The others" };
             let text = format!("{node} reaches {alive} of {members} nodes. {others} may run the same jobs.");

@@ -19,7 +19,7 @@ use crate::api::jobs::views::NodeRef;
 use crate::model::attempt::Phase;
 use crate::model::id::NodeId;
 use crate::model::job::JobState;
-use crate::model::member::{Member, MemberState};
+use crate::model::member::{Member, MemberState, majority_in_reach};
 use crate::model::time::Timestamp;
 use crate::protocol::absences::Evidence;
 use crate::protocol::membership::MembershipReport;
@@ -166,7 +166,13 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
 /// Collects the facts on which the sentence depends.
 fn health(jobs: &Jobs, snapshot: &Snapshot, report: &MembershipReport) -> Health {
     let now = snapshot.now.wall;
-    let present: Vec<&Member> = snapshot.view.values().filter(|member| member.state != MemberState::Left).collect();
+    // Part-time members are expected to be away, and are no help without a majority of the others.
+    let has_majority = majority_in_reach(&snapshot.view);
+    let counts = |member: &&Member| match snapshot.placement.is_part_time(member.info.node) {
+        true => has_majority && member.state == MemberState::Alive,
+        false => member.state != MemberState::Left,
+    };
+    let present: Vec<&Member> = snapshot.view.values().filter(counts).collect();
     let in_state = |state| present.iter().filter(move |member| member.state == state);
     let absence = |member: &&Member| {
         let down_since = since(member, snapshot);

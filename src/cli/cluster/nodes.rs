@@ -102,6 +102,8 @@ pub(crate) struct Node {
     pub(crate) version: String,
     #[serde(default)]
     drivers: Option<Vec<String>>,
+    #[serde(default)]
+    part_time: bool,
 }
 
 impl Node {
@@ -201,6 +203,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
     // Most clusters have neither GPUs nor named resources.
     let has_gpus = nodes.iter().any(|(node, _)| node.capacity.gpus > 0.0);
     let has_named_resources = nodes.iter().any(|(node, _)| !node.capacity.resources.is_empty());
+    let has_part_time = nodes.iter().any(|(node, _)| node.part_time);
     let entry = |(node, raw): (Node, Value)| {
         let labels: Vec<String> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let labels = labels.join(",");
@@ -222,6 +225,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
             used_of(&node.load.used.cpus, &node.capacity.cpus),
             used_of(&node.load.used.memory.rounded(), &node.capacity.memory.rounded()),
         ];
+        row.extend(has_part_time.then(|| if node.part_time { "yes" } else { "no" }.to_owned()));
         row.extend(gpus);
         row.extend(has_named_resources.then(|| node.named_resources()));
         row.extend([
@@ -236,6 +240,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
     };
     let entries = nodes.into_iter().map(entry).collect();
     let mut header = vec!["NAME", "ID", "STATE", "STATUS", "SLOTS", "CPUS", "MEMORY"];
+    header.extend(has_part_time.then_some("PART-TIME"));
     header.extend(has_gpus.then_some("GPUS"));
     header.extend(has_named_resources.then_some("RESOURCES"));
     header.extend(["HTTP", "BACKLOG", "LOAD", "LABELS", "VERSION"]);

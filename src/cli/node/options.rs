@@ -16,6 +16,7 @@ use flockwork::model::config::{Config, DEFAULT_RETENTION, Profile};
 use flockwork::model::gpu::Gpu;
 use flockwork::model::invite::Invite;
 use flockwork::model::member::ClusterSettings;
+use flockwork::model::part_time::PART_TIME_WEIGHT;
 use flockwork::model::resources::{Cpus, Memory, Resources};
 use flockwork::model::time::duration;
 use flockwork::node::options::{DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, NodeOptions};
@@ -96,6 +97,10 @@ pub(crate) struct NodeFlags {
     /// stopped and continue elsewhere [default: always]
     #[arg(long, value_name = "COMMAND", env = "FLOCKWORK_ONLY_WHEN")]
     only_when: Option<String>,
+    /// Only run jobs: store no replicas, and do not count for the majority. For laptops, desktops and spot machines. The
+    /// node still has the keys of a member
+    #[arg(long, env = "FLOCKWORK_PART_TIME", value_parser = FalseyValueParser::new())]
+    part_time: bool,
     /// GPUs that jobs can reserve, as indexes or UUIDs such as 0,1, or none [default: those in CUDA_VISIBLE_DEVICES, or
     /// all that nvidia-smi reports]
     #[arg(long, value_name = "LIST|none")]
@@ -159,6 +164,7 @@ pub(crate) struct NodePlan {
     pub(crate) memory: Setting<Option<Memory>>,
     pub(crate) idle_exit: Setting<Option<Duration>>,
     pub(crate) only_when: Setting<Option<String>>,
+    pub(crate) part_time: Setting<bool>,
     pub(crate) gpus: Setting<Option<GpuList>>,
     pub(crate) resources: Setting<BTreeMap<String, u32>>,
     pub(crate) labels: Setting<BTreeMap<String, String>>,
@@ -266,6 +272,7 @@ impl NodePlan {
             memory: sources.settle("memory", flags.memory.map(Some), file.memory.map(Some), None),
             idle_exit: sources.settle("idle_exit", flags.idle_exit.map(Some), file.idle_exit.map(Some), None),
             only_when: sources.settle("only_when", flags.only_when.map(Some), file.only_when.map(Some), None),
+            part_time: sources.settle("part_time", flags.part_time.then_some(true), file.part_time, false),
             gpus: sources.settle("gpus", flags.gpus.map(Some), file.gpus.map(Some), None),
             resources: sources.settle(
                 "resources",
@@ -374,6 +381,7 @@ impl NodePlan {
             named: self.resources.value.clone(),
             ..machine
         };
+        let usual = Config::new(self.profile.value, capacity);
         let advertise = self.advertise.value.clone();
         Ok(NodeOptions {
             name: self.name.value.clone(),
@@ -395,7 +403,8 @@ impl NodePlan {
                 labels: self.labels.value.clone(),
                 leaves_when_idle: self.idle_exit.value.is_some(),
                 gpus,
-                ..Config::new(self.profile.value, capacity)
+                weight: if self.part_time.value { PART_TIME_WEIGHT } else { usual.weight },
+                ..usual
             },
             insecure: self.insecure.value,
             log_limit_bytes: self.log_limit.value.bytes,
@@ -428,6 +437,7 @@ impl NodePlan {
             entry("memory", &self.memory),
             entry("idle_exit", &self.idle_exit.clone().map(|time| time.as_ref().map(time_text))),
             entry("only_when", &self.only_when),
+            entry("part_time", &self.part_time),
             entry("gpus", &self.gpus),
             entry("resources", &self.resources),
             entry("labels", &self.labels),

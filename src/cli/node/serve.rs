@@ -161,8 +161,8 @@ async fn drained_when_idle(handle: &Handle, idle: Option<Duration>) {
     let mut is_leaving = false;
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
-        let has_successor =
-            snapshot.view.values().any(|node| node.info.node != snapshot.node && Member::takes_work(node));
+        let has_successor = flockwork::model::part_time::full_time_members(&snapshot.view)
+            .any(|node| node.info.node != snapshot.node && Member::takes_work(node));
         let is_removable = snapshot.plan_scaling(idle, true).removable.contains(&snapshot.node);
         let status = snapshot.node_info.status;
         if status == Status::Draining && is_removable && snapshot.has_drained() {

@@ -64,6 +64,7 @@ pub(crate) struct NodeSettings {
     #[serde(with = "duration::option")]
     pub(crate) idle_exit: Option<Duration>,
     pub(crate) only_when: Option<String>,
+    pub(crate) part_time: Option<bool>,
     pub(crate) gpus: Option<GpuList>,
     pub(crate) resources: Option<BTreeMap<String, u32>>,
     pub(crate) labels: Option<BTreeMap<String, String>>,

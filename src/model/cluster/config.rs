@@ -231,7 +231,9 @@ pub struct Config {
     /// The GPUs that this node offers to jobs. A job sees only the GPUs that it has reserved. `None`: jobs cannot reserve
     /// GPUs, and see all GPUs of the machine.
     pub gpus: Option<Vec<Gpu>>,
-    /// The node's share of the ring, relative to the other nodes, from 1 to [`MAX_WEIGHT`].
+    /// The node's share of the ring, relative to the other nodes, from 1 to [`MAX_WEIGHT`]. With
+    /// [`PART_TIME_WEIGHT`](super::part_time::PART_TIME_WEIGHT), the node only runs jobs: it stores no replicas, and
+    /// does not count for a majority.
     pub weight: u16,
     /// Labels of the node. Jobs select nodes by `require`.
     pub labels: BTreeMap<String, String>,
@@ -264,17 +266,22 @@ pub const MIN_RETENTION: Duration = Duration::from_secs(600);
 /// The maximum weight of a node. Higher weights would only add virtual nodes to the ring.
 pub const MAX_WEIGHT: u16 = 64;
 
+/// The weight of a node that offers `capacity`: its number of processors.
+pub(super) fn default_weight(capacity: &Resources) -> u16 {
+    u16::try_from(capacity.cpus.millis.div_ceil(1_000)).unwrap_or(MAX_WEIGHT).clamp(1, MAX_WEIGHT)
+}
+
 impl Config {
     /// The default settings for a node that offers `capacity` to jobs. The cluster has the default name, and the weight
     /// is the number of processors.
     pub fn new(profile: Profile, capacity: Resources) -> Self {
-        let cpus = capacity.cpus.millis.div_ceil(1_000);
+        let weight = default_weight(&capacity);
         Self {
             cluster: ClusterSettings::default(),
             timing: Timing::of(profile),
             capacity,
             gpus: None,
-            weight: u16::try_from(cpus).unwrap_or(MAX_WEIGHT).clamp(1, MAX_WEIGHT),
+            weight,
             labels: BTreeMap::new(),
             drivers: BTreeSet::from([Driver::Process]),
             retention: DEFAULT_RETENTION,
@@ -331,8 +338,8 @@ impl Config {
         if let Some(invalid) = invalid_named_resources(&self.capacity.named) {
             return Err(InvalidField::new("resource", invalid));
         }
-        if !(1..=MAX_WEIGHT).contains(&self.weight) {
-            return wrong("weight", "must be from 1 to 64");
+        if self.weight > MAX_WEIGHT {
+            return wrong("weight", "must be from 1 to 64, or 0 for a part-time node");
         }
         let fits = |text: &String| !text.is_empty() && text.len() <= 128;
         if self.labels.len() > 16 || self.labels.iter().any(|(name, value)| !fits(name) || value.len() > 128) {

@@ -160,7 +160,7 @@ pub struct NodeInfo {
     /// The GPUs that the node offers to jobs, in the order of the shares in `capacity`.
     #[serde(default, deserialize_with = "at_most::<_, _, MAX_GPUS>")]
     pub gpus: Vec<Gpu>,
-    /// The node's share of the ring, relative to the other nodes.
+    /// The node's share of the ring, relative to the other nodes. Zero for a [part-time](super::part_time) node.
     pub weight: u16,
     /// The load of the node.
     pub load: Load,
@@ -427,13 +427,12 @@ impl AbsentMembers {
 /// All members that a node knows and has not forgotten, itself included.
 pub type ClusterView = BTreeMap<NodeId, Member>;
 
-/// Whether this view has a majority of the members in reach: more than half of those that have not left are alive.
+/// Whether this view has a majority of the members in reach: more than half of the full-time members are alive.
 ///
 /// A suspect does not count. So an exclusive job is stopped before its node is certain of a network partition.
 pub fn majority_in_reach(view: &ClusterView) -> bool {
-    let members = view.values().filter(|member| member.state != MemberState::Left).count();
-    let alive = view.values().filter(|member| member.state == MemberState::Alive).count();
-    alive * 2 > members
+    let members = super::part_time::full_time_members(view);
+    members.clone().filter(|member| member.state == MemberState::Alive).count() * 2 > members.count()
 }
 
 // The names of version 0.1.0.

@@ -4,6 +4,7 @@ pub mod config;
 pub mod features;
 pub mod invite;
 pub mod member;
+pub mod part_time;
 pub mod reach;
 pub mod ring;
 pub mod roster;

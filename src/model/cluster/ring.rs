@@ -6,6 +6,7 @@
 //!   owner.
 //! - Nodes with the same view compute the same lists. They compare the [`Fingerprint`] of the lists to notice a
 //!   difference.
+//! - [Part-time](super::part_time) members are on no list. They have positions only in the walk that finds executors.
 //!
 //! Each node has many pseudo-random positions on the ring (virtual nodes), in proportion to its weight. Each partition
 //! has one position. So a node that joins a cluster of N nodes takes over about 1/N of the partitions, and no other
@@ -17,8 +18,9 @@ use std::sync::Arc;
 
 use hashring::{DefaultHashBuilder, HashRing};
 
-use super::config::MAX_WEIGHT;
+use super::config::{MAX_WEIGHT, default_weight};
 use super::member::{ClusterView, Fingerprint, Member, MemberState, Status};
+use super::part_time::is_part_time_in;
 use crate::model::id::{NodeId, ObjectId, Partition};
 
 /// The number of virtual nodes for each unit of weight. With 32, the shares of equal nodes differ by about a fifth.
@@ -30,17 +32,39 @@ struct VirtualNode {
     nth: u16,
 }
 
+/// The positions of a set of nodes.
+#[derive(Debug)]
+struct Positions {
+    /// The weight of each node.
+    weights: BTreeMap<NodeId, u16>,
+    /// The virtual nodes with their hashes, so that a join needs to add only its own.
+    hashes: HashRing<VirtualNode>,
+    /// The node of each virtual node, in the order of the ring.
+    ring: Vec<NodeId>,
+    /// For each partition, the index in `ring` at which its walk begins.
+    starts: Vec<usize>,
+}
+
+impl Positions {
+    /// Computes the positions for `weights`. Reuses `before` if no weight changed, because building a ring is slow.
+    fn following(before: Option<&Arc<Self>>, weights: BTreeMap<NodeId, u16>, partitions: u32) -> Arc<Self> {
+        if let Some(before) = before.filter(|before| before.weights == weights) {
+            return Arc::clone(before);
+        }
+        let hashes = positions_of(&weights, before.map(Arc::as_ref));
+        let (ring, starts) = build_ring(&hashes, partitions);
+        Arc::new(Self { weights, hashes, ring, starts })
+    }
+}
+
 /// The ring of one set of members, with the replicas of each partition.
 #[derive(Debug, Clone)]
 pub struct Placement {
-    /// The weight of each node on the ring.
-    weights: BTreeMap<NodeId, u16>,
-    /// The virtual nodes with their hashes, so that a join needs to add only its own.
-    positions: Arc<HashRing<VirtualNode>>,
-    /// The node of each virtual node, in the order of the ring.
-    ring: Arc<Vec<NodeId>>,
-    /// For each partition, the index in `ring` at which its walk begins.
-    starts: Arc<Vec<usize>>,
+    /// The positions of the nodes that store records.
+    replicas: Arc<Positions>,
+    /// The same positions, and those of the part-time nodes.
+    executors: Arc<Positions>,
+    part_time: BTreeSet<NodeId>,
     preference_list: Vec<Vec<NodeId>>,
     active_replicas: Vec<Vec<NodeId>>,
     /// For each partition, the node that follows its active replicas on the ring.
@@ -61,24 +85,27 @@ impl Placement {
     }
 
     fn following(before: Option<&Self>, view: &ClusterView, partitions: u32, replicas: u32) -> Self {
-        let belongs = |member: &&Member| belongs_to_ring(member);
-        let mut members: Vec<&Member> = view.values().filter(belongs).collect();
+        let is_part_time = is_part_time_in(view);
+        let (part_time, full_time): (Vec<&Member>, Vec<&Member>) = view.values().partition(|m| is_part_time(m));
+        let mut members: Vec<&Member> = full_time.iter().copied().filter(|m| belongs_to_ring(m)).collect();
         if members.is_empty() {
             // All live members are draining, leaving or joining. Until another member serves, they keep the partitions.
-            members = view.values().filter(|member| member.is_live()).collect();
+            members = full_time.into_iter().filter(|member| member.is_live()).collect();
         }
         let weights: BTreeMap<NodeId, u16> =
             members.iter().map(|m| (m.info.node, m.info.weight.clamp(1, MAX_WEIGHT))).collect();
-        let (positions, ring, starts) = match before.filter(|before| before.weights == weights) {
-            Some(before) => (Arc::clone(&before.positions), Arc::clone(&before.ring), Arc::clone(&before.starts)),
-            None => {
-                let positions = positions_of(&weights, before);
-                let (ring, starts) = build_ring(&positions, partitions);
-                (Arc::new(positions), Arc::new(ring), Arc::new(starts))
-            }
+        let positions = Positions::following(before.map(|before| &before.replicas), weights, partitions);
+        let Positions { weights, ring, starts, .. } = &*positions;
+        let executors = if part_time.is_empty() {
+            Arc::clone(&positions)
+        } else {
+            let added = part_time.iter().filter(|member| belongs_to_ring(member));
+            let mut weights = weights.clone();
+            weights.extend(added.map(|member| (member.info.node, default_weight(&member.info.capacity))));
+            Positions::following(before.map(|before| &before.executors), weights, partitions)
         };
         let replicas = replicas as usize;
-        let walk = |start: usize, keep: &dyn Fn(NodeId) -> bool, most| distinct(&ring, start, keep, most);
+        let walk = |start: usize, keep: &dyn Fn(NodeId) -> bool, most| distinct(ring, start, keep, most);
         let can_serve = |node: NodeId| view.get(&node).is_some_and(serves);
         let none_can_serve = !weights.keys().any(|node| can_serve(*node));
         let is_live = |node: NodeId| view.get(&node).is_some_and(Member::is_live);
@@ -91,8 +118,22 @@ impl Placement {
         let mut active_replicas: Vec<_> = starts.iter().map(|start| walk(*start, keep, active_count)).collect();
         let next_candidate =
             active_replicas.iter_mut().map(|list| list.split_off(list.len().min(replicas)).pop()).collect();
-        let fingerprint = fingerprint_of(&weights, &preference_list, &active_replicas);
-        Self { weights, positions, ring, starts, preference_list, active_replicas, next_candidate, fingerprint }
+        let fingerprint = fingerprint_of(weights, &preference_list, &active_replicas);
+        let part_time = part_time.iter().map(|member| member.info.node).collect();
+        Self {
+            replicas: positions,
+            executors,
+            part_time,
+            preference_list,
+            active_replicas,
+            next_candidate,
+            fingerprint,
+        }
+    }
+
+    /// Whether `node` is a [part-time](super::part_time) member, in any state.
+    pub fn is_part_time(&self, node: NodeId) -> bool {
+        self.part_time.contains(&node)
     }
 
     /// A hash of all preference lists and active replicas. Nodes that computed the same lists have the same hash.
@@ -102,7 +143,7 @@ impl Placement {
 
     /// The number of partitions.
     pub fn partitions(&self) -> u32 {
-        self.starts.len() as u32
+        self.replicas.starts.len() as u32
     }
 
     /// The partition of `job`.
@@ -139,16 +180,17 @@ impl Placement {
 
     /// Like [`walk`](Self::walk), for callers that mostly need only the first nodes.
     pub fn walk_lazily(&self, job: ObjectId) -> impl Iterator<Item = NodeId> + '_ {
+        let Positions { weights, ring, .. } = &*self.executors;
         // Use the low bits. The top bits are the partition, so all its jobs would begin at the same node.
-        let start = (job.0 as u64).checked_rem(self.ring.len() as u64).unwrap_or(0);
-        let (before, after) = self.ring.split_at(start as usize);
+        let start = (job.0 as u64).checked_rem(ring.len() as u64).unwrap_or(0);
+        let (before, after) = ring.split_at(start as usize);
         let mut seen = BTreeSet::new();
-        after.iter().chain(before).copied().filter(move |node| seen.insert(*node)).take(self.weights.len())
+        after.iter().chain(before).copied().filter(move |node| seen.insert(*node)).take(weights.len())
     }
 
     /// All partitions in order.
     pub fn all(&self) -> impl Iterator<Item = Partition> + use<> {
-        (0..self.starts.len()).map(|at| Partition(at as u16))
+        (0..self.replicas.starts.len()).map(|at| Partition(at as u16))
     }
 }
 
@@ -169,9 +211,9 @@ fn serves(member: &Member) -> bool {
 }
 
 /// The virtual nodes of these weights. Begins with those of `before`, if nodes have only joined since.
-fn positions_of(weights: &BTreeMap<NodeId, u16>, before: Option<&Placement>) -> HashRing<VirtualNode> {
+fn positions_of(weights: &BTreeMap<NodeId, u16>, before: Option<&Positions>) -> HashRing<VirtualNode> {
     let kept = before.filter(|before| before.weights.iter().all(|(node, weight)| weights.get(node) == Some(weight)));
-    let mut positions = kept.map_or_else(HashRing::new, |kept| HashRing::clone(&kept.positions));
+    let mut positions = kept.map_or_else(HashRing::new, |kept| HashRing::clone(&kept.hashes));
     let added = weights.iter().filter(|(node, _)| kept.is_none_or(|kept| !kept.weights.contains_key(node)));
     let virtual_nodes = |(node, weight): (&NodeId, &u16)| {
         let node = *node;
@@ -260,7 +302,7 @@ mod tests {
         let steps = [&NODES[..0], &NODES[3..], &NODES[2..], &NODES[..2], &NODES[..4], &NODES];
         let first = Placement::new(&view(&NODES[..1]), 1_024, 3);
         let last = steps.into_iter().fold(first, |before, nodes| before.after(&view(nodes), 3));
-        assert_eq!((last.fingerprint(), last.ring), (placement().fingerprint(), placement().ring));
+        assert_eq!((last.fingerprint(), &last.replicas.ring), (placement().fingerprint(), &placement().replicas.ring));
     }
 
     #[test]

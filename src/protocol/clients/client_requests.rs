@@ -30,6 +30,7 @@ use crate::model::file::FileContent;
 use crate::model::id::{Generation, NodeId, ObjectId, Partition};
 use crate::model::job::Submission;
 use crate::model::member::{ClusterView, MemberState, PartitionSet};
+use crate::model::part_time::no_replica;
 use crate::model::request::{
     ErrorCode, JobDraft, JobFilter, JobPage, JobToCreate, NodeImpact, Request, RequestError, Response, SubmitOutcome,
 };
@@ -75,6 +76,9 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
 const EQUAL_JOBS_PATIENCE: Duration = Duration::from_secs(3);
 /// How long to wait before asking again if no node is the owner yet.
 const NOT_OWNER_DELAY: Duration = Duration::from_millis(40);
+
+/// The hint for a submit that a node has received and not answered.
+const MAY_BE_STORED: &str = "the job may have been stored: submit it again with the same key to find out";
 
 /// The context for the choice of the node that answers.
 #[derive(Debug, Clone, Copy)]
@@ -365,6 +369,13 @@ impl ClientRequests {
         let Some(open) = self.open.get_mut(&requester) else {
             return;
         };
+        if let Some(refusal) = routing.refusal_without_replicas(&part) {
+            let (Part::Jobs(jobs), Some(Response::Submitted(outcomes))) = (part, &mut open.answer) else {
+                return self.reply(requester, Response::Refused(refusal));
+            };
+            let refusal = if unresponsive.is_empty() { refusal } else { refusal.with_hint(MAY_BE_STORED) };
+            return jobs.into_iter().for_each(|at| outcomes[at] = SubmitOutcome::Refused(refusal.clone()));
+        }
         let mut calls = Vec::new();
         match (part, &open.request) {
             (Part::Owner(partition), request) => {
@@ -547,9 +558,8 @@ impl ClientRequests {
         let mut response = open.answer.take().unwrap_or_else(|| Response::Refused(unavailable()));
         match (&mut response, &open.request) {
             (Response::Submitted(outcomes), _) => {
-                let hint = "the job may have been stored: submit it again with the same key to find out";
                 for outcome in outcomes.iter_mut().filter(|outcome| **outcome == SubmitOutcome::NotOwner) {
-                    *outcome = SubmitOutcome::Refused(unavailable().with_hint(hint));
+                    *outcome = SubmitOutcome::Refused(unavailable().with_hint(MAY_BE_STORED));
                 }
             }
             (Response::EncodedJobs(page), Request::List { limit, .. }) => {
@@ -575,6 +585,22 @@ impl ClientRequests {
 }
 
 impl Routing<'_> {
+    /// Returns the error of a part-time node that reaches no replica. While the node starts, single jobs wait for one.
+    fn refusal_without_replicas(&self, part: &Part) -> Option<RequestError> {
+        // If one partition has no active replica, all have none.
+        if !self.placement.is_part_time(self.me) || self.placement.owner(Partition(0)).is_some() {
+            return None;
+        }
+        let me = &self.view.get(&self.me)?.info;
+        let is_refused = match part {
+            Part::Jobs(_) | Part::Owner(_) => !me.status.is_starting(),
+            Part::Partitions(_) => true,
+            Part::Node(_) => false,
+        };
+        let hint = "connect this machine, or start a node without --part-time";
+        is_refused.then(|| RequestError::new(ErrorCode::Unavailable, no_replica(me)).with_hint(hint))
+    }
+
     fn is_alive(&self, node: NodeId) -> bool {
         self.view.get(&node).is_some_and(|member| member.state == MemberState::Alive)
     }

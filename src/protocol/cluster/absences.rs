@@ -19,6 +19,7 @@ use crate::model::config::Timing;
 use crate::model::id::{Dot, NodeId};
 use crate::model::job::Job;
 use crate::model::member::{Member, MemberState};
+use crate::model::part_time::full_time_members;
 use crate::model::spec::OnPartition;
 use crate::model::time::{Moment, Now, Timestamp};
 
@@ -162,6 +163,10 @@ impl Absences {
         let contact = |node: &NodeId| membership.contact(*node).filter(|contact| !contact.has_refused);
         let silent = silent.filter(|_| !self.has_majority).map(|member| member.info.node);
         self.other_side = silent.filter(|node| contact(node).is_some()).collect();
+        if !full_time_members(membership.view()).any(|member| self.other_side.contains(&member.info.node)) {
+            // Part-time members alone start no jobs.
+            self.other_side.clear();
+        }
         self.other_side_heard_at = self.other_side.iter().filter_map(contact).map(|contact| contact.heard_at).max();
     }
 

@@ -63,6 +63,7 @@ use crate::model::member::{
     AbsentMembers, ClusterSettings, ClusterView, Fingerprint, Load, Member, MemberState, NodeInfo, PartitionSet,
     Status, majority_in_reach,
 };
+use crate::model::part_time;
 use crate::model::scale::{Scale, timing_for};
 use crate::model::time::{Moment, Now, Timestamp};
 use crate::model::wire::{Probe, ProbeBody};
@@ -594,6 +595,7 @@ impl Membership {
     /// Warnings for the operator.
     pub fn complaints(&self) -> Vec<String> {
         let mut complaints: Vec<String> = self.incompatible_nodes.values().map(|other| other.differs.clone()).collect();
+        complaints.extend(part_time::complaint(&self.view, self.me()));
         for other in self.members_with_own_name() {
             let (name, node, addr) = (&other.name, other.node, other.cluster_addr);
             complaints
@@ -791,6 +793,7 @@ impl Membership {
     }
 
     fn forget_member(&mut self, now: Now, node: NodeId, why: RemovalReason, reason: &str) {
+        let is_part_time = part_time::is_part_time_in(&self.view);
         let Some(member) = self.view.remove(&node) else { return };
         self.votes.update(node, &member.info.suspicions, &BTreeMap::new());
         self.known.remove(&node);
@@ -799,7 +802,8 @@ impl Membership {
         self.withdraw_vote(node);
         let known = (member.info.generation, member.info.incarnation);
         let until = now.moment + self.settings.forget_after;
-        let held = member.info.held_partitions;
+        // A part-time member holds only records that name it.
+        let held = if is_part_time(&member) { PartitionSet::default() } else { member.info.held_partitions };
         self.forgotten.insert(node, ForgottenMember { known, held, since: now.moment, until, why, asked_at: None });
         self.counters.forgotten += 1;
         self.epoch += 1;

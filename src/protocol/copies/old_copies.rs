@@ -3,9 +3,10 @@
 //! The members that outlasted a stopped node may have finished or cancelled its jobs. If they are off when the node
 //! returns, the node would run these jobs again. Therefore:
 //!
-//! - A node that stops saves the members that are live: it *awaits* them after its next start.
+//! - A node that stops saves the full-time members that are live: it *awaits* them after its next start.
 //! - Each node gossips the members that it awaits, until its copies are *current*.
-//! - A node's copies are current when it meets a node with current copies, or when no node in reach awaits a member.
+//! - A node's copies are current when it meets a full-time node with current copies, or when no node in reach awaits a
+//!   member.
 //! - Until then, each owner holds back the jobs from before the start. After `repair_after`, it holds back only
 //!   exclusive jobs.
 //!
@@ -17,6 +18,7 @@ use std::collections::BTreeSet;
 use crate::model::id::{Actor, NodeId};
 use crate::model::job::Job;
 use crate::model::member::{ClusterView, Member, MemberState};
+use crate::model::part_time::is_part_time_in;
 use crate::model::spec::OnPartition;
 use crate::model::time::Moment;
 
@@ -61,7 +63,8 @@ impl OldCopies {
         let of_others = others().flat_map(|member| member.info.awaited.iter().flatten()).filter(|node| **node != me);
         let was_holding = !self.awaited.is_empty();
         self.awaited = own.iter().chain(of_others).copied().filter(is_missing).collect();
-        let meets_current = others().any(|member| member.info.awaited.is_none() && is_back(member));
+        let is_part_time = is_part_time_in(view);
+        let meets_current = others().any(|it| it.info.awaited.is_none() && is_back(it) && !is_part_time(it));
         if meets_current || self.awaited.is_empty() && view.get(&me).is_some_and(is_back) {
             (self.own, self.awaited) = (None, BTreeSet::new());
         }

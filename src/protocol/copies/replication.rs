@@ -358,6 +358,17 @@ impl<W> Replication<W> {
 
     /// Returns the answers of waiters that have enough copies, or whose deadline has passed.
     pub fn satisfied(&mut self, now: Moment, job: ObjectId, me: NodeId) -> Vec<CopyWaitResult<W>> {
+        self.satisfied_among(now, job, me, |_| true)
+    }
+
+    /// Like [`satisfied`](Self::satisfied), but counts the copy of another node only if `counts` is true for that node.
+    pub fn satisfied_among(
+        &mut self,
+        now: Moment,
+        job: ObjectId,
+        me: NodeId,
+        counts: impl Fn(NodeId) -> bool,
+    ) -> Vec<CopyWaitResult<W>> {
         let Some(spread) = self.spreads.get_mut(&job) else {
             return Vec::new();
         };
@@ -368,7 +379,7 @@ impl<W> Replication<W> {
             let here = (spread.stored_here >= waiter.revision).then_some(me);
             let there =
                 spread.copies.iter().filter(|(_, copy)| copy.revision >= waiter.revision).map(|(node, _)| *node);
-            let replicas: Vec<NodeId> = here.into_iter().chain(there).collect();
+            let replicas: Vec<NodeId> = here.into_iter().chain(there.filter(|node| counts(*node))).collect();
             if replicas.len() >= waiter.wanted as usize || waiter.deadline <= now {
                 let waiter = spread.waiters.swap_remove(at);
                 self.deadlines.remove(&(waiter.deadline, job));

@@ -5,6 +5,7 @@
 //! - The answer is an absolute number. So it does no harm if two programs act on it, or one program acts twice.
 //! - New nodes are expected to be like the present ones. A job counts only if most present nodes could run it.
 //! - Without a majority of the members, the number of nodes stays as it is.
+//! - Part-time nodes are removed first. While there are any, as many full-time nodes stay as each record has replicas.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use crate::model::gpu::GpuShares;
 use crate::model::id::NodeId;
 use crate::model::member::{ClusterView, MAX_DEMANDS, Member, MemberState, Status, WaitingDemand, majority_in_reach};
+use crate::model::part_time::is_part_time_in;
 use crate::model::queue::Queue;
 use crate::model::resources::Resources;
 use crate::model::shape::Shape;
@@ -189,7 +191,8 @@ fn free_resources(member: &Member) -> Resources {
 }
 
 /// Returns the nodes that can be removed if the jobs need `needed` nodes. First come those that are draining already:
-/// the program that began to remove them may have been stopped. Then come those that leave by themselves, and the newest.
+/// the program that began to remove them may have been stopped. Then come part-time nodes, those that leave by
+/// themselves, and the newest.
 fn removable(
     view: &ClusterView,
     needed: usize,
@@ -200,14 +203,19 @@ fn removable(
     let with_status = |status| view.values().filter(move |member| member.is_live() && member.info.status == status);
     let may_go = |member: &&Member| member.info.labels.get("autoscale").is_none_or(|value| value != "keep");
     let draining = with_status(Status::Draining).filter(is_idle).filter(may_go).map(|member| member.info.node);
-    let mut idle_nodes: Vec<_> = with_status(Status::Serving)
-        .filter(is_idle)
-        .filter(may_go)
-        .map(|member| Reverse((member.info.leaves_when_idle, member.info.generation, member.info.node)))
-        .collect();
-    idle_nodes.sort_unstable();
-    let surplus = with_status(Status::Serving).count().saturating_sub(needed);
-    draining.chain(idle_nodes.into_iter().take(surplus).map(|Reverse((_, _, node))| node)).collect()
+    let is_part_time = is_part_time_in(view);
+    let (part_time, full_time): (Vec<&Member>, Vec<&Member>) =
+        with_status(Status::Serving).partition(|member| is_part_time(member));
+    let surplus = (part_time.len() + full_time.len()).saturating_sub(needed);
+    let replicas = part_time.first().map_or(0, |member| member.info.cluster.replicas as usize);
+    let in_order = |members: &[&Member]| {
+        let infos = members.iter().copied().filter(is_idle).filter(may_go).map(|member| &member.info);
+        let mut nodes: Vec<_> = infos.map(|it| Reverse((it.leaves_when_idle, it.generation, it.node))).collect();
+        nodes.sort_unstable();
+        nodes.into_iter().map(|Reverse((_, _, node))| node)
+    };
+    let spare = in_order(&full_time).take(full_time.len().saturating_sub(replicas));
+    draining.chain(in_order(&part_time).chain(spare).take(surplus)).collect()
 }
 
 /// Returns how many jobs with this need fit into `free` together.
@@ -316,6 +324,17 @@ mod tests {
         let mut leaves_by_itself = member(1, 0);
         leaves_by_itself.info.leaves_when_idle = true;
         assert_eq!(plan([leaves_by_itself, member(2, 0)]).removable, [NodeId(1)]);
+    }
+
+    #[test]
+    fn part_time_nodes_go_first_and_replace_no_replica() {
+        let part_time = |node, used| {
+            let member = member(node, used);
+            Member { info: NodeInfo { weight: 0, ..member.info }, ..member }
+        };
+        let idle = (3..=6).map(|node| member(node, 0));
+        assert_eq!(plan(idle.chain([part_time(1, 0), part_time(2, 4)])).removable, [NodeId(1), NodeId(6)]);
+        assert_eq!(plan([member(1, 0), part_time(2, 4)]).removable, []);
     }
 
     #[test]

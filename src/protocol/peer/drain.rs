@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::model::id::{ObjectId, Partition};
 use crate::model::member::{DrainOrder, DrainProgress};
 use crate::model::member::{Member, MemberState, Status};
+use crate::model::part_time::full_time_members;
 use crate::model::time::{Moment, Now};
 
 use super::super::comparison::Purpose;
@@ -132,11 +133,11 @@ impl Peer {
         self.ring.other_replicas(partition).filter(|node| self.ring.should_keep(*node, partition)).count()
     }
 
-    /// Returns how many copies other nodes must have: a majority of the replicas, or as many as there are other nodes,
-    /// and at least one.
+    /// Returns how many copies other nodes must have: a majority of the replicas, or as many as there are other
+    /// full-time nodes, and at least one.
     fn copies_wanted_elsewhere(&self, partition: Partition) -> usize {
-        let others =
-            self.membership.view().values().filter(|member| member.takes_work() && member.info.node != self.me.node);
+        let others = full_time_members(self.membership.view())
+            .filter(|member| member.takes_work() && member.info.node != self.me.node);
         (self.ring.majority_of(partition) as usize).min(others.count()).max(1)
     }
 
@@ -167,11 +168,10 @@ impl Peer {
         })
     }
 
-    /// Returns whether any other member has not left. Such a member may be able to take records soon, even if it is out
-    /// of reach, still joining or read-only now.
+    /// Returns whether another full-time member has not left. Such a member may be able to take records soon, even if it
+    /// is out of reach, still joining or read-only now.
     fn handoff_may_become_possible(&self) -> bool {
-        let mut others = self.membership.view().values().filter(|member| member.info.node != self.me.node);
-        others.any(|member| member.state != MemberState::Left)
+        full_time_members(self.membership.view()).any(|member| member.info.node != self.me.node)
     }
 
     /// While this node leaves: compares its partitions with the other active replicas, as soon as they see the same

@@ -54,7 +54,7 @@ impl Peer {
     pub(super) fn members_to_save(&self) -> Vec<NodeInfo> {
         let mut members = self.membership.remembered();
         let live = members.iter().map(|member| member.node).filter(|node| self.membership.is_live(*node));
-        let outlasting = live.filter(|_| self.leaving.is_some());
+        let outlasting = live.filter(|node| self.leaving.is_some() && !self.ring.is_part_time(*node));
         let awaited: BTreeSet<NodeId> = self.old_copies.own().chain(outlasting).collect();
         if !awaited.is_empty() {
             members.push(NodeInfo { awaited: Some(awaited), ..self.membership.me().clone() });

@@ -771,6 +771,10 @@ impl Peer {
         self.membership.me().status
     }
 
+    fn is_part_time(&self) -> bool {
+        self.ring.is_part_time(self.me.node)
+    }
+
     /// Returns the ID of this node's next write. Each ID is used once, for all records together.
     fn next_dot(&mut self) -> Dot {
         let dot = Dot { actor: self.me, counter: self.next_write };

@@ -127,12 +127,15 @@ impl Peer {
         self.answer_when_copied(now, key.job, answer);
     }
 
-    /// Answers a pod when enough nodes have stored its report, or when the time is over.
+    /// Answers a pod when enough nodes have stored its report, or when the time is over. The copy on a part-time node is
+    /// an additional one, because that node may vanish at any time.
     fn answer_when_copied(&mut self, now: Now, job: ObjectId, answer: u64) {
         let Some(revision) = self.records.get(job).map(|held| held.revision) else {
             return;
         };
-        let wanted = self.ring.copies_for_safety(self.records.partition_of(job));
+        let partition = self.records.partition_of(job);
+        let has_replicas = !self.ring.active_replicas(partition).is_empty();
+        let wanted = self.ring.copies_for_safety(partition) + u32::from(self.is_part_time() && has_replicas);
         let deadline = now.moment + self.config.timing.acknowledge_within * ACKNOWLEDGE_TIMEOUT_FACTOR;
         self.replication.wait(job, revision, wanted, deadline, CopyWaiter::Pod(answer));
         self.check_copies(now, job);
@@ -146,6 +149,7 @@ impl Peer {
         let is_alive =
             |node: &&NodeId| self.membership.view().get(node).is_some_and(|it| it.state == MemberState::Alive);
         let in_reach = self.ring.active_replicas(self.records.partition_of(job)).iter().filter(is_alive).count();
+        let in_reach = in_reach + usize::from(self.is_part_time());
         let (stored, wanted) = (replicas.len() as u32, wanted.min(in_reach.max(1) as u32));
         let result = if stored == 0 { Err(Rejected::NotStored) } else { Ok(Receipt { stored, wanted, replicas }) };
         self.storage_queue.send(Effect::AnswerPod { answer, result });

@@ -470,7 +470,8 @@ impl Peer {
 
     /// Answers the requests that wait for copies of the record, if there are enough copies or their time is over.
     pub(super) fn check_copies(&mut self, now: Now, job: ObjectId) {
-        for waited in self.replication.satisfied(now.moment, job, self.me.node) {
+        let is_full_time = |node| !self.ring.is_part_time(node);
+        for waited in self.replication.satisfied_among(now.moment, job, self.me.node, is_full_time) {
             let enough = waited.replicas.len() >= waited.wanted as usize;
             match waited.token {
                 CopyWaiter::Submit { submit, at, existed } => {

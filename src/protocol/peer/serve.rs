@@ -292,6 +292,7 @@ impl Peer {
         let partition = self.records.partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
         let takes = match self.status() {
+            _ if self.is_part_time() => false,
             Status::Serving => self.ownership.is_caught_up(partition) || accept_without_ownership,
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
@@ -480,7 +481,11 @@ impl Peer {
         // A member that is still joining has no place on the ring, but soon takes copies.
         let preferred = self.ring.preference_list(partition);
         let joins = |member: &&Member| {
-            member.is_live() && member.info.status == Status::Joining && !preferred.contains(&member.info.node)
+            let node = member.info.node;
+            member.is_live()
+                && member.info.status == Status::Joining
+                && !preferred.contains(&node)
+                && !self.ring.is_part_time(node)
         };
         let most = self.config.cluster.replicas as usize;
         let joining = self.membership.view().values().take_while(|_| preferred.len() < most).filter(joins).count();

@@ -14,6 +14,7 @@ mod jobs;
 mod members;
 mod on_partition;
 mod outages;
+mod part_time;
 mod partitions;
 mod queues;
 mod schedules;

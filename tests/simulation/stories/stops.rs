@@ -10,12 +10,12 @@ use crate::pods::work;
 use crate::world::{Options, World};
 
 impl World {
-    fn stop(&mut self, node: usize) {
+    pub(super) fn stop(&mut self, node: usize) {
         self.leave(node);
         self.wait_until("the node has left", |world| world.nodes[node].has_left);
     }
 
-    fn awaited_by(&self, node: usize) -> Vec<usize> {
+    pub(super) fn awaited_by(&self, node: usize) -> Vec<usize> {
         let hold_back = self.peer(node).unwrap().snapshot(self.local_now(node)).hold_back;
         hold_back.into_iter().flat_map(|hold| hold.awaited).filter_map(|id| self.place_of(id)).collect()
     }

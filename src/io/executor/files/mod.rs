@@ -93,6 +93,11 @@ pub trait FileStore: Debug + Send + Sync {
     /// Stores a directory of stored files.
     fn store_directory(&self, files: BTreeMap<String, FileRef>) -> BoxFuture<'_, Result<FileRef, RequestError>>;
 
+    /// The store for the files that a pod has left, if that is another one. It may wait for long where this one fails.
+    fn for_outputs(&self) -> Option<Arc<dyn FileStore>> {
+        None
+    }
+
     /// Checks that all members can continue a job from a [`StoredCheckpoint`].
     ///
     /// # Errors
@@ -309,6 +314,8 @@ pub(super) async fn save(
             left.push((output_file(stream).to_owned(), Content::Log(log)));
         }
     }
+    let for_outputs = store.for_outputs();
+    let store = for_outputs.as_ref().unwrap_or(store);
     let large_file_turn = &tokio::sync::Mutex::new(());
     let mut storing = Vec::with_capacity(left.len());
     for (path, content) in left {

@@ -2,10 +2,11 @@
 //!
 //! A member that this node has not probed lately counts as alive. So just after a network partition, a node on the
 //! small side still sees a majority. The *witnesses* of a silent member are better evidence: the members that vote
-//! against it, and those that this node has heard since it fell silent.
+//! against it, and those that this node has heard since it fell silent. Only full-time members are witnesses.
 
 use crate::model::id::NodeId;
 use crate::model::member::MemberState;
+use crate::model::part_time::full_time_members;
 use crate::model::time::{Moment, Now};
 
 use super::Membership;
@@ -48,16 +49,17 @@ impl Membership {
     /// How many members agree that `node` is silent.
     pub fn witnesses(&self, node: NodeId) -> Witnesses {
         let voters = self.voters(node);
-        let members = self.view.values().filter(|member| member.state != MemberState::Left).count();
-        if voters.len() * 2 > members {
+        let members = full_time_members(&self.view);
+        let is_majority = |count: usize| count * 2 > members.clone().count();
+        if is_majority(members.clone().filter(|member| voters.contains(&member.info.node)).count()) {
             return Witnesses::MajorityVotes;
         }
         if voters.len() < MAX_VOTES_PER_SUSPECT {
             return Witnesses::TooFew;
         }
-        let alive = self.view.values().filter(|member| member.state == MemberState::Alive).count();
+        let alive = members.clone().filter(|member| member.state == MemberState::Alive).count();
         let unheard = self.unheard_since_silence_of(node).filter(|other| !voters.contains(other)).count();
-        if (alive - unheard) * 2 > members { Witnesses::MajorityHeard } else { Witnesses::TooFew }
+        if is_majority(alive - unheard) { Witnesses::MajorityHeard } else { Witnesses::TooFew }
     }
 
     /// Probes the members that this node has not heard since `node` fell silent. In a small cluster this is needless,
@@ -80,9 +82,9 @@ impl Membership {
 
     fn unheard_since_silence_of(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         let since = self.contact(node).map(|contact| contact.silent_since);
-        let is_alive = |other: &NodeId| self.view.get(other).is_some_and(|member| member.state == MemberState::Alive);
-        let unheard = self.known.iter().filter(move |(_, known)| Some(known.contact.heard_at) <= since);
-        unheard.map(|(other, _)| *other).filter(is_alive)
+        let alive = full_time_members(&self.view).filter(|member| member.state == MemberState::Alive);
+        let is_unheard = move |other: &NodeId| self.contact(*other).is_some_and(|it| Some(it.heard_at) <= since);
+        alive.map(|member| member.info.node).filter(is_unheard)
     }
 
     pub(super) fn note_heard(&mut self, now: Now, node: NodeId) {

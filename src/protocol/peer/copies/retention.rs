@@ -10,6 +10,8 @@
 //! - Each attempt's outcome must have been reported by its own executor.
 //! - A node that has left or was forgotten is not asked. A node that is down is waited for: it may only be cut off and
 //!   still run jobs.
+//! - A part-time node that is down is not waited for, because it starts no job by itself. It may have passed its copy to a
+//!   full-time node on its side of a network partition. So the owner waits for all full-time nodes instead.
 //! - The owner asks twice: see [`Agreement`](crate::protocol::agreement::Agreement).
 //! - A coordinator does not agree while it has not answered the submit. If it loses contact with the owner, it has the
 //!   job created a second time on its own side of the network partition, and only the coordinator knows about this.
@@ -28,23 +30,32 @@
 //! only jobs that were submitted before the node went down and had not ended when it was forgotten, so about a day's
 //! jobs. If all nodes were off, none sealed anything, and all copies are as they were. A node that returns even later
 //! must start with an empty data directory. Otherwise its unfinished copies run again.
+//!
+//! An absent part-time node prolongs only the records that name it, and of which it may have an unfinished copy. **Known gap:** a node
+//! that has just become part-time also holds other records. If it vanishes before their handoff and returns after their
+//! retention, its unfinished copies run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::model::attempt::Phase;
 use crate::model::id::{NodeId, ObjectId, Partition};
 use crate::model::job::{Job, Seal, Version};
 use crate::model::member::{Member, MemberState};
+use crate::model::part_time::full_time_members;
 use crate::model::time::Now;
 use crate::model::wire::Message;
 
 use crate::protocol::membership::wall_time;
 use crate::protocol::peer::Peer;
+use crate::protocol::records::Held;
 use crate::protocol::sabotage::Bug;
 
 /// Extra retention of a record that was sealed without a possible holder, as a multiple of `forget_after`.
 const EXTRA_RETENTION_FACTOR: u32 = 30;
 const MAX_EXPIRED_PER_ROUND: usize = 4_096;
+/// An executor that falls silent this long after it has reported an outcome has that outcome on its disk.
+const OUTCOME_COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Answers that are looked up once for many records.
 #[derive(Debug, Default)]
@@ -92,8 +103,9 @@ impl Peer {
     fn nodes_that_must_agree(&self, record: &Job, lookups: &mut Lookups) -> Option<BTreeSet<NodeId>> {
         let view = self.membership.view();
         let waived = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
+        let may_report = |node: NodeId| !waived(node) && !self.is_away(node);
         let is_unknown = record.submission.first_unknown().is_some();
-        if is_unknown || record.unreported_attempts().any(|attempt| !waived(attempt.claim.executor.node)) {
+        if is_unknown || record.unreported_attempts().any(|attempt| may_report(attempt.claim.executor.node)) {
             return None;
         }
         // The tasks of an array expire after it has ended, because its owner would create them again.
@@ -112,7 +124,7 @@ impl Peer {
         let holders = lookups.holders.entry(partition).or_insert_with(|| self.membership.holders(partition).collect());
         let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
         let listed = record.submission.preference_list.iter().chain(holders.iter()).copied();
-        let others: BTreeSet<NodeId> = self
+        let mut others: BTreeSet<NodeId> = self
             .ring
             .all_replicas(partition)
             .chain(listed)
@@ -121,7 +133,19 @@ impl Peer {
             .chain(executors)
             .filter(|node| *node != self.me.node && !waived(*node))
             .collect();
+        if others.iter().any(|node| self.is_away(*node)) {
+            // A large cluster relies on the gossip of the members that are alive. Asking all would cost too much.
+            let is_small = self.membership.scale().is_small();
+            let asked = full_time_members(view).filter(|member| is_small || member.state != MemberState::Alive);
+            others.extend(asked.map(|member| member.info.node));
+            others.retain(|node| *node != self.me.node && !self.is_away(*node));
+        }
         others.iter().all(|node| self.membership.is_live(*node)).then_some(others)
+    }
+
+    /// Whether `node` is a part-time member that is down or has left.
+    fn is_away(&self, node: NodeId) -> bool {
+        self.ring.is_part_time(node) && !self.membership.is_live(node)
     }
 
     /// Answers whether this node agrees to seals. It agrees to a version if all of these hold:
@@ -160,11 +184,11 @@ impl Peer {
     ///   contains the exchanges from before the restart.
     fn knows_unlisted_holder(&self, partition: Partition, asker: NodeId) -> bool {
         let is_silent = |member: &Member| match member.state {
-            MemberState::Suspect | MemberState::Down => true,
+            MemberState::Suspect | MemberState::Down => !self.is_away(member.info.node),
             MemberState::Alive | MemberState::Left => false,
         };
         let view = self.membership.view();
-        self.unlisted_holders.holders(partition).any(|node| node != asker)
+        self.unlisted_holders.holders(partition).any(|node| node != asker && !self.is_away(node))
             || view.values().any(|member| is_silent(member) && member.info.held_partitions.contains(partition))
     }
 
@@ -215,18 +239,40 @@ impl Peer {
             return false;
         };
         let (record, view) = (held.record(), self.membership.view());
-        let is_absent = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
+        let partition = self.records.partition_of(job);
+        let is_absent = |node: NodeId| match view.get(&node) {
+            Some(member) if self.is_away(node) => self.may_have_unfinished_copy(member, &held),
+            member => member.is_none_or(|member| member.state == MemberState::Left),
+        };
         let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
         let submission = &record.submission;
-        let partition = self.records.partition_of(job);
         let was_stopped_with_it = |member: &Member| {
             member.state == MemberState::Left
+                && !self.is_away(member.info.node)
                 && member.info.held_partitions.contains(partition)
                 && (held.known_since <= member.since || submission.submitted_at <= wall_time(now, member.since))
         };
-        submission.preference_list.iter().copied().chain([submission.coordinator]).chain(executors).any(is_absent)
+        // A part-time node creates no record, not even as the coordinator.
+        let coordinator = Some(submission.coordinator).filter(|node| !self.is_away(*node));
+        submission.preference_list.iter().copied().chain(coordinator).chain(executors).any(is_absent)
             || view.values().any(was_stopped_with_it)
             || self.membership.has_forgotten_a_holder(partition, held.known_since)
+    }
+
+    /// Returns whether an absent part-time member may have a copy in which the job has yet to end.
+    fn may_have_unfinished_copy(&self, member: &Member, held: &Held<'_>) -> bool {
+        let (node, record) = (member.info.node, held.record());
+        if record.unreported_attempts().any(|attempt| attempt.claim.executor.node == node) {
+            return true;
+        }
+        // All tasks of an array share a partition, so a busy node holds it long after it has finished most of them.
+        let silent_since = self.absences.down().get(&node).map_or(member.since, |absence| absence.since.moment);
+        let has_stored_success = held.idle_since + OUTCOME_COMMIT_TIMEOUT < silent_since
+            && record.attempts.values().any(|it| it.claim.executor.node == node && it.phase() == Phase::Succeeded);
+        let partition = self.records.partition_of(record.id);
+        !has_stored_success
+            && (member.info.held_partitions.contains(partition)
+                || self.unlisted_holders.holders(partition).any(|holder| holder == node))
     }
 
     /// Deletes the sealed records that have expired by this node's clock.
