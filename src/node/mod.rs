@@ -414,7 +414,11 @@ impl Node {
     pub async fn unreached(&self) -> Vec<Unreached> {
         let snapshot = self.handle.snapshot();
         let others = snapshot.view.values().filter(|member| member.info.node != self.id);
-        self.seeds.check_with(others.map(|member| member.info.cluster_addr).collect()).await
+        self.seeds
+            .check_with(
+                others.map(|member| member.info.cluster_addr).filter(|addr| node_of_alias(*addr).is_none()).collect(),
+            )
+            .await
     }
 
     /// The address for other nodes.

@@ -179,7 +179,7 @@ impl Machines {
         self.dir().join(format!("home-{machine}"))
     }
 
-    /// Replaces the address of a machine, which has no running node.
+    /// Replaces the address of a machine.
     pub fn renumber(&self, machine: usize, new_address: &str) {
         ip(&format!("-n {} -4 address flush dev eth0", self.namespace(machine)));
         ip(&format!("-n {} address add {new_address}/24 dev eth0", self.namespace(machine)));

@@ -1,7 +1,7 @@
 //! Commands that admit machines to a cluster and remove them for ever: `invite` and `revoke`. Also reads the invite of
 //! a node that joins.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
@@ -142,11 +142,7 @@ pub(crate) fn hide_from_arguments() -> Result<(), Failure> {
 
 /// Returns the IP address from which this machine reaches `member` (`host:port`). Sends nothing.
 pub(crate) fn own_address_towards(member: &str) -> Option<IpAddr> {
-    let member = member.to_socket_addrs().ok()?.next()?;
-    let any: IpAddr = if member.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(member).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    flockwork::io::machine::own_ip_towards(member.to_socket_addrs().ok()?.next()?)
 }
 
 #[cfg(test)]

@@ -183,8 +183,6 @@ pub(crate) struct NodePlan {
     own_hosts: [String; 2],
     /// Whether the node would listen on loopback only because no option and no invite names a host.
     pub(super) is_on_loopback_by_default: bool,
-    /// The address for other nodes, if the node listens on all addresses and has no `advertise`.
-    pub(super) detected_host: Option<IpAddr>,
     remembered: Remembered,
     timing: flockwork::model::config::Timing,
 }
@@ -259,7 +257,6 @@ impl NodePlan {
             name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
             data_dir,
             is_on_loopback_by_default,
-            detected_host: None,
             remembered,
             own_hosts: [&listen, &http].map(|setting| host_in(&setting.value).to_owned()),
             listen: address("listen", listen)?,
@@ -388,7 +385,7 @@ impl NodePlan {
             data_dir: self.data_dir.value.clone(),
             listen: self.listen.value,
             http_addr: advertised(http_addr, advertise.as_deref())?,
-            advertise: advertise.or_else(|| self.detected_host.map(|host| host.to_string())),
+            advertise,
             seeds: self.seeds.value.iter().chain(self.remembered.invite_addresses()).cloned().collect(),
             invite: self.join.clone(),
             config: Config {

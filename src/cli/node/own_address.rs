@@ -10,6 +10,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use flockwork::io::store::LastAddresses;
+use flockwork::model::reach::node_of_alias;
 
 use super::options::NodePlan;
 use crate::cli::access::invites::own_address_towards;
@@ -20,16 +21,18 @@ use crate::cli::settings::config::{Setting, Source};
 /// Changes the addresses in `plan` where that is needed, and tells the user.
 pub(super) fn adapt(plan: &mut NodePlan) -> Result<(), Failure> {
     let is_secure = !plan.insecure.value;
-    if is_secure {
-        widen_if_gone("http", &mut plan.http);
+    let old_http = plan.http.value;
+    if is_secure && widen_if_gone(&mut plan.http) {
+        note_replaced("http", old_http, plan.http.value);
     }
     let old = plan.listen.value;
-    let is_widened = is_secure && widen_if_gone("listen", &mut plan.listen);
+    let is_widened = is_secure && widen_if_gone(&mut plan.listen);
     if !is_widened && !plan.is_on_loopback_by_default {
         return Ok(());
     }
     let last = LastAddresses::read(&plan.data_dir.value);
     let members = last.iter().flat_map(|last| &last.members).filter(|member| !member.ip().is_loopback());
+    let members = members.filter(|member| node_of_alias(**member).is_none());
     let members: Vec<String> = members.map(SocketAddr::to_string).collect();
     if is_widened {
         if plan.advertise.source == Source::Remembered && plan.advertise.value == Some(old.ip().to_string()) {
@@ -37,8 +40,9 @@ pub(super) fn adapt(plan: &mut NodePlan) -> Result<(), Failure> {
         }
         if plan.advertise.value.is_none() {
             let others = [members, plan.seeds.value.clone(), vec![old.to_string()]].concat();
-            plan.detected_host = Some(address_towards(&others)?);
+            plan.listen.value.set_ip(address_towards(&others)?);
         }
+        note_replaced("listen", old, plan.listen.value);
     } else if !members.is_empty() && is_secure {
         let own = last.and_then(|last| last.own).filter(|own| !own.ip().is_loopback());
         let port = own.filter(|_| plan.listen.source == Source::Default).unwrap_or(old).port();
@@ -52,7 +56,7 @@ pub(super) fn adapt(plan: &mut NodePlan) -> Result<(), Failure> {
 }
 
 /// Replaces a remembered address that this machine no longer has by all addresses. Returns whether it did.
-fn widen_if_gone(option: &str, setting: &mut Setting<SocketAddr>) -> bool {
+fn widen_if_gone(setting: &mut Setting<SocketAddr>) -> bool {
     let old = setting.value;
     if setting.source != Source::Remembered || !is_gone(old) {
         return false;
@@ -61,8 +65,11 @@ fn widen_if_gone(option: &str, setting: &mut Setting<SocketAddr>) -> bool {
         if old.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() },
         old.port(),
     );
-    note(&format!("this machine no longer has the address {}, so --{option} is {}", old.ip(), setting.value));
     true
+}
+
+fn note_replaced(option: &str, old: SocketAddr, new: SocketAddr) {
+    note(&format!("this machine no longer has the address {}, so --{option} is {new}", old.ip()));
 }
 
 fn is_gone(mut address: SocketAddr) -> bool {
