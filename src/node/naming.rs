@@ -1,9 +1,9 @@
 //! Names a new node after its host, and adds the node's id if another member has that name.
 //!
 //! - A name from the options never changes. Neither does `node-ID`, the name of nodes up to version 0.2.0.
-//! - A node that joins for the first time yields to every member with its name, also to one that is away. So that member
-//!   keeps its name when it returns. Two nodes that join at once may both yield.
-//! - Two nodes can meet later, if both began alone. Then the one yields that could not serve otherwise.
+//! - A node that joins for the first time yields to every known member with its name, also to one that is down. Two
+//!   nodes that join at once may both yield.
+//! - Two nodes can meet later, if both began alone or one had left the cluster. Then the one yields that started later.
 //! - A name with the id is unique, so a name changes at most once.
 
 use std::sync::{Arc, OnceLock};
