@@ -414,7 +414,11 @@ impl State {
                 oldest_waiting: Some(Timestamp(1_700_000_000_000)),
                 excess: None,
             }])),
-            Request::Submit { .. } | Request::Watch { .. } | Request::Events { .. } | Request::EqualJobs { .. } => {
+            Request::Submit { .. }
+            | Request::Watch { .. }
+            | Request::Events { .. }
+            | Request::EqualJobs { .. }
+            | Request::Drain(_) => {
                 unreachable!("the API sends no such request, or `answer_commands` handles it")
             }
         }

@@ -3,6 +3,7 @@
 //! Each machine is a namespace with one link to a bridge, which has a namespace of its own. A cut takes the link off the
 //! bridge: packets vanish, and neither side gets an error. No traffic leaves these namespaces.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -168,11 +169,17 @@ impl Machines {
 
     /// Begins a command on a machine with the host name `host`. The machine has a home directory of its own.
     pub fn begin_at_home(&self, machine: usize, host: &str, arguments: &[&str]) -> Running {
+        Running::start(self.at_home(machine, host, env!("CARGO_BIN_EXE_flockwork").as_ref()), arguments)
+    }
+
+    /// Returns the command of [`Self::begin_at_home`] for any program.
+    pub fn at_home(&self, machine: usize, host: &str, program: &OsStr) -> Command {
         std::fs::create_dir_all(self.home(machine)).unwrap();
         let mut command = program_at("ip".as_ref(), &self.home(machine));
+        command.current_dir(self.home(machine));
         command.env_remove("XDG_DATA_HOME").args(["netns", "exec", &self.namespace(machine), "unshare", "--uts"]);
-        command.args(["sh", "-c", r#"hostname "$0" && exec "$@""#, host, env!("CARGO_BIN_EXE_flockwork")]);
-        Running::start(command, arguments)
+        command.args(["sh", "-c", r#"hostname "$0" && exec "$@""#, host]).arg(program);
+        command
     }
 
     pub fn home(&self, machine: usize) -> PathBuf {

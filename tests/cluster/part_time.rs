@@ -24,7 +24,8 @@ async fn work_outlasts_part_time_nodes_that_vanish() {
     assert!(shown.contains("PART-TIME") && shown.matches(" yes ").count() == 2, "{shown}");
 
     let script = "echo printed; echo written > out.txt; echo 42 | flockwork pod result -";
-    let submit = ["submit", "-o", "id", "--require", "node=ada", "--out", "out.txt", "--", "sh", "-c", script];
+    let options = ["--require", "node=ada", "--cwd", dir.path().to_str().unwrap(), "--out", "out.txt"];
+    let submit = [&["submit", "-o", "id"], &options[..], &["--", "sh", "-c", script]].concat();
     let ended = cluster.flockwork(&laptops[1..], &submit).await.success().trim().to_owned();
     assert_eq!(cluster.ended(laptops[1], &ended).await["state"], "succeeded");
     assert_eq!(cluster.output(laptops[1], &ended).await, "printed\n");
@@ -63,10 +64,10 @@ async fn part_time_node_that_is_cut_off_refuses_jobs_and_delivers_its_files_late
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::with(1, |_| "--enable-fault-injection".to_owned()).await;
     let laptop = add_laptop(&mut cluster, "ada").await;
-    let folder = dir.path().display();
+    let folder = dir.path().to_str().unwrap();
     let script =
         format!("until test -e {folder}/go; do sleep 0.1; done; echo written > out.txt; echo $$ > {folder}/pid");
-    let options = ["--require", "node=ada", "--lost-after", "1h", "--out", "out.txt"];
+    let options = ["--require", "node=ada", "--lost-after", "1h", "--cwd", folder, "--out", "out.txt"];
     let submit = [&["submit", "-o", "id"], &options[..], &["--", "sh", "-c", &script]].concat();
     let id = cluster.flockwork(&[0], &submit).await.success().trim().to_owned();
     cluster.runs_on(0, &id).await;

@@ -29,7 +29,7 @@ fn release(version: &str) -> PathBuf {
     String::from_utf8(built.stdout).unwrap().trim_end().into()
 }
 
-fn program_of(version: &str) -> OsString {
+pub fn program_of(version: &str) -> OsString {
     release(version).join("flockwork").into()
 }
 
