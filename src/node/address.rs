@@ -82,7 +82,7 @@ pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Goss
             match TcpListener::bind(listens_at).await {
                 Ok(listener) => transport.accept_on(listener, stop.clone()),
                 Err(error) => {
-                    tracing::warn!(%listens_at, %error, "cannot listen at the new address: others reach this node through its hubs")
+                    tracing::warn!(%listens_at, %error, "cannot listen at the new address: others must use its hubs");
                 }
             }
             Some(Reach { listens_at, first_ip: bound.ip(), router: None, hubs: Vec::new() })

@@ -2,7 +2,8 @@
 //!
 //! - A node that knows members on other machines does not listen on loopback by default. This also covers the data
 //!   directories of version 0.2.0, which have no remembered options.
-//! - If the machine no longer has a remembered address, the node listens on all addresses, with the same port.
+//! - If the machine no longer has a remembered address, the node listens for members on the address that reaches them, and
+//!   for clients on all addresses. The ports stay.
 //! - An address that the user gives for this start stays. So do the addresses of an insecure node: everyone who reaches it
 //!   can run commands.
 
