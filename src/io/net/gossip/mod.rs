@@ -331,9 +331,14 @@ impl Gossip {
         receiver
     }
 
-    /// Like [`node_infos`](Self::node_infos), without copying all of them at each change.
+    /// Like [`node_infos`](Self::node_infos), without copying all of them at each change. Infos that have arrived
+    /// before this call count as a change: gossip runs already, and an idle cluster sends no further one.
     pub(crate) fn shared_infos(&self) -> watch::Receiver<SharedInfos> {
-        self.shared.infos.subscribe()
+        let mut receiver = self.shared.infos.subscribe();
+        if !receiver.borrow().is_empty() {
+            receiver.mark_changed();
+        }
+        receiver
     }
 
     /// Handles a change of a member's state. `was` is `None` for a new member.

@@ -184,6 +184,14 @@ async fn five_nodes_learn_each_others_info_and_changes() {
 }
 
 #[tokio::test]
+async fn infos_that_arrived_before_the_subscription_wake_the_subscriber() {
+    let mut nodes = vec![Node::start(1, LONG_INTERVAL, &[]).await];
+    nodes.push(Node::start(2, LONG_INTERVAL, &[&nodes[0]]).await);
+    wait_until_all_know_all(&mut nodes).await;
+    assert!(nodes[1].gossip.shared_infos().has_changed().unwrap());
+}
+
+#[tokio::test]
 async fn urgent_changes_are_sent_before_the_next_round() {
     let mut nodes = vec![Node::start(1, LONG_INTERVAL, &[]).await];
     for id in 2..=4 {
