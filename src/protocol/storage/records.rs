@@ -625,6 +625,14 @@ mod tests {
         Job::new(id, Arc::new(submission), dot(number + 1))
     }
 
+    #[test]
+    fn prefix_with_reversed_bounds_finds_nothing() {
+        let records = held([record(1)]);
+        let (id, next) = (record(1).id, ObjectId(record(1).id.0 + 1));
+        assert_eq!(records.with_prefix(JobIdPrefix { low: id, high: next, task: None }).count(), 1);
+        assert_eq!(records.with_prefix(JobIdPrefix { low: next, high: id, task: None }).count(), 0);
+    }
+
     fn cancelled(mut record: Job) -> Job {
         record.request_stop(StopRequest {
             kind: StopKind::Cancelled,
