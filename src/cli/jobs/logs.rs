@@ -531,7 +531,8 @@ impl<'a> LogReader<'a> {
         }
         let client = self.client;
         let mut stream = client.open(&request).await?;
-        let mut pending = Vec::new();
+        let (mut pending, mut cut_short) = (Vec::new(), BTreeSet::new());
+        let asks_for_all = self.attempts.as_deref().map_or(self.first_attempt.is_some(), |wanted| wanted == "all");
         loop {
             let bytes = match stream.next().await {
                 Ok(Some(bytes)) => bytes,
@@ -547,7 +548,10 @@ impl<'a> LogReader<'a> {
                 for line in lines {
                     match serde_json::from_slice::<Line>(line)? {
                         Line::Piece(piece) => self.show(&piece, line)?,
-                        Line::Missing(missing) => self.report_missing(&missing),
+                        Line::Missing(missing) => {
+                            cut_short.extend((!missing.tail).then_some((missing.attempt, missing.stream)));
+                            self.report_missing(&missing);
+                        }
                         Line::End { .. } => end = Some(None),
                         Line::Error { error } => end = Some(Some(error.message)),
                         Line::Other(_) => {}
@@ -565,6 +569,12 @@ impl<'a> LogReader<'a> {
                 match end {
                     Some(Some(why)) => return Ok(LogEnd::Broken(stream.give_up(&why))),
                     Some(None) => {
+                        // This answer has the ends that an earlier one lacked, even if they have no bytes.
+                        for (_, parts) in
+                            self.missing.iter_mut().filter(|(key, _)| asks_for_all && !cut_short.contains(*key))
+                        {
+                            parts.rest = None;
+                        }
                         // With `tail`, the last line is open only after the queued output was printed.
                         self.print_queued().await?;
                         if !self.adds_last_line_end {
