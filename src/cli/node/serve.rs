@@ -74,7 +74,8 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
         | StartError::Credentials(CredentialsError::OtherCluster { .. }) => {
             Failure::new(Kind::Refused, error.to_string())
         }
-        StartError::NoMember(_) => Failure::new(Kind::Unreachable, error.to_string()),
+        StartError::NoMember(_) => Failure::new(Kind::Unreachable, error.to_string())
+            .with_hint("this machine must reach the cluster port of a member by TCP: by default 7071, not 7070"),
         error @ (StartError::Options(_)
         | StartError::Store(_)
         | StartError::Credentials(_)
