@@ -134,7 +134,7 @@ impl Snapshot {
         self.drain_progress().is_done()
     }
 
-    /// What the node must still do until it has drained.
+    /// The work that the node has left until it has drained.
     pub fn drain_progress(&self) -> DrainProgress {
         let Convergence { misplaced_copies: to_hand_off, replicated_partitions: partitions, .. } = self.convergence;
         DrainProgress { status: self.node_info.status, running: self.jobs.pods, to_hand_off, partitions }

@@ -112,7 +112,7 @@ umount -l /old-root
 exec env -i container=test PATH=/usr/sbin:/usr/bin "$@"
 "#;
 
-/// What starts programs at the boot of a host.
+/// The service that starts programs at the boot of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Init {
     Systemd,

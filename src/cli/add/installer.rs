@@ -154,7 +154,7 @@ fn version_numbers(version: &str) -> Vec<u32> {
     version.split(['.', '-']).map_while(|number| number.parse().ok()).collect()
 }
 
-/// What runs the node on this host.
+/// The service that runs the node on this host.
 #[derive(Debug)]
 enum Service<'a> {
     Systemd(Systemd<'a>, &'a ServiceFiles),

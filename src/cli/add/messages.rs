@@ -9,7 +9,7 @@ use crate::cli::output::error::{Failure, Kind};
 /// Precedes each message from a host. The start files of a shell can print other text.
 pub(super) const MARKER: &str = "flockwork-add: ";
 
-/// What the installer needs to start a node. It has no `Debug`, because the invite is secret.
+/// The data that the installer needs to start a node. It has no `Debug`, because the invite is secret.
 #[derive(Serialize, Deserialize)]
 pub(super) struct InstallRequest {
     pub(super) invite: String,
@@ -48,7 +48,7 @@ pub(super) struct RunningNode {
     pub(super) warnings: Vec<String>,
 }
 
-/// What keeps a node running.
+/// The kind of service that keeps a node running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ServiceKind {

@@ -23,7 +23,7 @@ pub(super) struct Program {
     glibc_minor: Option<u32>,
 }
 
-/// What a host reports about itself before the copy.
+/// A host's report about itself, before the copy.
 #[derive(Debug)]
 pub(super) struct HostFacts {
     system: String,

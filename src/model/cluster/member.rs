@@ -84,7 +84,7 @@ pub enum DrainOrder {
     End,
 }
 
-/// What a node must still do until it has drained.
+/// The work that a node has left until it has drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainProgress {
     /// The status of the node.

@@ -19,7 +19,7 @@ use super::preamble::{Preamble, ip_of_number, number_of_ip};
 /// How long a member tries to dial. The kernel repeats a lost first packet after one second.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// What a member has observed.
+/// The observation of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialled {
     /// It has opened a connection to the node.

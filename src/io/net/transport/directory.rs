@@ -7,7 +7,7 @@ use super::{LinkState, Transport};
 use crate::model::id::NodeId;
 use crate::model::reach::{Path, PathReport, Reach, node_of_alias};
 
-/// What gossip says about the latest run of another node.
+/// The latest run of another node, as gossip describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) cluster_addr: SocketAddr,
