@@ -462,6 +462,32 @@ fn output_continues_on_another_node() {
 }
 
 #[test]
+fn empty_stream_that_a_stopping_node_could_not_read_is_not_missing() {
+    let piece = json!({"stream": "stdout", "attempt": 1, "offset": 0, "text": "one\n"});
+    let missing = json!({"stream": "stderr", "attempt": 1, "node_name": "n2", "missing": "this node is shutting down"});
+    for is_readable_later in [true, false] {
+        let answers = Arc::new(std::sync::atomic::AtomicU32::new(0));
+        let (piece, missing) = (piece.clone(), missing.clone());
+        let node = FakeNode::new(move |line, _, _| {
+            let end = json!({"end": true, "state": "succeeded"});
+            if !line.contains("/logs") {
+                let attempt = json!({"number": 1, "phase": "succeeded", "exit_code": 0});
+                json_reply(200, &ended(json!({"state": "succeeded", "exit_code": 0, "attempts": [attempt]})))
+            } else if answers.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0 {
+                reply(200, format!("{piece}\n{missing}\n"))
+            } else if is_readable_later {
+                reply(200, format!("{piece}\n{end}\n"))
+            } else {
+                reply(200, format!("{piece}\n{missing}\n{end}\n"))
+            }
+        });
+        let follow = ["logs", "-f", "--addr", &node.addr(), JOB];
+        let assert = Home::new().flockwork(&follow).assert().code(if is_readable_later { 0 } else { 5 });
+        assert_eq!(stdout_of(&assert), "one\n");
+    }
+}
+
+#[test]
 fn missing_output_is_counted_and_reported() {
     let node = FakeNode::new(move |line, _, _| {
         if line.starts_with("POST") {
