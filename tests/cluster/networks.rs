@@ -152,6 +152,35 @@ async fn homes_with_the_same_address_work_together_through_a_member() {
     network.start(4, &[]).await;
     network.agree().await;
     network.run_job(3, 4).await;
+
+    let token = network.run(0, "token create laptop -o id").await.success();
+    assert_eq!(token.matches("192.168.1.2").count(), 1, "{token}");
+    network.run(1, &format!("login {}", token.trim())).await.success();
+    network.end(0, Signal::KILL).await;
+    network.sees(3, 4, |node| node["path"]["reason"].as_str().is_some_and(|it| it.contains("through host0"))).await;
+    network.end(3, Signal::KILL).await;
+    let refused = network.run(1, "nodes").await;
+    assert!(refused.err.contains("flockwork login") && !refused.err.contains("flockwork up"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn node_that_has_missed_the_new_address_of_its_only_member_returns_with_a_seed() {
+    let Some(mut network) = Network::connect(2) else { return };
+    network.found_with(&[1]).await;
+    network.end(1, Signal::TERM).await;
+    network.sees(0, 1, |node| node["state"] == "left" && node["path"]["kind"] != "failed").await;
+    network.end(0, Signal::TERM).await;
+    network.machines.renumber(0, "10.77.0.9");
+    network.start(0, &[]).await;
+    network.machines.renumber(1, "10.77.0.8");
+    network.start(1, &[]).await;
+    let status = network.run(1, "status").await.out;
+    assert!(status.contains("--seed") && !status.contains("flockwork forget"), "{status}");
+
+    network.end(1, Signal::TERM).await;
+    network.start(1, &["--seed", "10.77.0.9:7071", "--label", "place=1"]).await;
+    network.agree().await;
+    network.run_job(0, 1).await;
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Handles requests that create, list and revoke the tokens of people and programs.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -142,9 +143,12 @@ fn client_addresses(snapshot: &Snapshot) -> Vec<String> {
         let is_elsewhere = member.info.http_addr.ip().is_loopback() && !member.info.cluster_addr.ip().is_loopback();
         member.is_live() && member.info.node != snapshot.node && !is_elsewhere
     };
-    let others = snapshot.view.values().filter(is_other).map(|member| member.info.http_addr);
-    let all = std::iter::once(snapshot.node_info.http_addr).chain(others);
-    all.take(MAX_ADDRESSES).map(|address| address.to_string()).collect()
+    let mut others: Vec<&Member> = snapshot.view.values().filter(is_other).collect();
+    // Only the clients in its own network reach a node behind NAT, and two such nodes can have the same address.
+    others.sort_by_key(|member| snapshot.paths.get(&member.info.node).is_some_and(|report| report.is_indirect));
+    let all = std::iter::once(snapshot.node_info.http_addr).chain(others.iter().map(|member| member.info.http_addr));
+    let mut seen = BTreeSet::new();
+    all.filter(|address| seen.insert(*address)).take(MAX_ADDRESSES).map(|address| address.to_string()).collect()
 }
 
 /// Returns the time by the median clock of the members, so that one wrong clock changes the end of no token. `now` is the

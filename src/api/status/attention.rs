@@ -15,7 +15,7 @@ use super::job_index::{IndexedJob, Jobs, Overlapping};
 use crate::api::cluster::nodes::since;
 use crate::api::jobs::reason::Names;
 use crate::api::jobs::views::NodeRef;
-use crate::model::id::ObjectId;
+use crate::model::id::{NodeId, ObjectId};
 use crate::model::member::{MemberState, Status, majority_in_reach};
 use crate::model::time::Timestamp;
 use crate::protocol::absences::Evidence;
@@ -104,6 +104,12 @@ fn of_jobs(jobs: &Jobs, now: Timestamp) -> Vec<AttentionView> {
     entries
 }
 
+/// Whether an absent member may be running where this node cannot reach it.
+fn may_be_cut_off(absent: NodeId, snapshot: &Snapshot) -> bool {
+    let has_ended = snapshot.absences.get(&absent).is_some_and(|it| it.evidence == Evidence::Refused);
+    !has_ended && !majority_in_reach(&snapshot.view)
+}
+
 fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
     let names = Names(&snapshot.view);
     let about = |kind, node, text, command: &str| AttentionView {
@@ -126,12 +132,11 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
                 continue;
             }
             let away = span(snapshot.now.wall.since(since(member, snapshot)));
-            let has_ended = snapshot.absences.get(&member.info.node).is_some_and(|it| it.evidence == Evidence::Refused);
-            let (advice, command) = if has_ended || majority_in_reach(&snapshot.view) {
-                ("If it will not return, forget it.", format!("flockwork forget {name}"))
-            } else {
+            let (advice, command) = if may_be_cut_off(member.info.node, snapshot) {
                 let advice = "This node may be the one that is cut off. Forget a node only if you know that it is off.";
                 (advice, "flockwork nodes".to_owned())
+            } else {
+                ("If it will not return, forget it.", format!("flockwork forget {name}"))
             };
             let text = format!("{name} has been down for {away}. {advice}");
             entries.push(about(AttentionKind::NodeDown, node, text, &command));
@@ -148,9 +153,13 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
             left => format!("Unfinished jobs wait for it, most of them for another {}", span(left)),
         };
         let newer = hold.describe(&snapshot.view);
-        let text =
+        let mut text =
             format!("{newer}, because it was stopped later. {held}. Start it, or forget it if it will not return.");
-        let command = format!("flockwork forget {}", names.of(*first));
+        let mut command = format!("flockwork forget {}", names.of(*first));
+        if may_be_cut_off(*first, snapshot) {
+            text.push_str(" If it runs at a new address, restart this node with --seed and that address.");
+            "flockwork nodes".clone_into(&mut command);
+        }
         entries.push(about(AttentionKind::NodeDown, Some(NodeRef::new(*first, names)), text, &command));
     }
     for (node, skew_ms) in &snapshot.clock_skews_ms {
@@ -183,7 +192,7 @@ mod tests {
     use super::*;
     use crate::model::array::{Array, ArrayProgress, TaskCounts, TaskOf};
     use crate::model::attempt::{AttemptOutcome, Exit, Phase};
-    use crate::model::id::{Actor, Dot, Generation, NodeId};
+    use crate::model::id::{Actor, Dot, Generation};
     use crate::model::job::{Job, Submission};
     use crate::model::member::ClusterView;
     use crate::model::spec::Spec;

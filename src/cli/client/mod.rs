@@ -435,10 +435,11 @@ impl Client {
                 if self.has_answer.load(Ordering::Relaxed) { self.retry_timeout } else { Duration::ZERO };
             let retry_timeout = if a_node_was_reached { retry_timeout.max(BUSY_RETRY_TIMEOUT) } else { retry_timeout };
             if begun.elapsed() + delay > retry_timeout {
-                return Err(no_answer_failure(errors));
+                return Err(no_answer_failure(errors, self.stored_login.is_some()));
             }
             if !is_reported && begun.elapsed() > STALL_TIMEOUT {
-                note(&format!("{}; trying again for {}", no_answer_failure(errors).message, span(retry_timeout)));
+                let failure = no_answer_failure(errors, self.stored_login.is_some());
+                note(&format!("{}; trying again for {}", failure.message, span(retry_timeout)));
                 is_reported = true;
             }
             tokio::time::sleep(delay).await;
@@ -666,7 +667,7 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
 }
 
 /// Returns the failure if no address gave an answer, with the reason for each address.
-fn no_answer_failure(errors: Vec<(&str, AddressError)>) -> Failure {
+fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> Failure {
     // An overloaded cluster refuses requests. It is not unreachable, so the exit code differs.
     if errors.iter().all(|(_, t)| matches!(t, AddressError::Busy(StatusCode::TOO_MANY_REQUESTS, _))) {
         let error = errors.into_iter().find_map(|(_, error)| match error {
@@ -697,8 +698,11 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>) -> Failure {
         // Writing into a String cannot fail.
         let _ = write!(message, "{separator}{} ({why})", address_in(base));
     }
-    Failure::new(Kind::Unreachable, message)
-        .with_hint("start a cluster with `flockwork up`, or name a node with --addr HOST:PORT or FLOCKWORK_ADDR")
+    Failure::new(Kind::Unreachable, message).with_hint(if is_logged_in {
+        "these addresses are from `flockwork login`; name another node with --addr HOST:PORT, or use `flockwork logout`"
+    } else {
+        "start a cluster with `flockwork up`, or name a node with --addr HOST:PORT or FLOCKWORK_ADDR"
+    })
 }
 
 /// Returns the root cause. "Connection refused" is more useful than "error sending request".
