@@ -100,10 +100,10 @@ impl World {
         let (reported, missing): (Vec<_>, Vec<_>) = expected.partition(|(_, is_reported)| *is_reported);
         let reported = reported.len();
         let text = |run: &Run| format!("n{} has not reported how {} ended", run.node, run.claim);
-        let missing: Vec<String> = missing.into_iter().map(|(run, _)| text(run)).collect();
+        let missing: Vec<_> = missing.into_iter().map(|(run, _)| (run.node, text(run))).collect();
         self.count_judged(CHECKER, reported);
-        for text in missing {
-            if self.overruled_by_seals.contains(&record.id) {
+        for (node, text) in missing {
+            if self.overruled_by_seals.contains(&record.id) || self.sealed_while_away.contains(&(record.id, node)) {
                 self.record_exception(CHECKER, text);
             } else {
                 self.report_violation(CHECKER, text);

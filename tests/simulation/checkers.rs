@@ -739,6 +739,8 @@ impl World {
         let (others, ignored): (Vec<usize>, Vec<usize>) =
             (0..self.nodes.len()).filter(|at| *at != node).partition(counts);
         self.seals_judged.entry(record.id).or_default().push(seal);
+        let away = ignored.iter().filter(|at| self.nodes[**at].is_part_time);
+        self.sealed_while_away.extend(away.map(|at| (record.id, *at)));
         if self.disks_with(record.id).iter().any(|at| ignored.contains(at)) {
             self.sealed_without_absent.insert(record.id);
         }

@@ -351,6 +351,8 @@ pub struct World {
     /// Jobs whose seal lacks information. Either only a node that had left had it, or the key of the job was used again
     /// where no node knew the job. The missing information is lost.
     pub overruled_by_seals: BTreeSet<ObjectId>,
+    /// The jobs that were sealed while a part-time node was away, each with that node. Its later reports are lost.
+    pub sealed_while_away: BTreeSet<(ObjectId, usize)>,
     /// Jobs that were sealed while a node that had left, or was forgotten, had a copy.
     pub sealed_without_absent: BTreeSet<ObjectId>,
     /// The jobs in `sealed_without_absent` that were sealed again with another final state. Such a copy had returned
@@ -386,6 +388,7 @@ impl World {
             seals: BTreeMap::new(),
             seals_judged: BTreeMap::new(),
             overruled_by_seals: BTreeSet::new(),
+            sealed_while_away: BTreeSet::new(),
             sealed_without_absent: BTreeSet::new(),
             sealed_again: BTreeSet::new(),
             saved_work: SavedWork::default(),

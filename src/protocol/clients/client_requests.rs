@@ -30,7 +30,7 @@ use crate::model::file::FileContent;
 use crate::model::id::{Generation, NodeId, ObjectId, Partition};
 use crate::model::job::Submission;
 use crate::model::member::{ClusterView, MemberState, PartitionSet};
-use crate::model::part_time::no_replica;
+use crate::model::part_time::{full_time_members, no_replica};
 use crate::model::request::{
     ErrorCode, JobDraft, JobFilter, JobPage, JobToCreate, NodeImpact, Request, RequestError, Response, SubmitOutcome,
 };
@@ -585,15 +585,17 @@ impl ClientRequests {
 }
 
 impl Routing<'_> {
-    /// Returns the error of a part-time node that reaches no replica. While the node starts, single jobs wait for one.
+    /// Returns the error of a part-time node that reaches no replica. While the node or a full-time member starts,
+    /// single jobs wait for one.
     fn refusal_without_replicas(&self, part: &Part) -> Option<RequestError> {
         // If one partition has no active replica, all have none.
         if !self.placement.is_part_time(self.me) || self.placement.owner(Partition(0)).is_some() {
             return None;
         }
         let me = &self.view.get(&self.me)?.info;
+        let awaits_member = || full_time_members(self.view).any(|it| it.is_live() && it.info.status.is_starting());
         let is_refused = match part {
-            Part::Jobs(_) | Part::Owner(_) => !me.status.is_starting(),
+            Part::Jobs(_) | Part::Owner(_) => !me.status.is_starting() && !awaits_member(),
             Part::Partitions(_) => true,
             Part::Node(_) => false,
         };
