@@ -117,6 +117,15 @@ async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
     hosts.ssh("ana@h0", "pid=.local/share/flockwork/service/pid; kill $(cat $pid) && flock $pid true").await.success();
     let again = added(&hosts, &["ana@h0"]).await;
     assert_eq!(json!([again["result"], again["node"]]), json!(["added", first["node"]]));
+
+    // The node is still stopping when the command is repeated, because its job ignores SIGTERM.
+    let slow = "trap '' TERM; test -e /tmp/slow && exit; echo >/tmp/slow; sleep 600";
+    hosts.flockwork(&["submit", "--require", "host=b", "--", "sh", "-c", slow]).await.success();
+    eventually("the job runs", PATIENCE, async || hosts.path("h0/tmp/slow").metadata().map_err(|e| e.to_string()))
+        .await;
+    hosts.ssh("ana@h0", "kill $(cat .local/share/flockwork/service/pid)").await.success();
+    assert_eq!(added(&hosts, &["ana@h0", "--", "--label", "host=c"]).await["result"], "added");
+    assert_eq!(run_on(&hosts, "c", "echo back").await, "back\n");
 }
 
 #[tokio::test]

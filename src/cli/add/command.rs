@@ -176,7 +176,8 @@ fn print_result(printer: Printer, host: &str, result: &Result<RunningNode, Failu
     match (printer.form, result) {
         (OutputForm::Table | OutputForm::Wide, _) => {
             printer.message(&format!("{host}: {}{}", printer.paint(word, tone), printable(&text)))?;
-            details.iter().try_for_each(|detail| printer.message(&format!("  {}", printable(detail))))
+            // The terminal breaks these lines, so that a command in them can be copied.
+            details.iter().try_for_each(|detail| printer.line(&format!("  {}", printable(detail))))
         }
         (OutputForm::Json, _) => Ok(()),
         (OutputForm::Jsonl, _) => printer.json(&result_json(host, result)),

@@ -53,6 +53,8 @@ pub(super) async fn supervise(files: &ServiceFiles, mut is_first_start: bool) ->
                 status = node.wait() => break status.map_err(|error| cannot_start(files, &error))?,
                 () = interrupts.next() => {
                     is_stopping = true;
+                    // An installer then waits for the end of the node, and starts it again.
+                    let _ = fs::remove_file(files.announcement());
                     if let Some(pid) = node.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
                         // The node may have ended by itself.
                         let _ = kill_process(pid, Signal::TERM);

@@ -2,6 +2,7 @@
 //!
 //! - The checks come first, so a refused host keeps its program and its settings.
 //! - A running node is left alone. A new program or new options apply from its next start.
+//! - A node that is stopping starts again after its end.
 //! - If a new node cannot start, nothing stays that would start it again.
 //! - The installer finishes even if the connection breaks.
 
@@ -53,7 +54,7 @@ fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
     let _lock = lock.and_then(|lock| lock.lock().map(|()| lock)).map_err(cannot_write(&lock_path))?;
 
     let earlier = files.read_settings()?;
-    let (mut service, was_running) = Service::choose(&files)?;
+    let (mut service, mut was_running) = Service::choose(&files)?;
     let settings = new_settings(request, earlier.as_ref(), &files);
     if was_running
         && let Some(earlier) = &earlier
@@ -73,7 +74,13 @@ fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
 
     let begun_unix_ms = now().unix_ms();
     let started = if was_running { Ok(()) } else { service.start() };
-    let announcement = match started.and_then(|()| service.wait_until_ready()) {
+    let mut ready = started.and_then(|()| service.wait_until_ready());
+    if was_running && ready.is_err() {
+        // The node was stopping, and has ended now.
+        was_running = false;
+        ready = service.start().and_then(|()| service.wait_until_ready());
+    }
+    let announcement = match ready {
         Ok(announcement) => announcement,
         Err(failure) => {
             let failure = service.logged_failure(begun_unix_ms).unwrap_or(failure);
@@ -102,7 +109,8 @@ fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
         if was_running && is_new {
             let stop = service.stop_command();
             warnings.push(format!(
-                "the node uses the new {what} from its next start: run `{stop}` there, and repeat this command"
+                "the node uses the new {what} from its next start: run `{stop}` there, which stops its jobs, and \
+                 repeat this command"
             ));
         }
     }
