@@ -139,7 +139,7 @@ impl Membership {
             return;
         }
         if raised {
-            self.mark_alive(now, node, "refuted the suspicion by gossip");
+            self.mark_alive(now, node, "told the others that it is alive");
         }
         if before != after {
             self.report_change(now, node, Some(was), &format!("changed its status to {}", status_name(after)));

@@ -125,7 +125,7 @@ impl Membership {
         if incarnation > member.info.incarnation {
             member.info.incarnation = incarnation;
             known.ahead_of_gossip = Some(now.moment);
-            self.mark_alive(now, node, "answered a probe and refuted the suspicion");
+            self.mark_alive(now, node, "answered that it is alive");
             return;
         }
         if incarnation < member.info.incarnation {
