@@ -14,7 +14,7 @@ use super::diagnostics::{debug, faults, health};
 use super::http::errors::ApiError;
 use super::http::{input, openapi};
 use super::jobs::{backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, updates};
-use super::status::{merges, summary, timeline};
+use super::status::{merges, summary, timeline, top};
 
 /// Returns the OpenAPI document that `/openapi.json` serves.
 pub fn openapi() -> utoipa::openapi::OpenApi {
@@ -58,6 +58,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(pieces::join))
         .routes(routes!(files::list))
         .routes(routes!(summary::summary))
+        .routes(routes!(top::list))
         .routes(routes!(submit::submit))
         .routes(routes!(read::read, read::cancel))
         .routes(routes!(submit::retry))

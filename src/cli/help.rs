@@ -188,9 +188,18 @@ SHARE is the part of all recent use, which halves in a day. Among people with wa
 
 pub(crate) const JOB: &str = "\
 Examples:
-  flockwork job last       # the job that was submitted last from here
-  flockwork job 3f2a       # the unique beginning of an id is enough
+  flockwork job last          # the job that was submitted last from here
+  flockwork job 3f2a          # the unique beginning of an id is enough
+  flockwork job last -o wide  # with its spec
   flockwork job last -o json";
+
+pub(crate) const TOP_COMMAND: &str = "\
+Examples:
+  flockwork top                # refreshes itself on a terminal, until Ctrl-C
+  flockwork top --node node-2
+  flockwork top -o json
+
+For a job, a CPU of 100% is one busy processor; for a node, it is the whole machine. GPU is the use of the job's whole GPUs, including that of other jobs which share them. The figures can be five seconds old.";
 
 pub(crate) const LOGS: &str = "\
 Examples:

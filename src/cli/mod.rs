@@ -15,6 +15,7 @@ mod access;
 mod add;
 mod client;
 mod cluster;
+mod command_groups;
 mod compat;
 mod help;
 mod jobs;
@@ -41,7 +42,7 @@ use self::access::{invites, login, secrets};
 use self::cluster::{autoscale, cut, merges, nodes, status};
 use self::compat::{hints, parallel, slurm};
 use self::jobs::{
-    backup, cancel_and_retry, events, fetch, logs, queue, results, services, traces, trigger, update, usage,
+    backup, cancel_and_retry, events, fetch, logs, queue, results, services, top, traces, trigger, update, usage,
 };
 use self::local::{background_cluster, demo, up};
 use self::node::{options, serve, show_config};
@@ -55,9 +56,11 @@ use self::settings::state::StateFolder;
 use self::submit::args::SubmitArgs;
 use self::submit::{run, warnings};
 
+const MAX_HELP_COLUMNS: usize = 110;
+
 /// A leaderless job cluster: submit a command to any node, and it finishes even if machines fail.
 #[derive(Debug, Parser)]
-#[command(name = "flockwork", version, after_help = help::TOP, max_term_width = 110)]
+#[command(name = "flockwork", version, after_help = help::TOP, max_term_width = MAX_HELP_COLUMNS)]
 struct Cli {
     /// Addresses of nodes, separated by commas. If the first does not answer, the others are tried
     /// [default: those of `flockwork login`, else 127.0.0.1:7070 and the nodes of a running `flockwork up`]
@@ -124,13 +127,16 @@ enum ClusterCommand {
     /// List jobs, newest first
     #[command(after_help = help::PS, visible_alias = "list", alias = "ls")]
     Ps(jobs::PsArgs),
+    /// Show what the running jobs and the nodes use now
+    #[command(after_help = help::TOP_COMMAND)]
+    Top(top::TopArgs),
     /// Show the queues, which limit how many of their jobs run at once
     #[command(subcommand, after_help = help::QUEUE)]
     Queue(queue::QueueCommand),
     /// List the network services that running jobs offer
     #[command(after_help = help::SERVICES)]
     Services(services::ServicesArgs),
-    /// Show a job: its state, the reason, and all attempts
+    /// Show a job: its state, its attempts, and the end of its output
     #[command(after_help = help::JOB)]
     Job(jobs::JobArgs),
     /// Print all fields of a job as JSON, like `job ID -o json`
@@ -321,6 +327,12 @@ fn start() -> Outcome {
     {
         parsed = Cli::command().try_get_matches_from(with_defaults);
     }
+    let is_help = |kind| matches!(kind, ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
+    if parsed.as_ref().is_err_and(|error| is_help(error.kind()))
+        && let Err(grouped) = command_groups::with_grouped_help(Cli::command()).try_get_matches_from(&arguments)
+    {
+        parsed = Err(grouped);
+    }
     let matches = match parsed {
         Ok(matches) => matches,
         Err(error) => {
@@ -453,6 +465,7 @@ fn perform<'a>(
         ClusterCommand::Submit(args) => until_ctrl_c(submit::submit(session, args).boxed_local()).boxed_local(),
         ClusterCommand::Parallel(args) => parallel::parallel(session, args).boxed_local(),
         ClusterCommand::Ps(args) => jobs::ps(session, args).boxed_local(),
+        ClusterCommand::Top(args) => top::top(session, args).boxed_local(),
         ClusterCommand::Queue(command) => queue::queue(session, command).boxed_local(),
         ClusterCommand::Services(args) => services::services(session, args).boxed_local(),
         ClusterCommand::Job(args) => jobs::job(session, args).boxed_local(),

@@ -19,8 +19,8 @@ pub(crate) use self::limits::{isolated_users, per_client, polling};
 pub(crate) use self::net::http_connection;
 #[doc(hidden)]
 pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport};
-pub(crate) use self::os::procfs;
 pub use self::os::{clock, gpus, machine};
+pub(crate) use self::os::{gpu_load, procfs};
 #[doc(hidden)]
 pub use self::os::{inherited, private, socket_user};
 pub(crate) use self::security::tls::FIRST_TLS_BYTE;

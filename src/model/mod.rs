@@ -22,7 +22,7 @@ mod version;
 pub use self::deprecated::record;
 
 #[doc(hidden)]
-pub use self::capacity::sharing;
+pub use self::capacity::{activity, sharing};
 pub use self::capacity::{gpu, ports, resources, shape};
 #[doc(hidden)]
 pub use self::cluster::reach;

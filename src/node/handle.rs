@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
+use crate::model::activity::NodeActivity;
 use crate::model::blob::{Blob, BlobRef};
 use crate::model::export::records::ExportedJob;
 use crate::model::file::FileContent;
@@ -62,6 +63,8 @@ pub enum Command {
     Ask(Request, Option<NodeId>, ReplySender<Response>),
     /// Read a part of a log, from the node that ran the attempt.
     ReadLog(NodeId, LogRequest, ReplySender<LogChunk>),
+    /// Read what the running attempts of a node use: all of them, or those of a job and its tasks.
+    ReadActivity(NodeId, Option<ObjectId>, ReplySender<NodeActivity>),
     /// Read a blob, from this node or from one of the given nodes.
     ReadBlob(BlobRef, Vec<NodeId>, ReplySender<Blob>),
     /// Start to drain this node (`true`), or stop draining it (`false`).
@@ -337,6 +340,11 @@ impl Handle {
         request: LogRequest,
     ) -> Result<LogChunk, RequestError> {
         self.send(|answer| Command::ReadLog(node, request, answer)).await
+    }
+
+    /// Reads what the running attempts of `node` use. Never returns if that node does not answer.
+    pub(crate) async fn activity(&self, node: NodeId, job: Option<ObjectId>) -> Result<NodeActivity, RequestError> {
+        self.send(|answer| Command::ReadActivity(node, job, answer)).await
     }
 
     /// Reads a blob, such as a result or a log tail: from this node, else from `nodes` one after the other.

@@ -7,6 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a node has a clock and tasks, and passes them to the lower layers")]
 
+mod activity_requests;
 mod address;
 pub(crate) mod counters;
 pub(crate) mod export;

@@ -42,6 +42,7 @@ use crate::protocol::schedules::clock_lead;
 use crate::protocol::snapshot::{QuarantinedRecord, Snapshot};
 
 use super::Stopped;
+use super::activity_requests::ActivityRequests;
 use super::counters::IoCounts;
 use super::handle::{Command, ReplySender};
 use super::info_changes::InfoChanges;
@@ -118,6 +119,7 @@ pub(super) struct NodeLoop {
     pending_replies: BTreeMap<RequestId, ReplySender<Response>>,
     next_request: u64,
     log_requests: LogRequests,
+    activity_requests: ActivityRequests,
     leave_deadline: Option<Moment>,
     /// When the node began to write to its disk, if it has not finished.
     committing_since: Option<Instant>,
@@ -153,6 +155,8 @@ impl NodeLoop {
         let publisher = Publisher::start(services.gossip.clone(), &services.tracker);
         let log_requests =
             LogRequests::new(services.executor.clone(), services.transport.clone(), services.tracker.clone());
+        let activity_requests =
+            ActivityRequests::new(services.executor.clone(), services.transport.clone(), services.tracker.clone());
         Self {
             peer,
             services,
@@ -162,6 +166,7 @@ impl NodeLoop {
             pending_replies: BTreeMap::new(),
             next_request: 1,
             log_requests,
+            activity_requests,
             leave_deadline: None,
             committing_since: None,
             commit_times: Histogram::default(),
@@ -343,6 +348,14 @@ impl NodeLoop {
                     }
                 }
                 Frame::LogResponse { call, response } => self.log_requests.handle_response(from, call, response),
+                Frame::ActivityRequest { call, job } => {
+                    if let Some(addr) = self.addr_of(from) {
+                        self.activity_requests.handle_request((from, addr), call, job);
+                    }
+                }
+                Frame::ActivityResponse { call, activity } => {
+                    self.activity_requests.handle_response(from, call, activity);
+                }
                 Frame::BlobRequest { call, blob, part } => {
                     let Some(addr) = self.addr_of(from) else { return };
                     match self.peer.unstored_blob(blob) {
@@ -424,6 +437,13 @@ impl NodeLoop {
             Command::ReadLog(node, request, answer) => {
                 self.log_requests.ask(now.moment, node, self.addr_of(node), request, answer);
             }
+            Command::ReadActivity(node, job, answer) if node == self.peer.membership().me().node => {
+                self.activity_requests.read_here(job, answer);
+            }
+            Command::ReadActivity(node, job, answer) => match self.addr_of(node) {
+                Some(addr) => self.activity_requests.ask((node, addr), job, answer),
+                None => send_reply(answer, Err(RequestError::new(ErrorCode::Unavailable, "its address is unknown"))),
+            },
             Command::ReadBlob(blob, nodes, answer) => self.read_blob(blob, &nodes, answer),
             Command::Drain(on, answer) => {
                 self.peer.drain(now, on);

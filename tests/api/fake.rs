@@ -487,6 +487,9 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                     let result = result.await.unwrap_or_else(|_| read());
                     let _ = answer.send(result);
                 }
+                Command::ReadActivity(_, _, answer) => {
+                    drop(answer.send(Ok(flockwork::model::activity::NodeActivity::default())));
+                }
                 Command::ReadBlob(blob, nodes, answer) => {
                     let state = lock();
                     let reachable = nodes.iter().any(|node| !state.unreachable.contains(node));

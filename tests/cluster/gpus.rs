@@ -125,3 +125,17 @@ async fn nvidia_smi_gets_another_try() {
     let (cluster, _programs) = node_with(&fails_once).await;
     wait_for_free_gpus(&cluster, [1.0; 4]).await;
 }
+
+#[tokio::test]
+async fn top_shows_the_use_of_the_gpus_of_a_job() {
+    let busy = "case $1 in *utilization*) for i in 0 1 2 3; do echo \"$i, GPU-$i, 40, 1024\"; done; exit;; esac";
+    let (cluster, _programs) = node_with(&format!("{busy}\n{FOUR_GPUS}")).await;
+    let id = cluster.submit(0, json!({"command": ["sleep", crate::processes::long_sleep()], "gpus": 2})).await;
+    eventually("`top` shows the sums of both GPUs", JOB_TIMEOUT, async || {
+        let table = cluster.flockwork(&[0], &["top"]).await.success();
+        if table.contains("80% 2.0GiB") { Ok(()) } else { Err(table) }
+    })
+    .await;
+    cluster.cancel(0, &id, "the test is over").await;
+    cluster.ended(0, &id).await;
+}

@@ -75,6 +75,7 @@ mod specs;
 mod sweeps;
 mod task_names;
 mod thousand_jobs;
+mod top;
 mod upgrades;
 
 use std::time::Duration;

@@ -204,6 +204,7 @@ pub(crate) enum LogLine {
         ("follow" = Option<bool>, Query, description = "Wait for new output until the job has ended"),
         ("stream" = Option<Stream>, Query, description = "Only this output. The default is both"),
         ("attempt" = Option<String>, Query, description = "A number: only this attempt. `all`: all attempts from the first. The default is the attempt that succeeded, else the running one, else the last one; with `follow`, also all later ones"),
+        ("last_bytes" = Option<u64>, Query, description = "Begin each output this many bytes before its end. For a running attempt, the end of a few seconds ago counts"),
     ),
     responses(
         (status = 200, description = "The output", content((String = "text/plain"), (LogLine = "application/x-ndjson"))),
@@ -227,6 +228,9 @@ pub(crate) async fn read(
         (_, Ok(number)) => Ok(AttemptSelection::Number(number)),
         (_, Err(_)) => Err(format!("`{text}` is invalid: use the number of an attempt, or all")),
     })?;
+    let last_bytes = query.take("last_bytes", |text| {
+        text.parse::<u64>().map_err(|_| format!("`{text}` is invalid: use a number of bytes"))
+    })?;
     query.finish()?;
     let slot = app.long_slot()?;
     let answer = app.job(prefix).await?;
@@ -242,6 +246,7 @@ pub(crate) async fn read(
         streams: streams.unwrap_or_else(|| vec![Stream::Stdout, Stream::Stderr]),
         which: which.unwrap_or(AttemptSelection::Representative),
         follow,
+        last_bytes: last_bytes.unwrap_or(u64::MAX),
         answer,
         last: None,
         went_back_from: None,
@@ -355,6 +360,8 @@ struct LogReadState {
     streams: Vec<Stream>,
     which: AttemptSelection,
     follow: bool,
+    /// How far before its stored end each output begins.
+    last_bytes: u64,
     /// The latest known state of the job.
     answer: JobSnapshot,
     /// The last attempt whose output was read, or is being read.
@@ -455,7 +462,8 @@ impl LogReadState {
             streams: self.streams.clone(),
             follow: self.follow,
             whole_characters: self.whole_characters,
-            at: [0; 2],
+            at: Stream::BOTH
+                .map(|stream| attempt.tails.of(stream).map_or(0, |tail| tail.end().saturating_sub(self.last_bytes))),
             written_at: [None; 2],
             held_back: [Vec::new(), Vec::new()],
             ready_parts: VecDeque::new(),

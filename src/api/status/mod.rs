@@ -7,3 +7,4 @@ pub(super) mod job_index;
 pub(super) mod merges;
 pub(super) mod summary;
 pub(super) mod timeline;
+pub(super) mod top;

@@ -143,7 +143,8 @@ pub(crate) struct Slots {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Load {
-    cpu: f64,
+    pub(crate) cpu: f64,
+    pub(crate) memory_available_bytes: u64,
     pub(crate) used: Resources,
 }
 

@@ -7,10 +7,12 @@ pub(super) mod cancel_and_retry;
 pub(super) mod events;
 pub(super) mod fetch;
 pub(super) mod flow_steps;
+mod last_output;
 pub(super) mod logs;
 pub(super) mod queue;
 pub(super) mod results;
 pub(super) mod services;
+pub(super) mod top;
 pub(super) mod traces;
 pub(super) mod trigger;
 pub(super) mod update;
@@ -341,8 +343,18 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let reason = with_task_names(&client, &job, job.reason.as_deref().unwrap_or_default()).await;
-            let of_tasks = usage::of_tasks(&client, &job).await;
-            print_job(session, &Job { reason: Some(reason), ..job }, &answer.body, &of_tasks)?;
+            let (of_tasks, in_use, output) = tokio::join!(
+                usage::of_tasks(&client, &job),
+                top::present_use(&client, &job),
+                last_output::last_lines(&client, &job)
+            );
+            let used = of_tasks.into_iter().map(|line| ("used", line));
+            let uses: Vec<_> = used.chain(in_use.into_iter().map(|line| ("in use", line))).collect();
+            print_job(session, &Job { reason: Some(reason), ..job }, &answer.body, &uses)?;
+            if !output.is_empty() {
+                let heading = session.printer.paint("end of the output", Tone::Faint);
+                session.printer.line(&format!("\n{heading}\n  {}", output.join("\n  ")))?;
+            }
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&job.id)?,
@@ -364,7 +376,7 @@ const MAX_RESULT_CHARS: usize = 200;
 /// The width of the longest field name that `job` prints.
 const NAME_WIDTH: usize = 10;
 
-fn print_job(session: &Session, job: &Job, raw: &Value, used_by_tasks: &[String]) -> Result<(), Failure> {
+fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)]) -> Result<(), Failure> {
     let printer = session.printer;
     let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let mut state = printer.paint(job.state.as_str(), Tone::of_job(job.state));
@@ -428,12 +440,12 @@ fn print_job(session: &Session, job: &Job, raw: &Value, used_by_tasks: &[String]
     for (name, value) in pairs.iter().filter(|(_, value)| !value.is_empty()) {
         text.push_str(&(printer.format_field(name, NAME_WIDTH, value) + "\n"));
     }
-    if let Some(spec) = raw.get("spec") {
+    if let Some(spec) = raw.get("spec").filter(|_| printer.form == OutputForm::Wide) {
         text.push_str(&printer.format_field("spec", NAME_WIDTH, &printable(&spaced_json(spec)?)));
     }
     printer.line(text.trim_end())?;
-    for used in used_by_tasks {
-        printer.line(&printer.format_field("used", NAME_WIDTH, used))?;
+    for (name, text) in uses {
+        printer.line(&printer.format_field(name, NAME_WIDTH, text))?;
     }
     if job.attempts.is_empty() {
         return Ok(());

@@ -98,7 +98,7 @@ pub(crate) async fn watch(
             // The terminal may have another size than before.
             let printer = Printer::new(form);
             if is_on_screen {
-                draw(printer, list)?;
+                fill_screen(printer, &list.table(printer))?;
             } else {
                 let is_new = |entry: &&Entry| shown.insert(entry.id.clone(), entry.state) != Some(entry.state);
                 print_entries(printer, list.entries.iter().filter(is_new))?;
@@ -114,8 +114,7 @@ pub(crate) async fn watch(
 }
 
 /// Replaces the table on the terminal. Leaves out what does not fit.
-fn draw(printer: Printer, list: List) -> Result<(), Failure> {
-    let table = list.table(printer);
+pub(crate) fn fill_screen(printer: Printer, table: &str) -> Result<(), Failure> {
     let height = usize::from(Term::stdout().size().0).saturating_sub(1);
     // `\x1b[H` moves the cursor to the top left corner, `\x1b[K` clears the rest of a line and `\x1b[J` that of the
     // screen. So the table does not flicker.

@@ -251,7 +251,7 @@ impl Core {
         let (key, spec) = (start.key, &start.submission.spec);
         let (session, token) = self.pod_api.open_session(key, spec.submitted_by.as_deref());
         let log = AttemptLog::of_job(self.layout.attempt(key), self.config.log_limit_bytes, spec);
-        self.registry.add(key, Pod::new(spec, session, token, log))
+        self.registry.add(key, Pod::new(start, session, token, log))
     }
 
     /// Whether the node was frozen since it was told to start the pod, for so long that the guard ends leased pods.

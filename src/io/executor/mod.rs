@@ -75,7 +75,9 @@ use self::drivers::sequence;
 use self::output::log::AttemptLog;
 use self::reaping::cleanup;
 use self::supervision::run::run_pod;
-use crate::model::id::AttemptKey;
+use crate::io::gpu_load::GpuLoad;
+use crate::model::activity::{MAX_ACTIVE_ATTEMPTS, NodeActivity};
+use crate::model::id::{AttemptKey, ObjectId};
 use crate::model::request::Receipt;
 use crate::model::wire::{LogChunk, LogRequest};
 use crate::protocol::effect::{PodEvent, PodStart, Rejected};
@@ -90,6 +92,7 @@ const SHUTDOWN_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Executor {
     core: Arc<Core>,
+    gpu_load: Arc<GpuLoad>,
 }
 
 impl Executor {
@@ -112,7 +115,7 @@ impl Executor {
         core.tasks.spawn(cleanup::watch_for_escaped_processes(Arc::clone(&core)));
         core.tasks.spawn(cleanup::watch_for_leftover_containers(Arc::clone(&core)));
         core.tasks.spawn(core.caches.clone().keep_trimming(core.tasks.closing.clone()));
-        Ok(Self { core })
+        Ok(Self { core, gpu_load: Arc::default() })
     }
 
     /// Whether control groups enforce the CPU and memory limits of processes.
@@ -191,6 +194,17 @@ impl Executor {
             }
         };
         log.read(&request, Instant::now() + wait).await
+    }
+
+    /// Returns what the running pods use: all of them, or those of `job` and its tasks.
+    pub(crate) async fn activity(&self, job: Option<ObjectId>) -> NodeActivity {
+        let mut attempts: Vec<_> =
+            self.core.registry.pods().iter().filter_map(|pod| pod.activity.describe(job)).collect();
+        attempts.sort_by_key(|attempt| std::cmp::Reverse(attempt.latest.map(|sample| sample.cpu_millis)));
+        let omitted = attempts.len().saturating_sub(MAX_ACTIVE_ATTEMPTS);
+        attempts.truncate(MAX_ACTIVE_ATTEMPTS);
+        self.gpu_load.measure(attempts.iter_mut().flat_map(|attempt| &mut attempt.gpus).collect()).await;
+        NodeActivity { attempts, omitted }
     }
 
     /// Stops all pods and returns after all of them are reported as ended. Then the guard exits, and `tracker` counts

@@ -16,11 +16,12 @@ use super::files::work_dirs::WorkDir;
 use super::launch::pod_access::ApiToken;
 use super::output::log::AttemptLog;
 use super::sandbox::Sandbox;
+use super::supervision::activity::Activity;
 use crate::io::clock::BootTime;
 use crate::io::pod_api::PodSession;
 use crate::model::attempt::Usage;
-use crate::model::spec::Spec;
 use crate::model::time::Timestamp;
+use crate::protocol::effect::PodStart;
 
 /// A pod that was started and is not reported as ended yet.
 #[derive(Debug)]
@@ -45,6 +46,7 @@ pub(super) struct Pod {
     /// The cached files to which the pod has hard links. They stay until the pod has ended.
     pub(super) linked_files: Mutex<Vec<Arc<CachedFile>>>,
     pub(super) worker: WorkerLink,
+    pub(super) activity: Activity,
     /// The pod's work directory, while it runs.
     work_dir: Mutex<Option<WorkDir>>,
 }
@@ -71,7 +73,7 @@ pub(super) struct PodFacts {
 }
 
 impl Pod {
-    pub(super) fn new(spec: &Spec, session: Arc<PodSession>, token: String, log: AttemptLog) -> Self {
+    pub(super) fn new(start: &PodStart, session: Arc<PodSession>, token: String, log: AttemptLog) -> Self {
         Self {
             since: Tick::now(),
             requested_at: BootTime::now(),
@@ -81,11 +83,12 @@ impl Pod {
             facts: PodFacts::default(),
             log: Arc::new(log),
             swept: AtomicBool::new(false),
-            sandbox: Sandbox::new(spec),
+            sandbox: Sandbox::new(&start.submission.spec),
             api_token: OnceLock::new(),
             cache_dir: OnceLock::new(),
             linked_files: Mutex::default(),
             worker: WorkerLink::default(),
+            activity: Activity::new(start),
             work_dir: Mutex::default(),
         }
     }

@@ -118,6 +118,10 @@ impl Registry {
         self.state.lock().pods.len()
     }
 
+    pub(super) fn pods(&self) -> Vec<Arc<Pod>> {
+        self.state.lock().pods.values().cloned().collect()
+    }
+
     pub(super) fn keys(&self) -> Vec<AttemptKey> {
         self.state.lock().pods.keys().copied().collect()
     }

@@ -1,6 +1,7 @@
 //! Reads clocks, hardware and users from the operating system, and keeps files private.
 
 pub mod clock;
+pub(crate) mod gpu_load;
 pub mod gpus;
 pub mod inherited;
 pub mod machine;

@@ -1,5 +1,6 @@
 //! Describes what nodes offer and jobs need, and tests whether the two fit.
 
+pub mod activity;
 pub mod gpu;
 pub mod ports;
 pub mod resources;

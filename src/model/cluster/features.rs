@@ -27,6 +27,10 @@ pub const FLOWS_LEVEL: u16 = 2;
 #[doc(hidden)]
 pub const RELAYS_LEVEL: u16 = 2;
 
+/// The lowest feature level of nodes that tell [what their attempts use](crate::model::activity).
+#[doc(hidden)]
+pub const ACTIVITY_LEVEL: u16 = 2;
+
 /// A field of a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
 struct Feature {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::request::{Request, Response};
+use crate::model::activity::NodeActivity;
 use crate::model::blob::{Blob, BlobId};
 use crate::model::id::{Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
 use crate::model::job::{Job, Version};
@@ -107,6 +108,20 @@ pub enum Frame {
     },
     /// Helps to open a connection to a node that cannot be dialled.
     Relay(RelayMessage),
+    /// Asks a node what its running attempts use.
+    ActivityRequest {
+        /// The id of the request, repeated in the answer.
+        call: u64,
+        /// Limits the answer to the attempts of this job, or of its tasks.
+        job: Option<ObjectId>,
+    },
+    /// The answer to an `ActivityRequest`.
+    ActivityResponse {
+        /// The id of the request.
+        call: u64,
+        /// The running attempts.
+        activity: NodeActivity,
+    },
 }
 
 /// A random number by which a new connection names the call that it belongs to.

@@ -18,7 +18,6 @@
 //! - Containers can continue while the daemon does not answer. The node asks again for a while. Then it gives up the
 //!   pod, and kills its processes by their marker if it has the permission.
 
-use std::convert::Infallible;
 use std::fs;
 use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
@@ -41,6 +40,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::container_activity;
 use super::docker::{self, call, error_text, status_of};
 use super::docker_faults::{self, Request};
 use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
@@ -255,11 +255,12 @@ impl Container<'_> {
     async fn supervise(&self, pod: &Arc<Pod>, start: &PodStart, attached: AttachContainerResults) -> PodEnd {
         pod.session.mark_started();
         pod.session.report_start();
+        pod.activity.begin();
         let spec = &start.submission.spec;
         let mut watching = std::pin::pin!(async {
             let group = if pod.sandbox.isolation() >= Isolation::Apart { self.open_cgroup().await } else { None };
             let _watched = group.map(|group| self.core.sandboxing.monitor.watch(start.key.job, pod, group));
-            std::future::pending::<Infallible>().await
+            container_activity::keep_sampling(&self.client, &self.name, &pod.activity).await
         });
         let AttachContainerResults { output, input } = attached;
         let mut outputs = store_output(output, pod);

@@ -210,6 +210,7 @@ pub(crate) async fn run(host: Host<'_>, pod: &Pod, start: &PodStart, checkpoint:
         stdout: LogWriter { log: Arc::clone(&pod.log), stream: Stream::Stdout },
         stderr: LogWriter { log: Arc::clone(&pod.log), stream: Stream::Stderr },
     };
+    pod.activity.begin();
     let (cancelled, stderr) = (context.cancelled.clone(), context.stderr.clone());
     // The handler is called inside the task, so that a panic before its first `await` is caught too.
     let mut task = host.tracker.spawn(async move { handler(context).await });

@@ -1,6 +1,7 @@
 //! Runs the command of a pod: as a process, in a container, or as a function of this program.
 
 pub(super) mod container;
+mod container_activity;
 mod container_files;
 pub(super) mod docker;
 mod docker_faults;

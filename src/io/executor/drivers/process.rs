@@ -250,8 +250,9 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let mut deadlines = PodDeadlines::new(core.config.stop_grace, &pod.stop, &pod.session, spec);
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
+    pod.activity.begin();
     let samples = MemorySamples::default();
-    let mut sampling = std::pin::pin!(samples.keep_sampling(group));
+    let mut sampling = std::pin::pin!(samples.keep_sampling(pod, group));
     let mut lift_cpu_limit = spawned.control.as_ref().filter(|_| spec.cpus.millis > 0).map(PodCgroup::lift_cpu_limit);
     loop {
         tokio::select! {

@@ -1,5 +1,6 @@
 //! Watches a running pod, and concludes how its attempt ended.
 
+pub(super) mod activity;
 pub(super) mod conclusion;
 pub(super) mod oom_kills;
 pub(super) mod pod_deadlines;

@@ -5,14 +5,18 @@
 //!   it counts only if it is larger than the node has ever been.
 //! - Samples of the whole process tree give the peak of smaller pods, and the sum of several processes. They can miss a
 //!   short peak, and a pod that ends before the first sample.
+//! - The same samples give the present use of every pod that is a process (`activity`).
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rustix::process::Pid;
+use tokio::time::Instant;
 
-use crate::io::procfs::{self, Status};
+use super::activity::MIN_PERIOD;
+use crate::io::executor::pod::Pod;
+use crate::io::procfs::{self, Stat, Status};
 use crate::model::attempt::Usage;
 
 /// The time until the first sample. The time between two samples then grows by an eighth, up to [`MAX_SAMPLE_INTERVAL`].
@@ -29,12 +33,17 @@ pub(crate) struct MemorySamples {
 
 impl MemorySamples {
     /// Samples the process `leader` and its descendants until the future is dropped.
-    pub(crate) async fn keep_sampling(&self, leader: Pid) -> Infallible {
-        let mut interval = FIRST_SAMPLE;
+    pub(crate) async fn keep_sampling(&self, pod: &Pod, leader: Pid) -> Infallible {
+        let (mut interval, mut recorded_at) = (FIRST_SAMPLE, Instant::now());
         loop {
             tokio::time::sleep(interval).await;
-            let bytes = tokio::task::spawn_blocking(move || memory_of_tree(leader)).await;
-            self.peak_bytes.fetch_max(bytes.unwrap_or(0), Ordering::Relaxed);
+            let with_cpu = recorded_at.elapsed() >= MIN_PERIOD;
+            let tree = tokio::task::spawn_blocking(move || use_of_tree(leader, with_cpu)).await.unwrap_or_default();
+            self.peak_bytes.fetch_max(tree.memory_bytes.max(tree.single_peak_bytes), Ordering::Relaxed);
+            if let Some(cpu_ms) = pod.worker.own_part_of(Usage { cpu_ms: tree.cpu_ms, ..Usage::default() }).cpu_ms {
+                pod.activity.record(cpu_ms, tree.memory_bytes);
+                recorded_at = Instant::now();
+            }
             interval = (interval + interval / 8).min(MAX_SAMPLE_INTERVAL);
         }
     }
@@ -67,10 +76,20 @@ fn size_in(status: &Status, label: &str) -> Option<u64> {
     kib.parse::<u64>().ok().map(|kib| kib << 10)
 }
 
-/// Returns the present memory of a process and its descendants, or the peak of one of them if that is more. Blocks.
-fn memory_of_tree(leader: Pid) -> u64 {
+/// The use of a process and its descendants.
+#[derive(Debug, Default)]
+struct TreeUse {
+    memory_bytes: u64,
+    /// The highest peak of one of the processes.
+    single_peak_bytes: u64,
+    /// The processor time so far, if the sample includes it.
+    cpu_ms: Option<u64>,
+}
+
+/// Samples a process and its descendants. Blocks.
+fn use_of_tree(leader: Pid, with_cpu: bool) -> TreeUse {
     let (mut waiting, mut left) = (vec![leader], MAX_SAMPLED);
-    let (mut private, mut shared, mut single_peak) = (0, 0, 0);
+    let (mut private, mut shared, mut single_peak, mut ticks) = (0, 0, 0, 0);
     while left > 0
         && let Some(process) = waiting.pop()
     {
@@ -81,6 +100,9 @@ fn memory_of_tree(leader: Pid) -> u64 {
         // The processes of one job mostly map the same files.
         shared = (bytes("RssFile:") + bytes("RssShmem:")).max(shared);
         single_peak = bytes("VmHWM:").max(single_peak);
+        if with_cpu {
+            ticks += Stat::of(process).and_then(|stat| stat.cpu_ticks_with_children()).unwrap_or(0);
+        }
         for thread in procfs::threads_of(process).take(left) {
             left -= 1;
             let children =
@@ -88,5 +110,6 @@ fn memory_of_tree(leader: Pid) -> u64 {
             waiting.extend(children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)));
         }
     }
-    single_peak.max(private + shared)
+    let cpu_ms = with_cpu.then(|| ticks * 1_000 / rustix::param::clock_ticks_per_second());
+    TreeUse { memory_bytes: private + shared, single_peak_bytes: single_peak, cpu_ms }
 }

@@ -1,0 +1,58 @@
+//! Reads the last lines of a job's output for `flockwork job`, without reading the whole log.
+
+use std::time::Duration;
+
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Client, Request};
+use crate::cli::output::render::shortened;
+
+const MAX_LINES: usize = 10;
+const MAX_LINE_CHARS: usize = 200;
+
+/// How much of each output is requested. This is less than the job's record has, so an ended job needs no executor.
+const REQUESTED_BYTES: usize = 4 << 10;
+
+/// A running job can write without a pause, and its node may be unreachable.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the last lines of both outputs, safe for a terminal. There are none if the output cannot be read in time.
+pub(super) async fn last_lines(client: &Client, job: &Job) -> Vec<String> {
+    if job.attempts.iter().all(|attempt| attempt.started_at.is_none()) {
+        return Vec::new();
+    }
+    let mut bytes = Vec::new();
+    let reading = async {
+        let request = Request::get(format!("/v1/jobs/{}/logs", job.id)).query("last_bytes", REQUESTED_BYTES);
+        let Ok(mut stream) = client.open(&request).await else { return };
+        while let Ok(Some(part)) = stream.next().await {
+            bytes.extend_from_slice(&part);
+            bytes.drain(..bytes.len().saturating_sub(2 * REQUESTED_BYTES));
+        }
+    };
+    // The bytes that have arrived until then are shown.
+    let _ = tokio::time::timeout(READ_TIMEOUT, reading).await;
+    lines_of(&String::from_utf8_lossy(&bytes))
+}
+
+fn lines_of(output: &str) -> Vec<String> {
+    let text = console::strip_ansi_codes(output);
+    let lines: Vec<&str> = text.trim_end().lines().collect();
+    let shown = |line: &&str| {
+        // A progress bar draws its line again after each carriage return.
+        let newest = line.rsplit('\r').find(|part| !part.is_empty()).unwrap_or_default();
+        shortened(&newest.replace('\t', "    "), MAX_LINE_CHARS)
+    };
+    lines[lines.len().saturating_sub(MAX_LINES)..].iter().map(shown).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_have_no_control_characters_and_progress_bars_show_their_last_state() {
+        assert_eq!(lines_of("\x1b[31mred\x1b[0m\r\n10%\r20%\r\na\tb\x07\n\n"), ["red", "20%", "a    b\\u{7}"]);
+        assert_eq!(lines_of(&"line\n".repeat(50)).len(), MAX_LINES);
+        assert!(lines_of("").is_empty());
+    }
+}

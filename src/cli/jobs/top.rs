@@ -1,0 +1,213 @@
+//! `flockwork top` shows the nodes, and the running jobs with their use of processors, memory and GPUs.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use console::Term;
+use flockwork::model::resources::Memory;
+use serde::Deserialize;
+
+use crate::cli::client::answers::Job;
+use crate::cli::client::{Answer, Client, Request};
+use crate::cli::cluster::nodes::{Node, members};
+use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::cli::output::list::fill_screen;
+use crate::cli::output::render::{OutputForm, Printer, Tone, printable, short_id, span};
+use crate::cli::session::Session;
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// `flockwork top`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct TopArgs {
+    /// Show only the node with this id or name
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Print the figures once, also on a terminal
+    #[arg(long)]
+    once: bool,
+}
+
+#[derive(Debug, Deserialize)]
+struct Top {
+    attempts: Vec<Running>,
+    omitted: usize,
+    missing: Vec<SilentNode>,
+}
+
+#[derive(Debug, Deserialize)]
+struct SilentNode {
+    node: NodeName,
+    reason: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct NodeName {
+    node: String,
+    name: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct Running {
+    id: String,
+    array: Option<String>,
+    number: Option<u32>,
+    attempt: u32,
+    title: String,
+    submitted_by: Option<String>,
+    node: NodeName,
+    running_seconds: f64,
+    cpus: Option<f64>,
+    memory_bytes: Option<u64>,
+    gpus: Vec<GpuUse>,
+}
+
+#[derive(Debug, Deserialize)]
+struct GpuUse {
+    busy: Option<f64>,
+    memory_bytes: Option<u64>,
+}
+
+impl Running {
+    fn name(&self) -> String {
+        let task = self.array.as_deref().zip(self.number);
+        task.map_or_else(|| short_id(&self.id), |(array, number)| format!("{}.{number}", short_id(array)))
+    }
+
+    /// Returns the sums over the GPUs, such as `87% 29.8GiB`. `None` if there are no figures.
+    fn gpu_text(&self) -> Option<String> {
+        let busy = self.gpus.iter().filter_map(|gpu| gpu.busy).reduce(|sum, busy| sum + busy)?;
+        let memory = self.gpus.iter().filter_map(|gpu| gpu.memory_bytes).reduce(u64::saturating_add);
+        Some(std::iter::once(percent(busy)).chain(memory.map(size)).collect::<Vec<_>>().join(" "))
+    }
+}
+
+fn percent(part: f64) -> String {
+    format!("{:.0}%", part * 100.0)
+}
+
+fn size(bytes: u64) -> String {
+    let mib = bytes as f64 / 1_048_576.0;
+    if mib < 1_000.0 { format!("{mib:.0}MiB") } else { format!("{:.1}GiB", mib / 1_024.0) }
+}
+
+pub(crate) async fn top(session: &Session, args: &TopArgs) -> Outcome {
+    let (client, form) = (session.client()?.persistent(), session.printer.form);
+    let refreshes = session.printer.is_for_people() && std::io::stdout().is_terminal() && !args.once;
+    let mut answer = ask(&client, args.node.as_deref()).await?;
+    match form {
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Id => {
+            answer.read::<Top>()?.attempts.iter().try_for_each(|attempt| session.printer.line(&attempt.id))?;
+        }
+        OutputForm::Table | OutputForm::Wide if !refreshes => {
+            let nodes = chosen_nodes(&client, args).await?;
+            session.printer.line(&format_top(session.printer, &answer.read()?, &nodes, usize::MAX))?;
+        }
+        OutputForm::Table | OutputForm::Wide => {
+            Term::stdout().clear_screen()?;
+            loop {
+                let nodes = chosen_nodes(&client, args).await?;
+                // The terminal may have another size than before.
+                let (printer, height) = (Printer::new(form), usize::from(Term::stdout().size().0));
+                fill_screen(printer, &format_top(printer, &answer.read()?, &nodes, (height / 4).max(1)))?;
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+                answer = ask(&client, args.node.as_deref()).await?;
+            }
+        }
+    }
+    Ok(exit::SUCCESS)
+}
+
+async fn ask(client: &Client, node: Option<&str>) -> Result<Answer, Failure> {
+    let request = node.iter().fold(Request::get("/v1/top"), |request, node| request.query("node", node));
+    client.ask(&request).await.map_err(|failure| {
+        if failure.kind == Kind::NotFound && node.is_none() {
+            failure.with_hint("`top` needs a node of version 0.3.0 or newer")
+        } else {
+            failure
+        }
+    })
+}
+
+/// Returns the nodes that have not left, the busiest first.
+async fn chosen_nodes(client: &Client, args: &TopArgs) -> Result<Vec<Node>, Failure> {
+    let mut nodes = members(client).await?;
+    let is_chosen = |node: &Node| args.node.as_ref().is_none_or(|it| *it == node.name || *it == node.id);
+    nodes.retain(|node| node.state != "left" && is_chosen(node));
+    nodes.sort_by(|one, other| other.slots.used.cmp(&one.slots.used).then_with(|| one.name.cmp(&other.name)));
+    Ok(nodes)
+}
+
+fn format_top(printer: Printer, top: &Top, nodes: &[Node], max_nodes: usize) -> String {
+    let mut parts = vec![format_nodes(printer, &nodes[..nodes.len().min(max_nodes)])];
+    if nodes.len() > max_nodes {
+        parts.push(format!("and {} more", nodes.len() - max_nodes));
+    }
+    for SilentNode { node, reason } in top.missing.iter().take(max_nodes) {
+        let text = format!("the jobs of {} are not shown: {}", printable(&node.name), printable(reason));
+        parts.push(printer.paint(&printer.wrapped(&text), Tone::Bad));
+    }
+    if top.missing.len() > max_nodes {
+        parts.push(printer.paint(&format!("nor those of {} more", top.missing.len() - max_nodes), Tone::Bad));
+    }
+    parts.push(format!("\nrunning jobs: {}", top.attempts.len().saturating_add(top.omitted)));
+    if !top.attempts.is_empty() {
+        parts.push(format_attempts(printer, &top.attempts));
+    }
+    if top.omitted > 0 {
+        parts.push(format!("and {} more", top.omitted));
+    }
+    parts.join("\n")
+}
+
+fn format_nodes(printer: Printer, nodes: &[Node]) -> String {
+    let row = |node: &Node| {
+        let mut row = vec![printable(&node.name).into_owned(), printer.paint(&node.state, Tone::of_node(&node.state))];
+        let (cpus, Memory { bytes }) = (node.capacity.cpus, node.capacity.memory);
+        let figures = [
+            format!("{}/{}", node.slots.used, node.slots.total),
+            format!("{} of {cpus}", percent(node.load.cpu)),
+            format!("{} of {}", size(node.load.memory_available_bytes.min(bytes)), size(bytes)),
+        ];
+        row.extend(figures.map(|figure| if node.is_live() { figure } else { "-".to_owned() }));
+        row
+    };
+    printer.format_table(&["NODE", "STATE", "SLOTS", "CPU", "FREE-MEMORY"], &["NODE"], nodes.iter().map(row).collect())
+}
+
+fn format_attempts(printer: Printer, attempts: &[Running]) -> String {
+    let (has_gpus, is_wide) = (attempts.iter().any(|it| !it.gpus.is_empty()), printer.form == OutputForm::Wide);
+    let known = |figure: Option<String>| figure.unwrap_or_else(|| "-".to_owned());
+    let row = |attempt: &Running| {
+        let mut row = vec![attempt.name(), printable(&attempt.node.name).into_owned()];
+        row.extend([known(attempt.cpus.map(percent)), known(attempt.memory_bytes.map(size))]);
+        row.extend(has_gpus.then(|| known(attempt.gpu_text())));
+        row.push(span(Duration::try_from_secs_f64(attempt.running_seconds).unwrap_or_default()));
+        row.extend(is_wide.then(|| known(attempt.submitted_by.as_deref().map(|name| printable(name).into_owned()))));
+        row.push(printable(&attempt.title).into_owned());
+        row
+    };
+    let mut header = vec!["ID", "NODE", "CPU", "MEMORY"];
+    header.extend(has_gpus.then_some("GPU"));
+    header.push("TIME");
+    header.extend(is_wide.then_some("PERSON"));
+    header.push("JOB");
+    printer.format_table(&header, &["NODE", "JOB"], attempts.iter().map(row).collect())
+}
+
+/// Returns a line for each running attempt of `job` that says what it uses now. There is none if its node does not tell.
+pub(super) async fn present_use(client: &Client, job: &Job) -> Vec<String> {
+    let mut lines = Vec::new();
+    for attempt in job.attempts.iter().filter(|attempt| attempt.phase.is_live()) {
+        let request = Request::get("/v1/top").query("job", &job.id).query("node", &attempt.node);
+        let Ok(top) = client.read::<Top>(&request).await else { continue };
+        for running in top.attempts.iter().filter(|it| (it.attempt, &it.node.node) == (attempt.number, &attempt.node)) {
+            let Some((cpus, memory)) = running.cpus.zip(running.memory_bytes) else { continue };
+            let gpus = running.gpu_text().map(|text| format!(", GPU {text}")).unwrap_or_default();
+            lines.push(format!("{cpus:.1} processors, {} of memory{gpus} by attempt {}", size(memory), attempt.number));
+        }
+    }
+    lines
+}
