@@ -18,13 +18,16 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 14] = [
+const FILES: [(&str, &str, &str); 17] = [
     ("/console/console.css", "text/css; charset=utf-8", include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
     ("/console/format.js", JAVASCRIPT, include_str!("console/format.js")),
     ("/console/parts.js", JAVASCRIPT, include_str!("console/parts.js")),
     ("/console/timeline.js", JAVASCRIPT, include_str!("console/timeline.js")),
+    ("/console/attention.js", JAVASCRIPT, include_str!("console/attention.js")),
+    ("/console/use.js", JAVASCRIPT, include_str!("console/use.js")),
+    ("/console/viewer.js", JAVASCRIPT, include_str!("console/viewer.js")),
     ("/console/keys.js", JAVASCRIPT, include_str!("console/keys.js")),
     ("/console/views/now.js", JAVASCRIPT, include_str!("console/views/now.js")),
     ("/console/views/jobs.js", JAVASCRIPT, include_str!("console/views/jobs.js")),

@@ -166,6 +166,7 @@ async fn console_shows_the_next_runs_of_a_schedule_and_what_a_job_waits_for() {
     let schedule = cluster.submit(0, schedule).await;
     browser.open(&cluster.node(0).url(&format!("/#/jobs/{schedule}"))).await;
     browser.wait_for_text("next runs").await;
+    browser.wait_for_text("Pause").await;
     browser
         .evaluate("[...document.querySelectorAll('button')].find((button) => button.innerText === 'Pause').click()")
         .await;
@@ -204,4 +205,103 @@ async fn page_from_the_time_before_a_restart_has_no_rights_if_other_people_run_j
     assert_eq!(status_at(&cluster, &text(&first_host)).await, 421);
     browser.wait_for(&format!("location.host != {first_host}")).await;
     browser.wait_for_text("this page").await;
+}
+
+/// An expression for the texts of the buttons and check boxes in the main part of the page.
+const CONTROLS: &str = "[...document.querySelectorAll('main button, main [type=checkbox]')]\
+                        .map((it) => it.innerText || it.ariaLabel).join()";
+
+#[tokio::test]
+async fn console_counts_tasks_and_shows_what_a_node_and_a_job_use() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let mut cluster = Cluster::with(1, |_| "--slots 9".to_owned()).await;
+    let with_long_name = cluster.add(&"W".repeat(40), None);
+    cluster.restart(&[with_long_name]).await;
+    let require = json!({"node": "node-0"});
+    let busy = json!({"command": ["sh", "-c", crate::top::BUSY_CHILD], "name": "busy", "require": require});
+    let busy = cluster.submit(0, busy).await;
+    cluster.job_where(0, &busy, |job| job["state"] == "running").await;
+    let (command, name) = (json!(["sleep", long_sleep()]), "W".repeat(200));
+    let array = json!({"command": command, "name": name, "array": {"range": "1-12"}, "require": require});
+    let array = cluster.submit(0, array).await;
+    browser.set_window(1400, 900, "light").await;
+    browser.open(&cluster.node(0).url("/")).await;
+    browser.wait_for("/^9\\s+running\\s+4\\s+waiting/.test(document.querySelector('.chips')?.innerText)").await;
+
+    let names = "[...document.querySelectorAll('.timeline text.node')]";
+    let fits = "it.getBoundingClientRect().right < document.querySelector('.lane').getBoundingClientRect().left";
+    browser.wait_for(&format!("{names}.length === 2 && {names}.every((it) => it.textContent && {fits})")).await;
+    let labels = "[...document.querySelectorAll('.bar text.inside')]";
+    let fits = "it.getBoundingClientRect().right <= it.parentNode.firstChild.getBoundingClientRect().right";
+    browser.wait_for(&format!("{labels}.length === 9 && {labels}.every((it) => {fits})")).await;
+
+    browser.evaluate("document.querySelector('.chips a[href$=pending]').click()").await;
+    browser.wait_for_text("4 pending tasks").await;
+    browser.open(&cluster.node(0).url("/#/nodes")).await;
+    browser.wait_for_text("this page").await;
+    browser.evaluate("document.querySelector('.nodes a[href$=node-0]').click()").await;
+    browser.wait_for("document.querySelectorAll('.running tbody tr').length === 9").await;
+    browser.wait_for("document.querySelector('.running tbody a').innerText === 'busy'").await;
+    browser.evaluate("document.querySelector('.running tbody a').click()").await;
+    browser
+        .wait_for("/^memory: 1\\d\\d MiB now/.test(document.querySelector('[data-figure=memory_bytes]')?.innerText)")
+        .await;
+    browser.wait_for("document.querySelector('[data-figure=cpus] path').getBBox().height > 0").await;
+    browser.check_messages();
+    for id in [&busy, &array] {
+        cluster.cancel(0, id, "the test is over").await;
+        cluster.ended(0, id).await;
+    }
+}
+
+#[tokio::test]
+async fn dismissed_failure_stays_away_until_another_job_fails() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    cluster.ended(0, &cluster.shell(0, "exit 3").await).await;
+    browser.open(&cluster.node(0).url("/")).await;
+    browser.wait_for_text("failed: exit code 3").await;
+    browser.evaluate("document.querySelector('[data-kind=failed] button').click()").await;
+    browser.wait_for_text("Nothing needs your attention.").await;
+    browser.open(&cluster.node(0).url("/")).await;
+    browser.wait_for_text("show 1 dismissed").await;
+    cluster.shell(0, "exit 3").await;
+    browser.wait_for_text("2 jobs failed: exit code 3").await;
+    browser.check_messages();
+}
+
+#[tokio::test]
+async fn console_has_buttons_only_for_what_the_token_may_do() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let other = cluster.submit(0, json!({"command": ["true"], "name": "other", "delay": "1h"})).await;
+    // With this token, the node serves its console to its own machine under another name.
+    cluster.flockwork(&[0], &["token", "create", "eve"]).await.success();
+    browser.open(&cluster.node(0).url("/")).await;
+    browser.wait_for_text("sees it").await;
+    let origin = text(&browser.evaluate("location.origin").await);
+    browser.call("Network.enable", json!({})).await;
+    for (role, of_list, has_all) in
+        [("read", "", false), ("submit", "Select own", false), ("admin", "Select own,Select other", true)]
+    {
+        let token = cluster.flockwork(&[0], &["token", "create", role, "--role", role, "-o", "id"]).await.success();
+        let authorization = format!("Bearer {}", token.trim());
+        if role == "submit" {
+            let request = cluster.request(0, Method::POST, "/v1/jobs").header("authorization", &authorization);
+            let (status, answer) =
+                send_request(request.json(&json!({"command": ["true"], "name": "own", "delay": "1h"}))).await;
+            assert!(status < 300, "{answer}");
+        }
+        browser.call("Network.setExtraHTTPHeaders", json!({"headers": {"authorization": authorization}})).await;
+        let mut controls_of = async |address: &str, shown: &str| {
+            browser.open(&format!("{origin}{address}")).await;
+            browser.wait_for_text("sees it").await;
+            browser.wait_for_text(shown).await;
+            text(&browser.evaluate(CONTROLS).await)
+        };
+        assert_eq!(controls_of("/#/jobs", "other").await, of_list, "{role}");
+        assert_eq!(controls_of("/#/nodes", "this page").await.contains("Drain"), has_all, "{role}");
+        assert_eq!(controls_of(&format!("/#/jobs/{other}"), "Details").await.contains("Cancel"), has_all, "{role}");
+    }
+    browser.check_messages();
 }

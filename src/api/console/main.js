@@ -3,12 +3,14 @@
 // - `api.js` reads the state of the cluster. Views get it with `useData` and are rendered again when it changes.
 // - `views/` has one file for each view. The address has its name and its filters, so people can share links.
 // - `timeline.js` draws attempts over time. `parts.js` and `format.js` have what several views use.
+// - `attention.js` lists the problems, `use.js` shows what running jobs use, and `viewer.js` knows the role of the person.
 // - `vendor/preact-htm.js` is Preact with htm, unchanged. There is no build step.
 import { html, render, useEffect, useRef, useState } from "./vendor/preact-htm.js";
 import { connection, start, useConnectionLost, useData } from "./api.js";
 import { clock, noteNodeTime } from "./format.js";
 import { KeyList, listenToKeys } from "./keys.js";
 import { Confirm } from "./parts.js";
+import { noteViewer } from "./viewer.js";
 import { Job } from "./views/job.js";
 import { Jobs } from "./views/jobs.js";
 import { Merges } from "./views/merges.js";
@@ -68,7 +70,10 @@ function Console() {
   const [areKeysShown, showKeys] = useState(false);
   const summary = useData("/v1/summary", 5_000);
   const isLost = useConnectionLost();
-  if (summary.data) noteNodeTime(summary.data.as_of);
+  if (summary.data) {
+    noteNodeTime(summary.data.as_of);
+    noteViewer(summary.data.viewer);
+  }
   useEffect(() => listenToKeys(() => showKeys(true)), []);
   useEffect(() => {
     document.title = `${id ? "Job" : VIEWS.find(([name]) => name === view)?.[1] ?? "Unknown page"} · flockwork`;

@@ -14,8 +14,28 @@ const MAX_LANES = 30;
 const TOP = 24;
 const GAP = 8;
 const DENSITY_HEIGHT = 44;
-const CHARACTER_WIDTH = 6.2;
+const MAX_LABEL_WIDTH = 160;
+const NODE_FONT = "600 13px system-ui, sans-serif";
+const BAR_FONT = "11px system-ui, sans-serif";
 const MIN_PERIOD_MS = 30_000;
+
+const ruler = document.createElement("canvas").getContext("2d");
+
+function widthOf(text, font) {
+  ruler.font = font;
+  return ruler.measureText(text).width;
+}
+
+/** Cuts the middle out of a name until it fits, because names often differ only at their ends. Returns "" if too little is left. */
+function fitted(name, width, font) {
+  const characters = [...name];
+  if (widthOf(name, font) <= width) return name;
+  for (let half = Math.min(characters.length >> 1, Math.floor(width / 8)); half >= 3; half -= 1) {
+    const text = `${characters.slice(0, half).join("")}…${characters.slice(-half).join("")}`;
+    if (widthOf(text, font) <= width) return text;
+  }
+  return "";
+}
 
 /**
  * Computes the positions of all lanes, bars and arcs, in pixels.
@@ -25,7 +45,7 @@ const MIN_PERIOD_MS = 30_000;
  */
 export function layOut(data, nodes, { width, now, search = "" }) {
   const attempts = data.attempts ?? [];
-  const left = Math.min(150, Math.max(60, 14 + 7.2 * Math.max(0, ...nodes.map((node) => node.name.length))));
+  const left = Math.min(150, Math.max(60, 14 + Math.max(0, ...nodes.map((node) => widthOf(node.name, NODE_FONT)))));
   const until = Math.max(now, Date.parse(data.to));
   // The period begins shortly before the first attempt, so that a new cluster does not show an empty timeline.
   const starts = data.density ? [Date.parse(data.from)] : [
@@ -180,7 +200,8 @@ function Drawing({ plan, names, onPoint }) {
         <g key=${lane.node.id}>
           <rect class="lane" x=${left} y=${lane.y} width=${width - left - 1} height=${lane.height} />
           ${lane.away.map((away) => html`<rect class="away" x=${away.x} y=${lane.y} width=${away.width} height=${lane.height} fill="url(#away)" />`)}
-          <a href=${`#/jobs?node=${encodeURIComponent(lane.node.name)}`}><text class="node" x="0" y=${lane.y + 18}>${lane.node.name.slice(0, 19)}</text></a>
+          <a href=${`#/nodes?node=${encodeURIComponent(lane.node.name)}`}><title>${lane.node.name}</title>
+            <text class="node" x="0" y=${lane.y + 18}>${fitted(lane.node.name, left - 8, NODE_FONT)}</text></a>
           ${lane.density && html`<${Density} lane=${lane} plan=${plan} />`}
         </g>`)}
       ${times.map((tick) => html`<g key=${tick.time}><line class="tick" x1=${tick.x} x2=${tick.x} y1=${TOP - 6} y2=${height - GAP} />
@@ -189,7 +210,7 @@ function Drawing({ plan, names, onPoint }) {
         ${bars.map((bar) => html`<${Bar} key=${keyOf(bar)} id=${keyOf(bar)} bar=${bar} text=${describe(bar, names)} onPoint=${onPoint}
           isReachable=${bar === reachable} onFocus=${() => setCurrent(keyOf(bar))} />`)}
       </g>
-      ${lanes.flatMap((lane) => lane.away.filter((away) => away.width > 150).map((away) =>
+      ${lanes.flatMap((lane) => lane.away.filter((away) => away.width > widthOf(away.text, BAR_FONT) + 24).map((away) =>
         html`<text class="away-text" x=${away.x + 18} y=${lane.y + lane.height - 7}>${away.text}</text>`))}
       ${arcs.map((arc) => html`<g class="arc" key=${`${arc.job}${arc.path}`}><path d=${arc.path} /><path class="head" d=${`M${arc.x} ${arc.y}l-6 -3.5v7z`} /></g>`)}
     </svg>`;
@@ -200,10 +221,9 @@ function Bar({ bar, id, text, isReachable, onPoint, onFocus }) {
   const { title, phase, ran_twice: ranTwice, job } = attempt;
   const isTall = height > 10;
   const isCrossOutside = phase === "failed" && width < 14;
-  const fits = Math.floor((width - (phase === "failed" ? 20 : 10)) / CHARACTER_WIDTH);
-  const outside = Math.floor((room - width - (isCrossOutside ? 24 : 12)) / CHARACTER_WIDTH);
-  const isInside = fits >= Math.min(title.length, 8);
-  const label = isInside ? title.slice(0, fits) : outside >= Math.min(title.length, 8) ? title.slice(0, outside) : "";
+  const inside = isTall ? fitted(title, width - (phase === "failed" ? 20 : 10), BAR_FONT) : "";
+  const isInside = inside !== "";
+  const label = isInside || !isTall ? inside : fitted(title, Math.min(room - width - (isCrossOutside ? 24 : 12), MAX_LABEL_WIDTH), BAR_FONT);
   const point = (isPointed) => () => onPoint(isPointed ? text : null);
   return html`
     <a class="bar" data-phase=${phase} data-key=${id} href=${`#/jobs/${job}`} aria-label=${text} tabindex=${isReachable ? 0 : -1}
@@ -211,7 +231,7 @@ function Bar({ bar, id, text, isReachable, onPoint, onFocus }) {
       <rect x=${x} y=${y} width=${width} height=${height} rx="2.5" />
       ${ranTwice && html`<rect x=${x} y=${y} width=${width} height=${height} rx="2.5" fill="url(#twice)" />`}
       ${phase === "failed" && html`<path class=${isCrossOutside ? "cross outside" : "cross"} d=${`M${isCrossOutside ? x + width + 3 : x + width - 10} ${y + height / 2 - 3}l6 6m0 -6l-6 6`} />`}
-      ${isTall && label && html`<text class=${isInside ? "inside" : "outside"} x=${isInside ? x + 5 : x + width + (isCrossOutside ? 13 : 5)} y=${y + 12}>${label}</text>`}
+      ${label && html`<text class=${isInside ? "inside" : "outside"} x=${isInside ? x + 5 : x + width + (isCrossOutside ? 13 : 5)} y=${y + 12}>${label}</text>`}
     </a>`;
 }
 

@@ -6,9 +6,11 @@ use axum::extract::State;
 use serde::Serialize;
 
 use super::attention::{self, AttentionView};
+use super::attention_kind::AttentionKind;
 use super::headline::{Condition, DownNode, Health, MovedJobs};
 use super::job_index::{Jobs, Overlapping};
 use crate::api::app::App;
+use crate::api::auth::requester::Requester;
 use crate::api::cluster::nodes::since;
 use crate::api::diagnostics::debug::VerdictView;
 use crate::api::http::errors::ApiError;
@@ -20,6 +22,7 @@ use crate::model::attempt::Phase;
 use crate::model::id::NodeId;
 use crate::model::job::JobState;
 use crate::model::member::{Member, MemberState, majority_in_reach};
+use crate::model::roster::Role;
 use crate::model::time::Timestamp;
 use crate::protocol::absences::Evidence;
 use crate::protocol::membership::MembershipReport;
@@ -52,6 +55,10 @@ pub(crate) struct SummaryView {
     members_alive: usize,
     /// Numbers of jobs.
     jobs: JobNumbersView,
+    /// The same numbers, with the tasks of each array and the runs of each schedule in its place.
+    tasks: TaskNumbersView,
+    /// The sender of the request.
+    viewer: ViewerView,
     /// The problems that a person should look at, at most 20.
     attention: Vec<AttentionView>,
     /// Number of further entries that are left out.
@@ -78,6 +85,33 @@ pub(crate) struct JobNumbersView {
     ran_twice: usize,
     /// Number of other jobs and tasks whose attempts may have run at the same time.
     may_have_run_twice: usize,
+}
+
+/// Numbers of single jobs and tasks. An array counts as one job until its owner has counted its tasks.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub(crate) struct TaskNumbersView {
+    /// Number in each state. States without jobs and tasks are left out.
+    #[schema(value_type = BTreeMap<String, usize>)]
+    by_state: BTreeMap<JobState, usize>,
+    /// Number of pending ones for each condition. The other pending tasks wait for their turn in a running array.
+    waiting_for: WaitingNumbersView,
+}
+
+/// The sender of a request.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct ViewerView {
+    /// Name of the token. Null without a token.
+    name: Option<String>,
+    /// `read`, `submit` or `admin`.
+    #[schema(value_type = Option<String>)]
+    role: Option<Role>,
+}
+
+impl ViewerView {
+    fn current() -> Self {
+        let requester = Requester::current();
+        Self { name: Some(requester.name().to_owned()).filter(|name| !name.is_empty()), role: requester.role() }
+    }
 }
 
 /// Number of pending jobs for each condition that they wait for.
@@ -111,18 +145,46 @@ impl JobNumbersView {
             }
             numbers.total += 1;
             *numbers.by_state.entry(job.state).or_default() += 1;
-            let waiting = &mut numbers.waiting_for;
-            match job.waiting_for {
-                Some(WaitingFor::Time | WaitingFor::Resume) => waiting.time += 1,
-                Some(WaitingFor::Resources) => waiting.resources += 1,
-                Some(WaitingFor::FittingNode) => waiting.fitting_node += 1,
-                Some(WaitingFor::Jobs) => waiting.jobs += 1,
-                Some(WaitingFor::Queue) => waiting.queue += 1,
-                Some(WaitingFor::Majority) => waiting.majority += 1,
-                None => {}
-            }
+            numbers.waiting_for.add(job.waiting_for, 1);
         }
         numbers
+    }
+}
+
+impl TaskNumbersView {
+    fn new(jobs: &Jobs) -> Self {
+        let mut numbers = Self::default();
+        for job in jobs.iter().filter(|job| job.task_of.is_none()) {
+            let mut counts = job.tasks.map(|progress| progress.tasks).unwrap_or_default();
+            if job.tasks.is_none() {
+                *counts.of(job.state) = 1;
+            }
+            for state in
+                [JobState::Pending, JobState::Running, JobState::Succeeded, JobState::Failed, JobState::Cancelled]
+            {
+                if *counts.of(state) > 0 {
+                    *numbers.by_state.entry(state).or_default() += *counts.of(state) as usize;
+                }
+            }
+            let is_impossible = job.problem.as_ref().is_some_and(|it| it.kind == AttentionKind::NoFittingNode);
+            let condition = if is_impossible { Some(WaitingFor::FittingNode) } else { job.waiting_for };
+            numbers.waiting_for.add(condition, counts.pending as usize);
+        }
+        numbers
+    }
+}
+
+impl WaitingNumbersView {
+    fn add(&mut self, condition: Option<WaitingFor>, count: usize) {
+        match condition {
+            Some(WaitingFor::Time | WaitingFor::Resume) => self.time += count,
+            Some(WaitingFor::Resources) => self.resources += count,
+            Some(WaitingFor::FittingNode) => self.fitting_node += count,
+            Some(WaitingFor::Jobs) => self.jobs += count,
+            Some(WaitingFor::Queue) => self.queue += count,
+            Some(WaitingFor::Majority) => self.majority += count,
+            None => {}
+        }
     }
 }
 
@@ -138,9 +200,9 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
     let names = Names(&snapshot.view);
     let compute = |jobs: &Jobs| {
         let (attention, omitted) = attention::list(jobs, &snapshot);
-        (health(jobs, &snapshot, &report), JobNumbersView::new(jobs), attention, omitted)
+        (health(jobs, &snapshot, &report), JobNumbersView::new(jobs), TaskNumbersView::new(jobs), attention, omitted)
     };
-    let (health, jobs, attention, attention_omitted) = app.index().read(&app, compute).await;
+    let (health, jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
     let (condition, sentence) = health.describe();
     Ok(Json(SummaryView {
         node: NodeRef::new(snapshot.node, names),
@@ -150,6 +212,8 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
         members: health.members,
         members_alive: health.alive,
         jobs,
+        tasks,
+        viewer: ViewerView::current(),
         attention,
         attention_omitted,
         member_changes: report

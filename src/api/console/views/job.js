@@ -3,6 +3,8 @@ import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact-htm
 import { ask, refresh, useData } from "../api.js";
 import { clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
 import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, TaskBar, useTicks, useWidth } from "../parts.js";
+import { UseOfAttempt } from "../use.js";
+import { mayChangeJobOf } from "../viewer.js";
 import { Tasks } from "./jobs.js";
 
 const MAX_LOG_CHARACTERS = 200_000;
@@ -171,12 +173,15 @@ export function Job({ id, filters }) {
     const title = data.name ?? spec.handler ?? (spec.command ?? []).join(" ");
     return html`
       <p class="path"><a href="#/jobs">Jobs</a> / ${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>
-      <div class="title"><h1>${title.slice(0, 200) || data.id}</h1><${Actions} job=${data} /></div>
+      <div class="title"><h1>${title.slice(0, 200) || data.id}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} />`}</div>
       <p class="reason" data-state=${data.state}><${Badge} state=${data.state} /> ${data.reason}</p>
       ${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${data.progress} />`}
       ${data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} id=${data.id} />`}
       ${tasks && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}
-      ${data.attempts.length > 0 && html`<${Panel} title="Attempts"><${Attempts} job=${data} /><//><${Log} id=${data.id} name=${nameOf(data)} />`}
+      ${data.attempts.length > 0 && html`<${Panel} title="Attempts"><${Attempts} job=${data} /><//>
+        ${data.attempts.filter((attempt) => attempt.phase === "running" && !spec.handler).map((attempt) =>
+          html`<${UseOfAttempt} key=${`${attempt.number}${attempt.node}`} job=${data} attempt=${attempt} />`)}
+        <${Log} id=${data.id} name=${nameOf(data)} />`}
       ${spec.files_out && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
       <${Panel} title="Details"><dl class="details">
         ${command && html`<dt>command</dt><dd><${Command} text=${command} /></dd>`}

@@ -3,6 +3,7 @@ import { html, useEffect, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData } from "../api.js";
 import { ago, counted, moment, nameOf, nodeNow, span } from "../format.js";
 import { Badge, Confirm, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
+import { mayChangeJobOf } from "../viewer.js";
 
 const PAGE = 100;
 const STATES = ["pending", "running", "succeeded", "failed", "cancelled"];
@@ -27,7 +28,7 @@ function JobRow({ job, isSelected, onSelect }) {
   return html`
     <tr data-row data-state=${state} tabindex="-1" aria-selected=${onSelect ? isSelected : undefined}
       onClick=${(event) => event.target.closest("a, input, label") || (location.hash = `#/jobs/${id}`)}>
-      ${onSelect && html`<td class="select"><input type="checkbox" checked=${isSelected} aria-label=${`Select ${title}`} onChange=${() => onSelect(id)} /></td>`}
+      ${onSelect && html`<td class="select">${mayChangeJobOf(job.submitted_by) && html`<input type="checkbox" checked=${isSelected} aria-label=${`Select ${title}`} onChange=${() => onSelect(id)} />`}</td>`}
       <td class="state"><${Badge} state=${state} /></td>
       <td class="title"><${JobLink} id=${id}>${title.slice(0, 120) || nameOf(job)}<//><code class="quiet">${nameOf(job)}${job.submitted_by && ` · by ${job.submitted_by}`}${job.input && ` · ${job.input.slice(0, 120)}`}</code></td>
       <td class="reason"><span title=${reason}>${reason}</span>${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${progress} />`}</td>
@@ -130,9 +131,17 @@ function Actions({ jobs, selected, onDone }) {
   </div>`;
 }
 
+/** Links to the running arrays that have tasks in this state. The list shows an array only under its own state. */
+function ArraysWithTasks({ state }) {
+  const { data } = useData(`/v1/jobs?fields=short&limit=${PAGE}&state=running`);
+  return (data?.jobs ?? []).filter((job) => job.tasks?.[state] > 0).map((job) => html`<p class="notice" key=${job.id}>
+    <a href=${`#/jobs/${job.id}?state=${state}`}>${counted(job.tasks[state], `${state} task`)}</a> of ${job.title.slice(0, 120)}, which still runs</p>`);
+}
+
 export function Jobs({ filters }) {
   const address = addressOf(filters);
   const list = useData(address);
+  const state = filters.get("state");
   const [selected, setSelected] = useState(new Set());
   useTicks(5_000);
   useEffect(() => setSelected(new Set()), [address]);
@@ -144,6 +153,7 @@ export function Jobs({ filters }) {
   return html`
     <h1>Jobs</h1>
     <${Filters} filters=${filters} />
+    ${filters.size === 1 && STATES.includes(state) && state !== "running" && html`<${ArraysWithTasks} state=${state} />`}
     <${Loaded} from=${list}>${({ jobs, next_cursor: next, partial, missing }) => html`
       ${partial && html`<p class="notice">Some jobs may be missing: ${missing.join(", ")} did not answer.</p>`}
       ${selected.size > 0 && html`<${Actions} jobs=${jobs} selected=${selected} onDone=${() => setSelected(new Set())} />`}

@@ -1,8 +1,10 @@
 // The view of the nodes. It shows whether a machine can be switched off, and which resources are reserved and used.
-import { html, useState } from "../vendor/preact-htm.js";
+import { html, useEffect, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData } from "../api.js";
 import { byName, bytes, count, counted, moment, size } from "../format.js";
 import { Badge, Command, Confirm, Loaded } from "../parts.js";
+import { RunningOn } from "../use.js";
+import { isAdministrator } from "../viewer.js";
 
 /** A bar with two values: what jobs have reserved, and what the machine uses. */
 function Meter({ reserved, capacity, text, used = null, usedText = "" }) {
@@ -61,7 +63,7 @@ function NodeRow({ node, isMarked }) {
   const labels = Object.entries(node.labels).map(([name, value]) => `${name}=${value}`);
   return html`
     <tr data-row tabindex="-1" class=${isMarked ? "marked" : ""} data-state=${node.state}>
-      <td class="title"><a href=${`#/jobs?node=${encodeURIComponent(node.name)}`}>${node.name}</a>${node.is_self && html`<small>this page</small>`}</td>
+      <td class="title"><a href=${`#/nodes?node=${encodeURIComponent(node.name)}`}>${node.name}</a>${node.is_self && html`<small>this page</small>`}</td>
       <td class="state"><${Badge} state=${node.state} /><small>since ${moment(node.since)}</small></td>
       ${isGone ? html`<td colspan="3" class="quiet">Its jobs run on other nodes.</td>` : html`
         <td><${Meter} reserved=${slots.used} capacity=${slots.total} text=${`${slots.used} of ${counted(slots.total, "slot")}`}
@@ -72,18 +74,22 @@ function NodeRow({ node, isMarked }) {
         <td><${Meter} reserved=${bytes(load.used.memory)} capacity=${bytes(capacity.memory)} text=${`${size(bytes(load.used.memory))} of ${size(bytes(capacity.memory))}`}
           used=${1 - load.memory_available_bytes / Math.max(bytes(capacity.memory), 1)} usedText=${`${size(load.memory_available_bytes)} free`} /></td>`}
       <td class="labels">${labels.map((label) => html`<code key=${label}>${label}</code>`)}<small>${node.addresses.http} · ${node.version}</small></td>
-      <td><${Actions} node=${node} /></td>
+      <td>${isAdministrator() && html`<${Actions} node=${node} />`}</td>
     </tr>`;
 }
 
 export function Nodes({ filters }) {
   const nodes = useData("/v1/nodes", 3_000);
   const marked = filters.get("node");
+  useEffect(() => {
+    scrollTo(0, 0);
+  }, [marked]);
   return html`
     <h1>Nodes</h1>
     <p class="lead">All nodes are equal. Jobs <i class="swatch reserved"></i> reserve slots, processors and memory. The thin line <i class="swatch used"></i> is what the whole machine uses.</p>
     <${Loaded} from=${nodes}>${({ nodes: list, warnings }) => html`
       ${warnings.map((warning) => html`<p class="notice" key=${warning}>${warning}</p>`)}
+      ${list.filter((node) => node.name === marked && node.state !== "left").map((node) => html`<${RunningOn} key=${node.id} node=${node} />`)}
       <section class="panel"><table class="nodes">
         <thead><tr><th>node</th><th>state</th><th>slots</th><th>processors</th><th>memory</th><th>labels</th><th><span class="only-read">action</span></th></tr></thead>
         <tbody>${[...list].sort((a, b) => byName(a.name, b.name)).map((node) => html`<${NodeRow} key=${node.id} node=${node} isMarked=${node.name === marked} />`)}</tbody>

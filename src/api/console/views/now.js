@@ -1,6 +1,7 @@
 // The first view. It shows whether all is well, what just happened, and what a person should look at.
 import { html, useState } from "../vendor/preact-htm.js";
 import { useData } from "../api.js";
+import { Attention } from "../attention.js";
 import { clock, count, counted, nodeNow } from "../format.js";
 import { Badge, Command, JobLink, Loaded, Panel, Problem } from "../parts.js";
 import { Timeline } from "../timeline.js";
@@ -11,11 +12,12 @@ const PERIODS = [[1, "1 min"], [10, "10 min"], [60, "1 h"], [720, "12 h"]];
 // How many jobs a narrow screen shows instead of the timeline.
 const RECENT_JOBS = 8;
 
-/** The numbers of jobs. Each opens the list of these jobs. */
-function Counts({ jobs }) {
-  const state = (name) => jobs.by_state[name] ?? 0;
-  const { time, resources, fitting_node: impossible, jobs: others, queue, majority } = jobs.waiting_for;
-  const reasons = [[impossible, "no node can run them"], [resources, "for free resources"], [others, "for other jobs"], [queue, "for their queue"], [time, "for their time, or paused"], [majority, "for a majority"]];
+/** The numbers of single jobs and tasks. Each opens the list of these jobs. */
+function Counts({ jobs, tasks }) {
+  const state = (name) => tasks.by_state[name] ?? 0;
+  const { time, resources, fitting_node: impossible, jobs: others, queue, majority } = tasks.waiting_for;
+  const inArrays = Object.values(tasks.waiting_for).reduce((rest, number) => rest - number, state("pending"));
+  const reasons = [[impossible, "no node can run them"], [resources, "for free resources"], [others, "for other jobs"], [queue, "for their queue"], [time, "for their time, or paused"], [majority, "for a majority"], [inArrays, "for their turn in an array"]];
   const given = reasons.filter(([number]) => number > 0);
   const why = given.length === 1 ? given[0][1] : given.map(([number, reason]) => `${count(number)} ${reason}`).join(", ");
   const chips = [
@@ -31,29 +33,6 @@ function Counts({ jobs }) {
     ${shown.map(([name, number, tone, address, detail]) => html`
       <li key=${name}><a href=${address} data-tone=${tone || undefined}><b>${count(number)}</b> ${name}${detail && html`<small>${detail}</small>`}</a></li>`)}
     ${!jobs.complete && html`<li class="quiet">${jobs.counting ? "still counting…" : "there may be more"}</li>`}
-  </ul>`;
-}
-
-const ACTIONS = {
-  no_fitting_node: ({ job }) => [`#/jobs/${job}`, "see why"],
-  failed: ({ job, array, count: number }) => (number === 1 ? [`#/jobs/${job}`, "see the log"]
-    : [array ? `#/jobs/${array}?state=failed` : "#/jobs?state=failed", "list them"]),
-  ran_twice: () => ["#/merges", "see when and where"],
-  node_down: ({ node }) => [`#/nodes?node=${encodeURIComponent(node.name)}`, "see the node"],
-  disk_full: ({ node }) => [`#/nodes?node=${encodeURIComponent(node.name)}`, "see the node"],
-  clock_differs: ({ node }) => [`#/nodes?node=${encodeURIComponent(node.name)}`, "see the node"],
-};
-
-/** What a person should look at, each with one action. */
-function Attention({ entries, omitted }) {
-  if (!entries.length) return html`<p class="quiet">Nothing needs your attention.</p>`;
-  return html`<ul class="attention">
-    ${entries.map((entry) => {
-      const action = ACTIONS[entry.kind]?.(entry);
-      return html`<li key=${`${entry.kind}${entry.job}${entry.node?.node}${entry.text.length}`} data-kind=${entry.kind}>
-        <span>${entry.text.split("`").map((part, at) => (at % 2 ? html`<b>${part}</b>` : part))}</span>${action ? html`<a href=${action[0]}>${action[1]}</a>` : html`<${Command} text=${entry.command} />`}</li>`;
-    })}
-    ${omitted > 0 && html`<li class="quiet">and ${count(omitted)} more</li>`}
   </ul>`;
 }
 
@@ -87,14 +66,14 @@ export function Now({ summary, headline }) {
   return html`
     <h1 class="headline" data-tone=${headline.tone}>${headline.sentence}</h1>
     <${Loaded} from=${summary}>${(data) => html`
-      <${Counts} jobs=${data.jobs} />
+      <${Counts} jobs=${data.jobs} tasks=${data.tasks} />
       ${data.jobs.total === 0 && html`<p class="welcome">There are no jobs yet. Submit the first one: <${Command} text="flockwork run -- echo hello" /></p>`}
       ${isNarrow.matches ? html`
-        <${Panel} title="Needs attention"><${Attention} entries=${data.attention} omitted=${data.attention_omitted} /><//>
+        <${Panel} title="Needs attention"><${Attention} summary=${data} /><//>
         <${RecentJobs} />` : html`
         <${TimelinePanel} />
         <div class="columns">
-          <${Panel} title="Needs attention"><${Attention} entries=${data.attention} omitted=${data.attention_omitted} /><//>
+          <${Panel} title="Needs attention"><${Attention} summary=${data} /><//>
           <${Panel} title="Nodes that came and went"><${Changes} changes=${data.member_changes} /><//>
         </div>`}`}
     <//>`;
