@@ -894,9 +894,13 @@ impl World {
     }
 
     /// Checks records when the node drops them from memory. If the disk is full, they stay there for long. Until they
-    /// are deleted, other copies may disappear, and the node may stop draining.
+    /// are deleted, other copies may disappear, and the node may stop draining. A part-time node may drop a task
+    /// while there are only two replicas, and learn of a third one before its delayed commit.
     pub fn track_pending_deletes(&mut self, node: usize) {
-        let may_linger = |peer: &&Peer| matches!(peer.membership().me().status, Status::ReadOnly | Status::Draining);
+        let may_linger = |peer: &&Peer| {
+            self.nodes[node].is_part_time
+                || matches!(peer.membership().me().status, Status::ReadOnly | Status::Draining)
+        };
         let Some(peer) = self.peer(node).filter(may_linger) else {
             return;
         };
