@@ -183,7 +183,9 @@ fn progress_bar_of_wait_uses_events() {
 #[test]
 fn wait_for_an_array_shows_its_progress_and_then_its_failures() {
     let tasks = |running: u32| json!({"total": 40, "pending": 0, "running": running, "succeeded": 38 - running, "failed": 2, "cancelled": 0});
-    let node = FakeNode::new(move |line, asked_before, _| match line {
+    let has_ended = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let end = std::sync::Arc::clone(&has_ended);
+    let node = FakeNode::new(move |line, _, _| match line {
         "POST /v1/jobs" => submitted(),
         _ if line.contains("/logs") => reply(200, "oh\n"),
         _ if line.starts_with("GET /v1/jobs?array=") => {
@@ -193,7 +195,9 @@ fn wait_for_an_array_shows_its_progress_and_then_its_failures() {
             };
             json_reply(200, &json!({"jobs": [task(7), task(9)], "next_cursor": null}))
         }
-        _ if asked_before < 3 => json_reply(200, &json!({"id": JOB, "state": "running", "tasks": tasks(9)})),
+        _ if !has_ended.load(std::sync::atomic::Ordering::Relaxed) => {
+            json_reply(200, &json!({"id": JOB, "state": "running", "tasks": tasks(9)}))
+        }
         _ => {
             json_reply(200, &json!({"id": JOB, "state": "failed", "reason": "2 of 40 tasks failed", "tasks": tasks(0)}))
         }
@@ -201,6 +205,7 @@ fn wait_for_an_array_shows_its_progress_and_then_its_failures() {
     let submit = ["submit", "--array", "1-40", "--wait", "--addr", &node.addr(), "--", "x"];
     let mut terminal = Terminal::start(100, &submit, Stdio::null());
     terminal.await_text("31 of 40");
+    end.store(true, std::sync::atomic::Ordering::Relaxed);
     let (code, lines) = terminal.end();
     assert_eq!(code, Some(1), "{lines:?}");
     assert!(lines.iter().any(|line| line.contains("exit code 3")), "{lines:?}");
