@@ -242,6 +242,7 @@ async fn openapi_document_has_every_route() {
         "get /v1/shares",
         "get /v1/summary",
         "get /v1/tokens",
+        "get /v1/top",
         "post /debug/faults",
         "post /v1/directories",
         "post /v1/files",

@@ -11,7 +11,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["exec", "attach", "port-forward", "ssh"], "`flockwork job ID` names the node of the job, and `ssh` reaches it"),
     (&["rm", "delete"], "`flockwork cancel ID` ends a job, and ended jobs expire by themselves"),
     (&["cp"], "`flockwork logs ID > FILE` saves a job's output"),
-    (&["top", "stats"], "`flockwork nodes --watch` shows the load, and `flockwork ps --watch` the jobs"),
+    (&["stats"], "`flockwork top` shows what the running jobs and the nodes use"),
     (&["get"], "`flockwork ps` lists the jobs, and `flockwork nodes` the nodes"),
     (&["describe"], "`flockwork job ID` shows a job, and `flockwork explain ID` why it waits"),
     (&["show", "sacct"], "`flockwork job ID -o json` shows all fields of a job"),
