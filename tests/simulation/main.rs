@@ -43,8 +43,8 @@ fn random_faults_break_no_promise() {
     assert!(faults.is_empty(), "the checkers did too little:\n{}", faults.join("\n"));
 }
 
-/// In the first two runs a part-time node is paused until its job is sealed. In the third it gets a submit while the only
-/// full-time node starts.
+/// In the first two runs a part-time node is paused until its job is sealed. In the third it gets a submit before it has met
+/// the only full-time node.
 #[test]
 fn rare_runs_with_part_time_nodes_pass() {
     for seed in [1_447, 2_230, 4_325] {

@@ -13,6 +13,7 @@ use rand::Rng;
 
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::member::{Load, Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
+use crate::model::part_time::full_time_members;
 use crate::model::request::{ErrorCode, EventKind, Request, RequestError};
 use crate::model::service::MAX_SERVICES_OF_NODE;
 use crate::model::spec::Driver;
@@ -139,7 +140,11 @@ impl Peer {
         let others = || self.membership.view().values().filter(|member| member.info.node != self.me.node);
         let mut serving =
             others().filter(|m| m.state == MemberState::Alive && m.info.status == Status::Serving).peekable();
-        let joined = if serving.peek().is_some() {
+        let knows_full_time = full_time_members(self.membership.view()).any(Member::is_live);
+        let joined = if self.has_seeds && !knows_full_time {
+            // A part-time node that has met only other part-time nodes would refuse every job.
+            false
+        } else if serving.peek().is_some() {
             serving.all(|member| member.info.ring == self.ring.fingerprint())
         } else if others().any(|member| member.state == MemberState::Alive) {
             // All members are new. Nodes that start at the same time get a moment to find each other.
