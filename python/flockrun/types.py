@@ -44,6 +44,7 @@ class SpecArgs(TypedDict, total=False):
     hold: bool
     preemptible: bool
     stop_grace: Duration
+    terminal: bool
     durability: Literal["one", "majority", "all"]
     on_partition: Literal["run", "pause"]
     driver: Literal["process", "container", "handler"]

@@ -201,6 +201,10 @@ pub(super) async fn retry_draft(
         return Err(ApiError::conflict(format!("job {} is a flow, so only some of its steps may run again", old.id))
             .with_hint(format!("`flockwork retry {}` chooses them, and names them in `POST /v1/jobs/retry`", old.id)));
     }
+    if old.spec().terminal {
+        return Err(ApiError::conflict(format!("job {} had a terminal, so it cannot run without its client", old.id))
+            .with_hint("start a new one with `flockwork run -it`"));
+    }
     let state = old.state();
     if !state.is_terminal() {
         return Err(ApiError::conflict(format!(

@@ -67,9 +67,10 @@ pub(crate) struct JobOptions {
     /// File with the job's standard input, at most 1 MiB; - passes this command's standard input [default: empty]
     #[arg(long, value_name = "FILE|-")]
     pub(crate) stdin: Option<String>,
-    /// Pass this command's standard input to the job, at most 1 MiB; the same as --stdin -
+    /// Pass this command's standard input to the job, at most 1 MiB; the same as --stdin -. With `run -t`: pass
+    /// on what you type
     #[arg(short = 'i', conflicts_with = "stdin")]
-    pass_input: bool,
+    pub(super) pass_input: bool,
     /// Send the current directory, and start the job in a copy of it. Leaves out what .gitignore and .flockworkignore
     /// name, and .git, .env, virtual environments and caches. The job gets the PATH of its node
     #[arg(long, conflicts_with = "cwd")]

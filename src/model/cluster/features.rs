@@ -31,6 +31,10 @@ pub const RELAYS_LEVEL: u16 = 2;
 #[doc(hidden)]
 pub const ACTIVITY_LEVEL: u16 = 2;
 
+/// The lowest feature level of nodes that open tunnels into their attempts.
+#[doc(hidden)]
+pub const TUNNELS_LEVEL: u16 = 2;
+
 /// A field of a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
 struct Feature {
@@ -63,6 +67,7 @@ const FEATURES: &[Feature] = &[
     Feature { level: 1, name: "schedule", is_used: |spec| spec.schedule.is_some(), leave_out: None },
     Feature { level: 1, name: "secrets", is_used: |spec| !spec.secrets.is_empty(), leave_out: None },
     Feature { level: 1, name: "serve", is_used: |spec| !spec.serve.is_empty(), leave_out: None },
+    Feature { level: TUNNELS_LEVEL, name: "terminal", is_used: |spec| spec.terminal, leave_out: None },
     Feature { level: FLOWS_LEVEL, name: "steps", is_used: |spec| !spec.steps.is_empty(), leave_out: None },
     Feature {
         level: 1,

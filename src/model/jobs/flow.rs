@@ -97,6 +97,9 @@ impl Step {
         if !spec.steps.is_empty() {
             return wrong("steps", "is not allowed in a step");
         }
+        if spec.terminal {
+            return wrong("terminal", "is not allowed in a step");
+        }
         let used_once = [
             ("key", spec.key.is_some()),
             ("after", !spec.after.is_empty()),

@@ -92,6 +92,7 @@ impl Job {
         self.exceeds_retries(|| self.counted_failures())
             || self.losses() > self.spec().lost_limit
             || self.attempts.len() >= MAX_ATTEMPTS
+            || self.spec().terminal && self.attempts.values().any(|attempt| attempt.may_have_run())
     }
 
     /// Whether no retry would be left if the failures counted that happened while their nodes were cut off. A side without

@@ -356,6 +356,10 @@ pub struct Spec {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(example = json!({"VIRTUAL_ENV": "/home/ana/venv", "PATH": "/home/ana/venv/bin:/usr/bin"}))]
     pub submitter_env: BTreeMap<String, String>,
+    /// `true`: the job has a terminal, and starts when a client attaches to it with `POST /v1/jobs/{id}/tunnel`. Only that
+    /// client gets the output. The job is never started again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub terminal: bool,
     /// ID of the token with which the job was submitted, if it has the role `submit`. The node sets it. The job is cancelled
     /// when this token is revoked.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -433,6 +437,7 @@ impl Default for Spec {
             steps: Vec::new(),
             submitted_by: None,
             submitter_env: BTreeMap::new(),
+            terminal: false,
             token_id: None,
             unknown: UnknownFields::default(),
         }

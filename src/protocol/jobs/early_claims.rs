@@ -83,7 +83,8 @@ pub fn group_of(job: &Job) -> ObjectId {
 /// Whether the pod of a task with this spec can be part of a sequence: it is a process that needs no input from the node,
 /// and whose end needs no search for the processes of another user.
 pub fn fits_into_sequence(spec: &Spec) -> bool {
-    spec.driver == Driver::Process && spec.user.is_none() && spec.stdin.is_none() && !spec.has_input_files()
+    let needs_input = spec.stdin.is_some() || spec.terminal || spec.has_input_files();
+    spec.driver == Driver::Process && spec.user.is_none() && !needs_input
 }
 
 /// Returns for how long the pod of an ended attempt ran. `None` if it never started.

@@ -183,6 +183,7 @@ impl Spec {
             return wrong("cache", "must be absent in a schedule or a service, because they must run each time");
         }
         self.validate_sharing()?;
+        self.validate_terminal()?;
         self.validate_resources()?;
         self.validate_files()?;
         if self.after.len() > MAX_DEPENDENCIES {
@@ -223,6 +224,24 @@ impl Spec {
             return wrong("hold", "must be absent in the setting of a queue");
         }
         Ok(())
+    }
+
+    fn validate_terminal(&self) -> Result<(), InvalidField> {
+        if !self.terminal {
+            return Ok(());
+        }
+        let excluded = [
+            ("array", self.array.is_some()),
+            ("schedule", self.schedule.is_some()),
+            ("retries", self.retries > 0),
+            ("preemptible", self.preemptible),
+            ("cache", self.cache),
+            ("keep_output", self.keep_output.is_some()),
+            ("handler", self.driver == Driver::Handler),
+            ("stdin", self.driver == Driver::Container && self.stdin.is_some()),
+        ];
+        let message = "must be absent with a terminal, because such a job runs once, for one client";
+        excluded.iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |(field, _)| Err(InvalidField::new(*field, message)))
     }
 
     fn validate_resources(&self) -> Result<(), InvalidField> {
