@@ -41,10 +41,10 @@ const NAMED_JOBS: &[&str] = &["3f2a", "90bc"];
 const PREAMBLE: &str = "
 flockwork() {
   case \"$1 $*\" in
-    add\\ *) # --help must stand before `--`
+    add\\ *|exec\\ *) # --help must stand before `--`
       local words=(); for word; do [[ $word == -- ]] && break; words+=(\"$word\"); done
       command flockwork \"${words[@]}\" --help >/dev/null ;;
-    up\\ *|down\\ *|demo\\ *|events\\ *|traces\\ *|login\\ *|curl-config\\ *|*--watch*|autoscale*--hook*)
+    port-forward\\ *|up\\ *|down\\ *|demo\\ *|events\\ *|traces\\ *|login\\ *|curl-config\\ *|*--watch*|autoscale*--hook*)
       command flockwork \"$@\" --help >/dev/null ;;
     node\\ *) shift; command flockwork config show \"$@\" >/dev/null ;;
     *) command flockwork \"$@\" ;;

@@ -32,6 +32,7 @@ mod slots;
 mod submits;
 mod table;
 mod throughput;
+mod tunnels;
 mod workloads;
 
 use std::path::PathBuf;
@@ -76,7 +77,7 @@ type Measurement = fn(&Arguments, &mut Table) -> anyhow::Result<()>;
 type Growth = fn(&Arguments) -> anyhow::Result<Chart>;
 
 /// All measurements, by name.
-const MEASUREMENTS: [(&str, Measurement); 15] = [
+const MEASUREMENTS: [(&str, Measurement); 16] = [
     ("throughput", |arguments, table| throughput::processes(arguments.rounds, table)),
     ("arrays", |arguments, table| workloads::arrays(arguments.rounds, table)),
     ("slots", |arguments, table| slots::busy(arguments.rounds, table)),
@@ -87,6 +88,7 @@ const MEASUREMENTS: [(&str, Measurement); 15] = [
     ("submits", |arguments, table| submits::rates(arguments.rounds, table)),
     ("latency", |arguments, table| latency::idle(arguments.rounds, table)),
     ("logs", |arguments, table| latency::logs(arguments.rounds, table)),
+    ("tunnels", |arguments, table| tunnels::speed(arguments.rounds, table)),
     ("failover", |arguments, table| failover::measure(arguments.deaths, table)),
     ("known", |arguments, table| known::jobs(arguments.rounds, arguments.jobs, table)),
     ("idle", |arguments, table| known::idle(arguments.rounds, table)),

@@ -13,7 +13,9 @@ use super::console;
 use super::diagnostics::{debug, faults, health};
 use super::http::errors::ApiError;
 use super::http::{input, openapi};
-use super::jobs::{backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, updates};
+use super::jobs::{
+    backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, tunnels, updates,
+};
 use super::status::{merges, summary, timeline, top};
 
 /// Returns the OpenAPI document that `/openapi.json` serves.
@@ -69,6 +71,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(schedules::trigger))
         .routes(routes!(schedules::retire))
         .routes(routes!(updates::resume))
+        .routes(routes!(tunnels::open))
         .routes(routes!(read::locate))
         .routes(routes!(read::explain))
         .routes(routes!(queues::list))

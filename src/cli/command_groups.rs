@@ -3,10 +3,11 @@
 use clap::Command;
 
 /// The headings with their commands. A test checks that each visible command is here once.
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 9] = [
     ("Start", &["up", "down", "demo", "node", "add"]),
     ("Run jobs", &["run", "submit", "parallel", "slurm", "pod"]),
     ("Look at jobs", &["ps", "top", "job", "logs", "wait", "fetch", "results", "explain", "services", "usage"]),
+    ("Enter jobs", &["exec", "port-forward"]),
     ("Change jobs", &["cancel", "retry", "update", "pause", "resume", "trigger", "queue"]),
     ("Operate", &["status", "nodes", "impact", "drain", "undrain", "forget", "autoscale", "export", "import"]),
     ("Give access", &["invite", "revoke", "token", "secret", "login", "logout", "curl-config"]),

@@ -201,6 +201,21 @@ Examples:
 
 For a job, a CPU of 100% is one busy processor; for a node, it is the whole machine. GPU is the use of the job's whole GPUs, including that of other jobs which share them. The figures can be five seconds old.";
 
+pub(crate) const EXEC: &str = "\
+Examples:
+  flockwork exec 3f2a -- ls -l
+  flockwork exec -it 3f2a -- bash
+  flockwork exec -i 3f2a -- tee notes.txt < notes.txt
+
+The command has the user, directory, environment and limits of the job, and ends with it. The exit code is that of the command, or 255 if the connection is lost. With -it, ~. at the start of a line ends the connection.";
+
+pub(crate) const PORT_FORWARD: &str = "\
+Examples:
+  flockwork port-forward 3f2a 8888       # prints the address on this machine
+  flockwork port-forward 3f2a 9000:8888  # at 127.0.0.1:9000
+
+The job must declare the port with --serve. It may listen on loopback only. Other OS users of this machine cannot use the address.";
+
 pub(crate) const LOGS: &str = "\
 Examples:
   flockwork logs last                    # the output so far

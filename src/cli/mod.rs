@@ -28,6 +28,7 @@ mod pod;
 mod session;
 mod settings;
 mod submit;
+mod tunnels;
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -55,6 +56,7 @@ use self::settings::login::Login;
 use self::settings::state::StateFolder;
 use self::submit::args::SubmitArgs;
 use self::submit::{run, warnings};
+use self::tunnels::{exec, port_forward};
 
 const MAX_HELP_COLUMNS: usize = 110;
 
@@ -130,6 +132,12 @@ enum ClusterCommand {
     /// Show what the running jobs and the nodes use now
     #[command(after_help = help::TOP_COMMAND)]
     Top(top::TopArgs),
+    /// Run a command inside a running job
+    #[command(after_help = help::EXEC)]
+    Exec(exec::ExecArgs),
+    /// Reach a port of a running job from this machine
+    #[command(after_help = help::PORT_FORWARD)]
+    PortForward(port_forward::PortForwardArgs),
     /// Show the queues, which limit how many of their jobs run at once
     #[command(subcommand, after_help = help::QUEUE)]
     Queue(queue::QueueCommand),
@@ -466,6 +474,8 @@ fn perform<'a>(
         ClusterCommand::Parallel(args) => parallel::parallel(session, args).boxed_local(),
         ClusterCommand::Ps(args) => jobs::ps(session, args).boxed_local(),
         ClusterCommand::Top(args) => top::top(session, args).boxed_local(),
+        ClusterCommand::Exec(args) => exec::exec(session, args).boxed_local(),
+        ClusterCommand::PortForward(args) => port_forward::port_forward(session, args).boxed_local(),
         ClusterCommand::Queue(command) => queue::queue(session, command).boxed_local(),
         ClusterCommand::Services(args) => services::services(session, args).boxed_local(),
         ClusterCommand::Job(args) => jobs::job(session, args).boxed_local(),

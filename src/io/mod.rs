@@ -18,7 +18,7 @@ pub use self::fault_injection::{crash_points, faults};
 pub(crate) use self::limits::{isolated_users, per_client, polling};
 pub(crate) use self::net::http_connection;
 #[doc(hidden)]
-pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport};
+pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport, tunnel};
 pub use self::os::{clock, gpus, machine};
 pub(crate) use self::os::{gpu_load, procfs};
 #[doc(hidden)]

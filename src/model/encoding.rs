@@ -126,6 +126,6 @@ pub(crate) fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Resu
     T::deserialize(&mut reader)
 }
 
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -34,4 +34,6 @@ pub use self::jobs::{
 };
 #[doc(hidden)]
 pub use self::jobs::{output_order, packed};
+#[doc(hidden)]
+pub use self::messages::tunnel;
 pub use self::messages::{request, wire};

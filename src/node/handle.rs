@@ -5,11 +5,12 @@
 //!   [`ErrorCode::SlowDown`].
 //! - Membership, placement and convergence are in the latest [`Snapshot`], which can be read without a request.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
+use super::tunnels::Tunnels;
 use crate::model::activity::NodeActivity;
 use crate::model::blob::{Blob, BlobRef};
 use crate::model::export::records::ExportedJob;
@@ -100,6 +101,8 @@ pub struct Handle {
     list_slots: Arc<Semaphore>,
     piece_bytes: Arc<Semaphore>,
     small_piece_bytes: Arc<Semaphore>,
+    /// The loop owns them, so that a handle keeps no part of a stopped node alive.
+    tunnels: Weak<Tunnels>,
 }
 
 impl Handle {
@@ -117,7 +120,15 @@ impl Handle {
         let [list_slots, piece_bytes, small_piece_bytes] =
             [MAX_CONCURRENT_LISTS, MAX_PIECE_BYTES, MAX_SMALL_PIECE_BYTES]
                 .map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { commands, snapshots, events, list_slots, piece_bytes, small_piece_bytes }
+        Self { commands, snapshots, events, list_slots, piece_bytes, small_piece_bytes, tunnels: Weak::new() }
+    }
+
+    pub(super) fn with_tunnels(self, tunnels: &Arc<Tunnels>) -> Self {
+        Self { tunnels: Arc::downgrade(tunnels), ..self }
+    }
+
+    pub(crate) fn tunnels(&self) -> Result<Arc<Tunnels>, RequestError> {
+        self.tunnels.upgrade().ok_or_else(shutting_down)
     }
 
     /// Submits jobs. If the outer result is an error, no job was accepted.

@@ -25,6 +25,7 @@ mod reminders;
 mod results;
 mod saved_shares;
 mod seeds;
+mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -383,10 +384,20 @@ impl Node {
             commands,
             leave: leave.clone(),
         };
-        let handle = Handle::new(commands_to, snapshots, events.clone());
+        let tunnels = tunnels::Tunnels::start(
+            identity.node,
+            services.executor.clone(),
+            services.transport.clone(),
+            snapshots.clone(),
+        );
+        let handle = Handle::new(commands_to, snapshots, events.clone()).with_tunnels(&tunnels);
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
         let node_loop = NodeLoop::new(peer, services, snapshots_to, events.clone(), options.config.retention);
-        let stopped = supervise(tokio::spawn(node_loop.run(inputs)), stop, tracker);
+        let running = async move {
+            let _tunnels = tunnels;
+            node_loop.run(inputs).await
+        };
+        let stopped = supervise(tokio::spawn(running), stop, tracker);
         Ok(Self { handle, credentials, id: identity.node, name, seeds, cluster_addr: dialled_at, leave, stopped })
     }
 

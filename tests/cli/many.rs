@@ -220,8 +220,8 @@ fn invalid_values_are_named_with_the_allowed_ones() {
         (&["run", "--slots", "0", "--", "x"][..], "--slots 0: must be 1 or more"),
         (&["run", "--ttl", "1m", "--", "x"], "--ttl `1m`: must be at least 10m"),
         (&["run", "--slots", "x", "--", "x"], "'x' for '--slots <N>': it must be a whole number"),
-        (&["exec", "last", "sh"], "flockwork has no `exec`; `flockwork job ID` names the node"),
-        (&["run", "-t", "--", "x"], "`flockwork run` has no `-t`; jobs have no terminal"),
+        (&["attach", "last"], "flockwork has no `attach`; `flockwork exec -it ID"),
+        (&["submit", "-t", "--", "x"], "`flockwork submit` has no `-t`; only `flockwork run -it`"),
     ] {
         let assert = home.flockwork(arguments).assert().code(2);
         assert!(stderr_of(&assert).contains(expected), "{}", stderr_of(&assert));

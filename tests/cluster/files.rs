@@ -31,11 +31,16 @@ impl<'a> Desk<'a> {
 
     /// Runs a script that finds `flockwork` in its `PATH`.
     pub async fn shell(&self, script: &str) -> CommandResult {
+        Running::start(self.command("sh"), ["-ec", script]).finish().await
+    }
+
+    /// Returns a command with the directory and the environment of [`shell`](Self::shell).
+    pub fn command(&self, program: &str) -> tokio::process::Command {
         let programs = Path::new(env!("CARGO_BIN_EXE_flockwork")).parent().unwrap();
-        let mut command = program_at("sh".as_ref(), self.dir.path());
+        let mut command = program_at(program.as_ref(), self.dir.path());
         command.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()));
         command.env("FLOCKWORK_ADDR", self.cluster.node(0).http_addr()).current_dir(self.path(""));
-        Running::start(command, ["-ec", script]).finish().await
+        command
     }
 }
 

@@ -74,8 +74,10 @@ mod slurm;
 mod specs;
 mod sweeps;
 mod task_names;
+mod terminal;
 mod thousand_jobs;
 mod top;
+mod tunnels;
 mod upgrades;
 
 use std::time::Duration;

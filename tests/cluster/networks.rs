@@ -138,6 +138,10 @@ async fn homes_with_the_same_address_work_together_through_a_member() {
     network.found_with(&HOMES).await;
     network.run_job(3, 4).await;
     network.run_job(0, 3).await;
+    for from in [0, 3] {
+        let in_terminal = network.run(from, "run -t --require place=4 -- printenv FLOCKWORK_NODE").await;
+        assert_eq!(in_terminal.success().trim(), "host4");
+    }
     let other = network.sees(3, 4, |node| node["path"]["through"] == "host0").await;
     assert_eq!(other["addresses"]["cluster"], "192.168.1.2:7071");
     assert!(network.run(4, "nodes -o wide").await.success().contains("through host0"));

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::{Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -125,6 +126,29 @@ async fn end_of_token(app: App, connection: Connection, token: String) -> ApiErr
         if let Err(error) = check_token(&app, connection, &token) {
             return error;
         }
+    }
+}
+
+/// The token of a request whose connection outlives its answer.
+pub(crate) struct TokenWatch(Option<(App, Connection, String)>);
+
+impl TokenWatch {
+    pub(crate) fn of(app: &App, request: &Parts) -> Self {
+        let token = token_in(&request.headers).ok().flatten().filter(|_| !app.config().insecure);
+        Self(token.zip(request.extensions.get()).map(|(token, connection)| (app.clone(), *connection, token)))
+    }
+
+    /// Whether a job has got the token through `api` in its spec.
+    pub(crate) fn is_of_job(&self) -> bool {
+        let known =
+            self.0.as_ref().and_then(|(app, _, token)| app.config().credentials.as_ref().zip(token.parse().ok()));
+        known.is_some_and(|(credentials, token)| !credentials.is_in_roster(&token))
+    }
+
+    /// Returns when the token is not valid any more. Never returns for a request without a token.
+    pub(crate) async fn ended(self) {
+        let Some((app, connection, token)) = self.0 else { return std::future::pending().await };
+        end_of_token(app, connection, token).await;
     }
 }
 

@@ -90,6 +90,21 @@ impl Requester {
             .with_hint("ask its owner or an administrator"))
     }
 
+    /// Checks that the sender may open a tunnel into a job.
+    ///
+    /// # Errors
+    /// The job belongs to somebody else, or another token with the same name has given it more rights.
+    pub(crate) fn check_entry(&self, id: impl Display, spec: &Spec) -> Result<(), ApiError> {
+        self.check_change(&id, spec)?;
+        let Self::Token(Permission { role: Role::Submit, os_user, .. }) = self else { return Ok(()) };
+        let has_own_user = spec.user.as_deref().is_some_and(|user| user == ISOLATED_USER || spec.user == *os_user);
+        if has_own_user && spec.token_id.is_some() {
+            return Ok(());
+        }
+        Err(ApiError::forbidden(format!("job {id} runs with rights that this token does not have"))
+            .with_hint("use the token with which the job was submitted"))
+    }
+
     /// Checks that the sender may run handlers.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ pub(super) mod reason;
 pub(super) mod schedules;
 pub(super) mod services;
 pub(super) mod submit;
+pub(super) mod tunnels;
 pub(super) mod updates;
 pub(super) mod views;
 pub(super) mod watches;

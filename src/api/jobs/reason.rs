@@ -131,6 +131,7 @@ fn failed(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> S
         Some(Exit::Code(code)) if last.outcome.phase == Phase::Failed && spec.no_retry_on.contains(&code) => {
             "`no_retry_on` rules out a retry after this code".to_owned()
         }
+        _ if spec.terminal => "a job with a terminal is never started again".to_owned(),
         _ if record.losses() > spec.lost_limit => {
             let lost = match record.losses() {
                 1 => "1 attempt was lost".to_owned(),

@@ -17,6 +17,7 @@ mod known_nodes;
 mod race;
 mod reserved_port;
 pub(super) mod task_names;
+mod tunnel;
 pub(super) mod waiting;
 
 use std::fmt::Write as _;
@@ -101,6 +102,7 @@ pub(crate) struct Request {
     idempotency_key: Option<String>,
     answer_within: Duration,
     repeat: RetrySafety,
+    opens_tunnel: bool,
 }
 
 impl Request {
@@ -117,6 +119,7 @@ impl Request {
             idempotency_key: None,
             answer_within: ANSWER_TIMEOUT,
             repeat,
+            opens_tunnel: false,
         }
     }
 
@@ -510,6 +513,10 @@ impl Client {
             let parts =
                 ReaderStream::with_capacity(file, FILE_PART_BYTES).inspect_ok(move |part| bar.inc(part.len() as u64));
             builder = builder.header(header::CONTENT_TYPE, "application/octet-stream").body(Body::wrap_stream(parts));
+        }
+        if request.opens_tunnel {
+            builder =
+                builder.header(header::CONNECTION, "upgrade").header(header::UPGRADE, flockwork::io::tunnel::PROTOCOL);
         }
         if request.from_byte > 0 {
             builder = builder.header(header::RANGE, format!("bytes={}-", request.from_byte));

@@ -8,7 +8,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Commands that flockwork does not have, and what to use instead.
 const COMMANDS: &[(&[&str], &str)] = &[
-    (&["exec", "attach", "port-forward", "ssh"], "`flockwork job ID` names the node of the job, and `ssh` reaches it"),
+    (&["attach", "ssh"], "`flockwork exec -it ID -- bash` opens a shell in a job"),
     (&["rm", "delete"], "`flockwork cancel ID` ends a job, and ended jobs expire by themselves"),
     (&["cp"], "`flockwork logs ID > FILE` saves a job's output"),
     (&["stats"], "`flockwork top` shows what the running jobs and the nodes use"),
@@ -33,7 +33,7 @@ const RUN: &[&str] = &["run", "submit"];
 /// Options that a command does not have, and what to use instead.
 const OPTIONS: &[(&[&str], &[&str], &str)] = &[
     (&["run"], &["--wait"], "`flockwork run` always waits"),
-    (RUN, &["-t", "--tty"], "jobs have no terminal; `flockwork run -i` passes standard input"),
+    (&["submit"], &["-t", "--tty"], "only `flockwork run -it` gives a job a terminal"),
     (RUN, &["--interactive"], "`flockwork run -i` passes standard input"),
     (&["submit"], &["--rm"], "leave it out: ended jobs expire by themselves"),
     (RUN, &["-v", "--volume", "--mount"], "jobs see the files of their node; `--cwd DIR` says where they start"),

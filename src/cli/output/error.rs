@@ -20,6 +20,7 @@ pub(crate) mod exit {
     pub(crate) const TIMED_OUT: u8 = 124;
     pub(crate) const INTERNAL: u8 = 125;
     pub(crate) const CANCELLED: u8 = 130;
+    pub(crate) const DISCONNECTED: u8 = 255;
 }
 
 /// The cause of a failure. It decides the exit code.
@@ -35,6 +36,8 @@ pub(crate) enum Kind {
     Refused,
     /// No node answered, or none was ready. A request that was sent may have been carried out.
     Unreachable,
+    /// The connection to a process in a job has ended before that process.
+    Disconnected,
     /// An error of flockwork: for instance, an invalid answer or a file that cannot be written.
     Internal,
     /// The reader of the output pipe has closed it.
@@ -83,6 +86,7 @@ impl Failure {
             Kind::Refused => exit::REFUSED,
             Kind::Unreachable => exit::UNREACHABLE,
             Kind::Internal | Kind::OutputFailed => exit::INTERNAL,
+            Kind::Disconnected => exit::DISCONNECTED,
             Kind::OutputClosed => exit::SUCCESS,
         }
     }

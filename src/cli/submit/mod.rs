@@ -22,6 +22,7 @@ mod spec_file;
 mod spec_sources;
 mod stdin_hint;
 mod task_dirs;
+mod terminal_job;
 pub(super) mod warnings;
 
 use flockwork::model::array::fill_text;

@@ -13,7 +13,7 @@ use super::failure_summary::Failures;
 use super::job_options::{JobOptions, check};
 use super::report::report_end;
 use super::send::{SubmittedJob, accepted, dry_run, print_submitted, submit_all};
-use super::{stdin_hint, task_dirs, warnings};
+use super::{stdin_hint, task_dirs, terminal_job, warnings};
 use crate::cli::client::Request;
 use crate::cli::client::job_status::{show_status, spinner_text};
 use crate::cli::client::jobs::wait_once;
@@ -36,6 +36,9 @@ pub(crate) struct RunArgs {
     /// Print the id and do not wait, like `flockwork submit`
     #[arg(short, long, conflicts_with = "each_node")]
     detach: bool,
+    /// Give the job a terminal; use -it for a shell. The job is never started again, and its output is not stored
+    #[arg(short, long, conflicts_with_all = ["detach", "each_node", "stdin"])]
+    tty: bool,
     /// Leave this out: ended jobs expire by themselves
     #[arg(long, hide = true)]
     rm: bool,
@@ -54,7 +57,10 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
     args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
-    let mut spec = args.options.spec(args.command.clone())?;
+    let has_input = args.options.input().is_some();
+    // A terminal gets its input while the job runs.
+    args.options.pass_input &= !args.tty;
+    let mut spec = Spec { terminal: args.tty, ..args.options.spec(args.command.clone())? };
     check(&spec)?;
     warnings::of_spec(&spec);
     if args.each_node {
@@ -74,12 +80,12 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
         outcomes.iter().try_for_each(|outcome| accepted(&outcome.answer).map(drop))?;
         return Ok(if outcomes.iter().any(|job| job.is_below_durability) { exit::LESS_DURABLE } else { exit::SUCCESS });
     }
-    run_spec(session, &spec, args.options.input().is_some()).await
+    run_spec(session, &spec, has_input).await
 }
 
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether the job gets standard input.
 pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) -> Outcome {
-    let (is_held, spec) = (spec.hold, serde_json::to_value(spec)?);
+    let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
     let mut ctrl_c = CtrlC::listen()?;
@@ -96,6 +102,9 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
     }
     if is_held {
         note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(&id)));
+    }
+    if has_terminal {
+        return Box::pin(terminal_job::attach(&client, &id, has_input, ctrl_c)).await;
     }
     if !session.printer.is_for_people() {
         let (job, raw) = tokio::select! {

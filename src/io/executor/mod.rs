@@ -49,12 +49,13 @@ mod reaping;
 mod registry;
 mod sandbox;
 mod supervision;
+mod tunnels;
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
@@ -93,6 +94,7 @@ const SHUTDOWN_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Executor {
     core: Arc<Core>,
     gpu_load: Arc<GpuLoad>,
+    tunnel_places: Arc<Semaphore>,
 }
 
 impl Executor {
@@ -115,7 +117,7 @@ impl Executor {
         core.tasks.spawn(cleanup::watch_for_escaped_processes(Arc::clone(&core)));
         core.tasks.spawn(cleanup::watch_for_leftover_containers(Arc::clone(&core)));
         core.tasks.spawn(core.caches.clone().keep_trimming(core.tasks.closing.clone()));
-        Ok(Self { core, gpu_load: Arc::default() })
+        Ok(Self { core, gpu_load: Arc::default(), tunnel_places: Arc::new(Semaphore::new(tunnels::MAX_TUNNELS)) })
     }
 
     /// Whether control groups enforce the CPU and memory limits of processes.

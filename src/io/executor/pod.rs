@@ -17,6 +17,7 @@ use super::launch::pod_access::ApiToken;
 use super::output::log::AttemptLog;
 use super::sandbox::Sandbox;
 use super::supervision::activity::Activity;
+use super::tunnels::entrance::Entrance;
 use crate::io::clock::BootTime;
 use crate::io::pod_api::PodSession;
 use crate::model::attempt::Usage;
@@ -47,6 +48,7 @@ pub(super) struct Pod {
     pub(super) linked_files: Mutex<Vec<Arc<CachedFile>>>,
     pub(super) worker: WorkerLink,
     pub(super) activity: Activity,
+    pub(super) entrance: Entrance,
     /// The pod's work directory, while it runs.
     work_dir: Mutex<Option<WorkDir>>,
 }
@@ -89,6 +91,7 @@ impl Pod {
             linked_files: Mutex::default(),
             worker: WorkerLink::default(),
             activity: Activity::new(start),
+            entrance: Entrance::new(Arc::clone(&start.submission)),
             work_dir: Mutex::default(),
         }
     }

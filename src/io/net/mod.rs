@@ -8,4 +8,5 @@ mod pause;
 pub mod reserved_ports;
 mod skew;
 pub mod transport;
+pub mod tunnel;
 mod unanswered;

@@ -20,6 +20,8 @@ const DIAG_BY_FAMILY: u16 = 20;
 const IS_REQUEST: u16 = 1;
 /// `TCP_ESTABLISHED`: both ends of the connection are open.
 const ESTABLISHED: u8 = 1;
+/// `TCP_FIN_WAIT1` and `TCP_FIN_WAIT2`: the socket sends no more.
+const HALF_CLOSED: [u8; 2] = [4, 5];
 /// `TCP_LISTEN`: the socket accepts connections.
 const LISTENING: u8 = 10;
 /// Finds only sockets that are bound to no network interface.
@@ -38,10 +40,25 @@ pub fn user_of_peer(stream: &TcpStream) -> io::Result<Option<u32>> {
     // A connection that the client has reset has no peer.
     let (own, Ok(peer)) = (stream.local_addr()?, stream.peer_addr()) else { return Ok(None) };
     // The peer's socket has both addresses the other way round.
-    let user = user_of_socket(peer, own, ESTABLISHED, ANY_INTERFACE)?;
+    let user = find_socket(peer, own, ESTABLISHED, ANY_INTERFACE)?.map(|socket| socket.user);
     // If this end is still connected, the socket that the kernel has found is its other end. See the module's comment.
     let is_connected = stream.peer_addr().is_ok();
     Ok(user.filter(|_| is_connected))
+}
+
+/// Like [`user_of_peer`], but the other end may have ended its sending, as long as its program holds the socket.
+///
+/// # Errors
+/// The kernel does not answer such queries.
+pub fn user_of_sender(stream: &TcpStream) -> io::Result<Option<u32>> {
+    let (own, Ok(peer)) = (stream.local_addr()?, stream.peer_addr()) else { return Ok(None) };
+    // A socket passes the states in this order.
+    for state in [ESTABLISHED].into_iter().chain(HALF_CLOSED) {
+        if let Some(socket) = find_socket(peer, own, state, ANY_INTERFACE)? {
+            return Ok(stream.peer_addr().is_ok().then_some(socket.user));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the OS user (uid) whose program accepts connections at an address of this machine. Returns `None` if there is
@@ -50,11 +67,25 @@ pub fn user_of_peer(stream: &TcpStream) -> io::Result<Option<u32>> {
 /// # Errors
 /// The kernel does not answer such queries.
 pub fn user_of_listener(address: SocketAddr) -> io::Result<Option<u32>> {
-    // No connection has the port 0, so the kernel finds the socket that accepts new ones.
-    user_of_socket(address, SocketAddr::new(address.ip(), 0), LISTENING, LOOPBACK_INTERFACE)
+    Ok(find_listener(address)?.map(|socket| socket.user))
 }
 
-fn user_of_socket(local: SocketAddr, remote: SocketAddr, state: u8, interface: u32) -> io::Result<Option<u32>> {
+/// Returns the inode of the socket that accepts connections at an address of this machine.
+pub(crate) fn inode_of_listener(address: SocketAddr) -> Option<u32> {
+    Some(find_listener(address).ok()??.inode)
+}
+
+struct FoundSocket {
+    user: u32,
+    inode: u32,
+}
+
+fn find_listener(address: SocketAddr) -> io::Result<Option<FoundSocket>> {
+    // No connection has the port 0, so the kernel finds the socket that accepts new ones.
+    find_socket(address, SocketAddr::new(address.ip(), 0), LISTENING, LOOPBACK_INTERFACE)
+}
+
+fn find_socket(local: SocketAddr, remote: SocketAddr, state: u8, interface: u32) -> io::Result<Option<FoundSocket>> {
     let socket =
         Socket::new(Domain::from(libc::AF_NETLINK), Type::DGRAM, Some(Protocol::from(libc::NETLINK_SOCK_DIAG)))?;
     socket.set_nonblocking(true)?;
@@ -99,9 +130,9 @@ fn sixteen_bytes(ip: IpAddr) -> [u8; 16] {
     }
 }
 
-/// Reads the user from the answer: `struct nlmsghdr`, then `struct inet_diag_msg` or an error number. Returns `None` if
+/// Reads the socket from the answer: `struct nlmsghdr`, then `struct inet_diag_msg` or an error number. Returns `None` if
 /// the socket has another state than `wanted`.
-fn parse_answer(answer: &[u8], wanted: u8) -> io::Result<Option<u32>> {
+fn parse_answer(answer: &[u8], wanted: u8) -> io::Result<Option<FoundSocket>> {
     let too_short = || io::Error::new(io::ErrorKind::InvalidData, "the kernel's answer is too short");
     let number = |at: usize| {
         let bytes = answer.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
@@ -116,7 +147,7 @@ fn parse_answer(answer: &[u8], wanted: u8) -> io::Result<Option<u32>> {
     }
     let state = answer.get(HEADER_BYTES + 1).copied().ok_or_else(too_short)?;
     let (user, inode) = (number(HEADER_BYTES + 64)?, number(HEADER_BYTES + 68)?);
-    Ok((state == wanted && inode != 0).then_some(user))
+    Ok((state == wanted && inode != 0).then_some(FoundSocket { user, inode }))
 }
 
 #[cfg(test)]

@@ -204,6 +204,11 @@ impl Credentials {
         self.is_member(self.key.id())
     }
 
+    /// Whether an administrator has created this token. The tokens of attempts are not in the roster.
+    pub(crate) fn is_in_roster(&self, token: &Token) -> bool {
+        self.roster().permission(token.id()).is_some()
+    }
+
     pub(crate) fn tls(&self) -> &Tls {
         &self.tls
     }

@@ -2,4 +2,5 @@
 
 pub(super) mod limits;
 pub mod request;
+pub mod tunnel;
 pub mod wire;

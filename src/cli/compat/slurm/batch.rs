@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::Read;
+use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -202,6 +203,11 @@ pub(super) async fn run() -> Outcome {
 
     let mut command = Command::new(program);
     command.args(arguments).envs(&job.environment).envs(identity.variables()).env("PATH", &path);
+    if job.has_terminal {
+        // The command replaces this program, because only the leader of a session learns that its terminal has hung up.
+        let error = command.stdin(std::io::stdout().as_fd().try_clone_to_owned()?).as_std_mut().exec();
+        return Err(Failure::internal(format!("cannot start {program}: {error}")));
+    }
     let files = identity.file_name_values();
     match &job.input {
         Some(input) => {

@@ -41,6 +41,9 @@ pub(super) struct BatchJob {
     /// Name of the file for standard error. Without one, `output` gets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
+    /// Whether the command gets the terminal of the job.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_terminal: bool,
     /// Whether the files keep their earlier content.
     pub(super) appends: bool,
     #[serde(skip_serializing_if = "Option::is_none")]

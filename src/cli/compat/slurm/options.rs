@@ -187,6 +187,8 @@ pub(super) struct SrunArgs {
     exact: bool,
     #[arg(long)]
     pub(super) multi_prog: bool,
+    #[arg(long, conflicts_with_all = ["input", "output", "error", "label", "multi_prog", "signal"])]
+    pub(super) pty: bool,
     #[arg(long)]
     mpi: Option<String>,
     /// The program and its arguments

@@ -50,7 +50,6 @@ pub(super) const OF_SRUN: &[OptionGroup] = &[
         "r,relative= T,threads= cpu-bind= cpu_bind= accel-bind= jobid= E,preserve-env X,disable-status \
          quit-on-interrupt slurmd-debug= msg-timeout= compress? send-libs? bcast-exclude=",
     ),
-    refused("pty", "a job has no terminal"),
     refused("I,immediate?", "a job waits for its resources; `flockwork run --queue-timeout` limits the wait"),
     refused("bcast?", "all nodes need the same directories; `flockwork run --in` copies files"),
     refused("prolog= epilog= task-prolog= task-epilog=", "call that program from the command"),

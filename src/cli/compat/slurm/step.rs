@@ -76,6 +76,9 @@ fn inherit(args: &mut SrunArgs, job: &Share) {
 
 /// Runs the tasks of a step, and returns their highest exit code.
 pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
+    if args.pty {
+        return Err(Failure::usage("--pty is not possible within a job").with_hint("run the command without srun"));
+    }
     let job = share_of_job();
     inherit(&mut args, &job);
     let asked = Allocation::of(&args.flags)?;

@@ -125,6 +125,16 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
     args.check(tasks)?;
     note_ignored("srun", &args.flags);
     let name = args.command.first().and_then(|program| Path::new(program).file_name()?.to_str()).unwrap_or("srun");
+    if args.pty {
+        if args.flags.ignored.iter().any(|(name, _)| *name == "jobid") {
+            return Err(Failure::usage("--pty cannot enter the job of --jobid")
+                .with_hint("use `flockwork exec -it ID -- bash`"));
+        }
+        let job = BatchJob { arguments: args.command.clone(), has_terminal: true, ..BatchJob::default() };
+        let spec = Spec { terminal: true, ..spec_of(session, "srun", &args.flags, job, name).await? };
+        check(&spec)?;
+        return run_spec(session, &spec, true).await;
+    }
     // An `srun` within the job starts the tasks. The job already has the exported variables.
     let mut step = vec!["srun".to_owned(), format!("--ntasks={tasks}"), "--export=ALL".to_owned()];
     let switches = [("--label", args.label), ("--unbuffered", args.unbuffered), ("--multi-prog", args.multi_prog)];

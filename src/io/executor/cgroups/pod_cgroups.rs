@@ -125,7 +125,7 @@ impl Hierarchy {
 }
 
 /// The control group of one pod. [`end`](Self::end) kills all of its processes.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct PodCgroup {
     memory: Hierarchy,
     cpu: Hierarchy,

@@ -63,6 +63,8 @@ use crate::io::executor::sandbox::isolation::Isolation;
 use crate::io::executor::sandbox::seccomp;
 use crate::io::executor::sandbox::shares::Shares;
 use crate::io::executor::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
+use crate::io::executor::tunnels::container::RunningContainer;
+use crate::io::executor::tunnels::entrance::Inside;
 use crate::io::machine::OwnGroups;
 use crate::model::attempt::Exit;
 use crate::model::blob::Blob;
@@ -253,6 +255,7 @@ impl Container<'_> {
     }
 
     async fn supervise(&self, pod: &Arc<Pod>, start: &PodStart, attached: AttachContainerResults) -> PodEnd {
+        let attached = self.open_entrance(pod, attached).await;
         pod.session.mark_started();
         pod.session.report_start();
         pod.activity.begin();
@@ -284,7 +287,7 @@ impl Container<'_> {
                 never = &mut watching => match never {},
                 () = &mut outputs, if is_open => is_open = false,
                 () = &mut writing_input, if !is_fed => is_fed = true,
-                () = tokio::time::sleep(pause), if !is_open => {
+                () = tokio::time::sleep(pause), if !is_open && !spec.terminal => {
                     pause = (pause * 2).min(MAX_REATTACH_DELAY);
                     let attaching = self.client.attach_container(&self.name, Some(attach_options(false)));
                     if let Ok(again) = call(attaching).await {
@@ -321,6 +324,16 @@ impl Container<'_> {
             return end;
         }
         Cause::end(deadlines.cause(), exit)
+    }
+
+    /// Lets tunnels into the container. Returns the streams for the log, which are empty if a client gets the terminal.
+    async fn open_entrance(&self, pod: &Pod, attached: AttachContainerResults) -> AttachContainerResults {
+        let (client, name, marker) = (self.client.clone(), self.name.clone(), self.mark.clone());
+        let running = RunningContainer { client, name, marker, ended: pod.entrance.ended().clone() };
+        pod.entrance.open(Inside::Container(Box::new(running.clone())));
+        let Some(terminal) = pod.entrance.terminal() else { return attached };
+        pod.entrance.hand_over(running.terminal(attached, terminal.size).await);
+        AttachContainerResults { output: Box::pin(futures_util::stream::empty()), input: Box::pin(tokio::io::sink()) }
     }
 
     /// Opens the container's control group of version 2, if this node sees one.
@@ -504,6 +517,7 @@ fn prepare_directories(
     let variables = job_variables(core, pod, start, places);
     let access = access.iter().map(|(name, value)| (name.as_str(), value.into()));
     let variables = access.chain(variables.iter().map(|(name, value)| (*name, value.to_string_lossy())));
+    let variables = variables.chain(pod.entrance.terminal().map(|terminal| ("TERM", terminal.name.as_str().into())));
     Ok(ContainerCreateBody { user, ..container_request(core, start, isolation, mounts.collect(), variables) })
 }
 
@@ -531,7 +545,7 @@ fn container_request<'a>(
     let env = env.chain(spec.env.iter().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
     let has_files = spec.has_input_files() || !spec.files_out.is_empty();
-    let has_input = spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
+    let has_input = spec.terminal || spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
     let is_root = spec.user.as_ref().is_some_and(|user| matches!(user.split(':').next(), Some("root" | "0")));
     let is_apart = isolation >= Isolation::Apart;
     ContainerCreateBody {
@@ -542,6 +556,7 @@ fn container_request<'a>(
         // The job finds its input files, and leaves its output files, in its own directory.
         working_dir: spec.cwd.clone().or_else(|| has_files.then(|| format!("{MOUNT_DIR}/tmp"))),
         labels: Some(labels.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()),
+        tty: spec.terminal.then_some(true),
         attach_stdout: Some(true),
         attach_stderr: Some(true),
         attach_stdin: Some(has_input),

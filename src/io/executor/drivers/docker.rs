@@ -200,7 +200,7 @@ pub(super) fn status_of(error: &Error) -> Option<u16> {
 }
 
 /// Describes an error for people: the daemon's own message if there is one, otherwise the cause.
-pub(super) fn error_text(error: &Error) -> String {
+pub(crate) fn error_text(error: &Error) -> String {
     if let Error::DockerResponseServerError { message: said, .. } | Error::DockerStreamError { error: said } = error {
         return said.trim().to_owned();
     }

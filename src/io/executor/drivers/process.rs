@@ -44,6 +44,7 @@ use crate::io::executor::reaping::pod_marker::{self, PodMarker};
 use crate::io::executor::reaping::{by_user, children};
 use crate::io::executor::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use crate::io::executor::supervision::usage::MemorySamples;
+use crate::io::executor::tunnels::entrance::Inside;
 use crate::io::isolated_users::is_isolated_user;
 use crate::model::attempt::{Exit, Usage};
 use crate::model::blob::Blob;
@@ -116,8 +117,8 @@ impl Spawned {
         Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false }
     }
 
-    /// A worker that has closed its outputs.
-    pub(super) fn without_outputs(group: Pid, control: Option<PodCgroup>) -> Self {
+    /// A worker that has closed its outputs, or a process with a terminal.
+    pub(crate) fn without_outputs(group: Pid, control: Option<PodCgroup>) -> Self {
         let [stdout, stderr] = [Vec::new(), Vec::new()].map(Output::Complete);
         Self { group, stdin: None, stdout, stderr, control, watched: None, has_exited: false }
     }
@@ -251,6 +252,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
     pod.activity.begin();
+    pod.entrance.open(Inside::Process(group));
     let samples = MemorySamples::default();
     let mut sampling = std::pin::pin!(samples.keep_sampling(pod, group));
     let mut lift_cpu_limit = spawned.control.as_ref().filter(|_| spec.cpus.millis > 0).map(PodCgroup::lift_cpu_limit);
@@ -269,6 +271,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             () = &mut given_up, if is_killed => break,
             () = &mut outputs, if !drained => drained = true,
             exit = pod.worker.reported_exit(), if drained && deadlines.cause().is_none() => {
+                pod.entrance.close().await;
                 pod.worker.keep(group, spawned.control.take());
                 return PodEnd::Exited(exit);
             }
@@ -285,6 +288,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         kill(group);
     }
     lift_cpu_limit.map(tokio::task::spawn_blocking);
+    pod.entrance.close().await;
     core.reaping.guard.remove(group);
     let (exit, measured) = match reap(core, pod, group).await {
         Ok((status, reaped)) => (exit_of(status), samples.usage(reaped)),
@@ -434,7 +438,7 @@ async fn wait_until_empty(group: Pid) {
 }
 
 /// Returns when the process has ended, without reaping it.
-pub(super) async fn wait_for_exit(pid: Pid) {
+pub(crate) async fn wait_for_exit(pid: Pid) {
     if let Ok(pidfd) = rustix::process::pidfd_open(pid, PidfdFlags::empty())
         && let Ok(pidfd) = watch(pidfd)
         && pidfd.readable().await.is_ok()

@@ -25,6 +25,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use rustix::io::Errno;
 use rustix::process::Pid;
@@ -52,8 +53,11 @@ use super::sandbox::data_mounts::DataMounts;
 use super::sandbox::isolation::Isolation;
 use super::sandbox::planted_paths::OtherUsers;
 use super::sandbox::private_mounts::PrivateMounts;
-use super::sandbox::steps::{self, Mounts, StartSteps};
+use super::sandbox::steps::{self, Mounts, Process, StartSteps};
 use super::sandbox::user_locks;
+use super::tunnels::entrance::Surroundings;
+use super::tunnels::process_io::ProcessIo;
+use super::tunnels::pty::give_terminal;
 use crate::io::crash_points::{self, CrashPoint};
 use crate::io::private;
 use crate::model::blob::Blob;
@@ -228,6 +232,13 @@ struct Launch<'a> {
     own: &'a Path,
 }
 
+/// The node's ends of the outputs of a process.
+enum Outputs {
+    /// Standard output and standard error.
+    Pipes([OwnedFd; 2]),
+    Terminal(ProcessIo),
+}
+
 /// Why a process did not start.
 enum NotStarted {
     /// This user has no permission to enter the working directory.
@@ -262,8 +273,8 @@ impl Launch<'_> {
         let is_looked_up = identity.is_some() && !name.contains('/');
         let mut command = Command::new(if is_looked_up { Path::new(name) } else { &program });
         command.arg0(name).args(arguments);
-        if identity.is_none() {
-            // A process of another user leads a session, and with it a group.
+        if identity.is_none() && !spec.terminal {
+            // A process with a terminal or of another user leads a session, and with it a group.
             command.process_group(0);
         }
         self.set_environment(&mut command, path);
@@ -280,7 +291,7 @@ impl Launch<'_> {
         let (control, joining) = control_group(core, start, identity, isolation)?.unzip();
         let (join, entry) = joining.unzip();
         let (shares, mounts) = (core.sandboxing.shares, self.mounts.clone());
-        if let Err(error) = StartSteps::add_to(&mut command, spec, pod, shares, join, mounts, cwd) {
+        if let Err(error) = StartSteps::add_to(&mut command, spec, pod, shares, join, Process::First(mounts), cwd) {
             control.map(PodCgroup::end);
             return Err(cannot(error).into());
         }
@@ -328,7 +339,18 @@ impl Launch<'_> {
             // The node was frozen before the guard knew the pod.
             kill(group);
         }
-        let mut spawned = Spawned::new(group, stdin, outputs, control);
+        let environment = command.get_envs().filter_map(|(name, value)| Some((name.into(), value?.into()))).collect();
+        let has_own_mounts = self.mounts.private.is_some() || self.mounts.data.is_some();
+        let around =
+            Surroundings { environment, cwd: cwd.into(), cgroup: control.clone(), has_own_mounts, marker: mark };
+        pod.entrance.surroundings.get_or_init(|| Arc::new(around));
+        let mut spawned = match outputs {
+            Outputs::Pipes(pipes) => Spawned::new(group, stdin, pipes, control),
+            Outputs::Terminal(terminal) => {
+                pod.entrance.hand_over(terminal);
+                Spawned::without_outputs(group, control)
+            }
+        };
         spawned.watched = watched;
         Ok(spawned)
     }
@@ -350,9 +372,16 @@ impl Launch<'_> {
         }
     }
 
-    /// Sets the standard streams. Returns the node's ends of standard output and standard error.
-    fn set_streams(&self, command: &mut Command, threads: Option<ThreadCount>) -> io::Result<[OwnedFd; 2]> {
+    /// Sets the standard streams.
+    fn set_streams(&self, command: &mut Command, threads: Option<ThreadCount>) -> io::Result<Outputs> {
         let (spec, is_of_other_user) = (&self.start.submission.spec, self.account.is_some());
+        if let Some(terminal) = self.pod.entrance.terminal() {
+            let terminal = give_terminal(command, terminal, self.pod.sandbox.user(), self.pod.entrance.ended())?;
+            if let Some(stdin) = &spec.stdin {
+                command.stdin(streams::input(&stdin.0)?);
+            }
+            return Ok(Outputs::Terminal(terminal));
+        }
         command.stdin(match spec.stdin.as_ref().filter(|stdin| !stdin.0.is_empty()) {
             _ if spec.array.is_some() => job_tasks::input(spec)?.into(),
             Some(stdin) if is_of_other_user => streams::input(&stdin.0)?.into(),
@@ -361,7 +390,7 @@ impl Launch<'_> {
         });
         let (stdout, stderr) = (streams::output(threads.clone())?, streams::output(threads)?);
         command.stdout(stdout.1).stderr(stderr.1);
-        Ok([stdout.0, stderr.0])
+        Ok(Outputs::Pipes([stdout.0, stderr.0]))
     }
 
     /// Finds the program file with the rights of the job. See [`find_program`].

@@ -127,6 +127,11 @@ fn leads_its_group(pid: Pid) -> bool {
     Stat::of(pid).and_then(|stat| stat.group()) == Some(pid.as_raw_nonzero().get().cast_unsigned())
 }
 
+/// Whether the process has this marker. Blocks.
+pub(crate) fn has_marker(pid: Pid, marker: &PodMarker) -> bool {
+    mark_of(pid, &mut EnvironmentReader::default()).as_ref() == Some(marker)
+}
+
 fn mark_of(pid: Pid, environments: &mut EnvironmentReader) -> Option<PodMarker> {
     let environment = environments.read(pid)?;
     environment

@@ -9,7 +9,7 @@ use std::ffi::{CStr, CString};
 use std::fs;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -20,7 +20,7 @@ use rustix::fs::{Gid, Mode, OFlags, RawDir, Uid};
 use rustix::io::{Errno, FdFlags};
 use rustix::net::SocketType;
 use rustix::net::sockopt::socket_type;
-use rustix::process::{DumpableBehavior, Resource, Rlimit};
+use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit};
 
 use super::data_mounts::DataMounts;
 use super::isolation::Isolation;
@@ -29,7 +29,7 @@ use super::private_processes::LandlockDomain;
 use super::seccomp::SeccompFilter;
 use super::shares::Shares;
 use super::socket_pairs::SocketPairs;
-use super::starting::IdReport;
+use super::starting::{IdReport, StartingProcess};
 use crate::io::executor::cgroups::cgroup_entry::CgroupJoin;
 use crate::io::executor::launch::account::Rights;
 use crate::io::executor::pod::Pod;
@@ -45,17 +45,49 @@ pub(crate) fn is_refused_entry(error: &io::Error) -> bool {
 }
 
 /// The mounts of a new process.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Mounts {
     /// Only the process of another user can have these.
     pub(crate) private: Option<PrivateMounts>,
     pub(crate) data: Option<DataMounts>,
 }
 
+/// The place of a new process in its pod.
+pub(crate) enum Process<'a> {
+    /// The command of the job, which creates the mounts.
+    First(Mounts),
+    /// The command of a tunnel. It has `namespaces` if the first process has created mounts.
+    Further { starting: &'a StartingProcess, namespaces: Option<Namespaces>, has_terminal: bool },
+}
+
+/// The namespaces that a pod has for itself.
+pub(crate) struct Namespaces(Vec<fs::File>);
+
+impl Namespaces {
+    /// Opens those of a running process. Blocks.
+    pub(crate) fn of(process: Pid) -> io::Result<Self> {
+        let paths =
+            ["mnt", "ipc"].map(|kind| (format!("/proc/{process}/ns/{kind}"), format!("/proc/thread-self/ns/{kind}")));
+        let own =
+            paths.into_iter().filter(|(of_pod, of_node)| fs::read_link(of_pod).ok() != fs::read_link(of_node).ok());
+        own.map(|(of_pod, _)| fs::File::open(of_pod)).collect::<io::Result<_>>().map(Self)
+    }
+
+    fn enter(&self) -> io::Result<()> {
+        Ok(self.0.iter().try_for_each(|file| rustix::thread::move_into_link_name_space(file.as_fd(), None))?)
+    }
+}
+
 /// The values for the steps of one start.
 pub(crate) struct StartSteps {
     cgroup: Option<CgroupJoin>,
     mounts: Mounts,
+    namespaces: Option<Namespaces>,
+    /// The working directory, if the process enters it after the other steps.
+    cwd: Option<CString>,
+    leads_session: bool,
+    /// Whether standard output becomes the controlling terminal.
+    has_terminal: bool,
     /// `None` if the process keeps the user of the node.
     other_user: Option<OtherUser>,
     isolation: Isolation,
@@ -75,7 +107,6 @@ struct OtherUser {
     filter: Option<SeccompFilter>,
     /// A random number for [`SocketPairs`].
     random: u128,
-    cwd: CString,
 }
 
 impl StartSteps {
@@ -95,12 +126,21 @@ impl StartSteps {
         if let Some(data) = &self.mounts.data {
             data.enter(self.mounts.private.is_some())?;
         }
+        if let Some(namespaces) = &self.namespaces {
+            namespaces.enter()?;
+        }
+        if self.leads_session {
+            lead_session()?;
+            heed_terminal_signals();
+        }
+        if self.has_terminal {
+            take_terminal()?;
+        }
         if let Some(user) = &self.other_user {
             // A domain forbids further mounts.
             if let Some(domain) = &user.domain {
                 domain.enter()?;
             }
-            lead_session()?;
             if is_apart {
                 raise_oom_score();
                 set_idle_priority();
@@ -118,7 +158,9 @@ impl StartSteps {
                 become_user(&user.rights)?;
                 leave_keyring();
             }
-            enter_as_user(&user.cwd)?;
+        }
+        if let Some(cwd) = &self.cwd {
+            enter_as_user(cwd)?;
         }
         if is_apart {
             forbid_new_rights()?;
@@ -140,10 +182,11 @@ impl StartSteps {
 
     /// Whether [`run`](Self::run) would do nothing.
     fn is_empty(&self) -> bool {
-        let Self { cgroup, mounts, other_user, isolation, leaves_terminal, umask, limits, socket } = self;
+        // A process with another user, a terminal or joined namespaces leads a session.
+        let Self { cgroup, mounts, leads_session, isolation, leaves_terminal, umask, limits, socket, .. } = self;
         cgroup.is_none()
             && mounts.data.is_none()
-            && other_user.is_none()
+            && !leads_session
             && *isolation == Isolation::Trusted
             && !leaves_terminal
             && umask.is_none()
@@ -161,38 +204,53 @@ impl StartSteps {
         pod: &Pod,
         shares: Shares,
         cgroup: Option<CgroupJoin>,
-        mounts: Mounts,
+        process: Process<'_>,
         cwd: &Path,
     ) -> io::Result<()> {
         let sandbox = &pod.sandbox;
         let isolation = sandbox.isolation();
         let is_confined = isolation >= Isolation::Confined;
+        let is_first = matches!(process, Process::First(_));
+        let (starting, mounts, namespaces, has_terminal) = match process {
+            Process::First(mounts) => (&sandbox.starting, mounts, None, spec.terminal),
+            Process::Further { starting, namespaces, has_terminal } => {
+                (starting, Mounts::default(), namespaces, has_terminal)
+            }
+        };
+        // A process cannot join a domain, and from a second one it cannot see the job. So a further process gets a domain only
+        // if other jobs can have its user.
+        let needs_domain = is_confined && (is_first || isolation < Isolation::OwnUser);
         let other_user = match sandbox.rights() {
             Some(rights) => Some(OtherUser {
                 rights: rights.clone(),
-                id_report: sandbox.starting.watch()?,
-                domain: if is_confined { LandlockDomain::prepare()? } else { None },
+                id_report: starting.watch()?,
+                domain: if needs_domain { LandlockDomain::prepare()? } else { None },
                 filter: is_confined.then(SeccompFilter::new),
                 random: rand::random(),
-                // Specs with a zero byte in a path are rejected earlier.
-                cwd: CString::new(cwd.as_os_str().as_bytes()).unwrap_or_default(),
             }),
             None => None,
         };
         // Another user begins in a directory that every user may enter. Otherwise the job could use that of the node, as
         // /proc/self/cwd.
-        command.current_dir(if other_user.is_some() { Path::new("/") } else { cwd });
+        let enters_late = other_user.is_some() || !is_first;
+        command.current_dir(if enters_late { Path::new("/") } else { cwd });
         let others = spec.limits.iter().filter(|(limit, _)| **limit != Limit::Processes);
         let processes = shares.process_limit(spec, isolation).map(|most| (Resource::Nproc, most));
+        let leads_session = enters_late || has_terminal;
         let steps = Self {
             cgroup,
             mounts,
-            leaves_terminal: *HAS_TERMINAL && other_user.is_none(),
+            namespaces,
+            // Specs with a zero byte in a path are rejected earlier.
+            cwd: enters_late.then(|| CString::new(cwd.as_os_str().as_bytes()).unwrap_or_default()),
+            leads_session,
+            has_terminal,
+            leaves_terminal: *HAS_TERMINAL && !leads_session,
             other_user,
             isolation,
             umask: spec.umask_bits().map(Mode::from_bits_truncate),
             limits: others.map(|(limit, value)| (resource(*limit), *value)).chain(processes).collect(),
-            socket: pod.worker.far_end(),
+            socket: pod.worker.far_end().filter(|_| is_first),
         };
         if !steps.is_empty() {
             #[expect(
@@ -220,6 +278,25 @@ fn keep_open(file: RawFd) -> io::Result<()> {
 /// if they belong to different users.
 fn lead_session() -> io::Result<()> {
     rustix::process::setsid().map(drop).map_err(Into::into)
+}
+
+/// Makes standard output the controlling terminal of the process's new session.
+fn take_terminal() -> io::Result<()> {
+    #[expect(unsafe_code, reason = "`io::stdout` can allocate")]
+    // SAFETY: standard output is open, and no step closes it.
+    let terminal = unsafe { BorrowedFd::borrow_raw(libc::STDOUT_FILENO) };
+    Ok(rustix::process::ioctl_tiocsctty(terminal)?)
+}
+
+/// Restores the signals that a node ignores if `nohup` or `&` in a script has started it.
+fn heed_terminal_signals() {
+    for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
+        #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+        // SAFETY: `signal` is async-signal-safe, and installs no handler here.
+        unsafe {
+            libc::signal(signal, libc::SIG_DFL);
+        }
+    }
 }
 
 /// Whether this node has a terminal. A node that leads its session cannot give it up.

@@ -36,6 +36,11 @@ pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, beg
         Cause::Stopped.before_start()
     } else {
         let running = async {
+            if spec.terminal
+                && let Err(end) = pod.entrance.await_client(&pod.stop).await
+            {
+                return end;
+            }
             let _reserved = workers::make_room(&core, &start).await;
             match driver {
                 Driver::Process => match begun {
@@ -60,6 +65,7 @@ pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, beg
         }
     };
     crash_points::pass(CrashPoint::Exit);
+    pod.entrance.close().await;
     pod.log.close();
     if !spec.serve.is_empty() {
         core.registry.report(PodEvent::Reported { key, report: PodReport::Services(Vec::new()) });

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use crate::io::executor::launch::account::Identity;
@@ -65,16 +65,20 @@ pub(crate) async fn keep_checking(
     }
 }
 
-/// Checks a service with the rights of its job. Otherwise a job could send requests as the user of the node, for example
+/// Connects to a service with the rights of its job. Otherwise a job could send requests as the user of the node, for example
 /// to the node itself.
-async fn is_healthy(user: Option<Identity>, address: SocketAddr, check: &Check) -> io::Result<bool> {
+pub(crate) async fn connect_as(user: Option<Identity>, address: SocketAddr) -> io::Result<TcpStream> {
     let make = move || if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let socket = match user {
         // The kernel remembers who has created a socket.
         Some(user) => tokio::task::spawn_blocking(move || user.look_up(make)).await???,
         None => make()?,
     };
-    let mut stream = socket.connect(address).await?;
+    socket.connect(address).await
+}
+
+async fn is_healthy(user: Option<Identity>, address: SocketAddr, check: &Check) -> io::Result<bool> {
+    let mut stream = connect_as(user, address).await?;
     let Check::Http(path) = check else { return Ok(true) };
     let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;

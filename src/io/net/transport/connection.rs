@@ -9,6 +9,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,7 +17,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::StreamExt;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -33,6 +35,7 @@ use super::greeted::GreetedAddresses;
 use crate::io::clock;
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
+use crate::io::http_connection::Stream;
 use crate::io::reserved_ports::connect_from_reserved_port;
 use crate::io::security::tls::{Encrypted, ExportedKey, FIRST_TLS_BYTE};
 
@@ -51,11 +54,40 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The bytes that may wait in the kernel to be sent. A probe cannot overtake them.
 const MAX_UNSENT_BYTES: u32 = 256 << 10;
 
+/// How long a tunnel outlasts a network that drops everything. A link is simply opened again, but a terminal would be lost.
+const TUNNEL_OUTAGE_MS: u32 = 120_000;
+
 /// The reason for the end of a connection that one side has closed on purpose. It says nothing about the peer's health.
 pub(super) const UNUSED: &str = "it was not used for a while";
 
 type Reader = FramedRead<Box<dyn AsyncRead + Send + Unpin>, LengthDelimitedCodec>;
 type Writer = Box<dyn AsyncWrite + Send + Sync + Unpin>;
+
+/// The use of a connection after its handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Purpose {
+    /// Frames.
+    #[default]
+    Link,
+    /// The bytes of one tunnel.
+    Tunnel,
+}
+
+/// Adds the purpose to the fields of a `Hello`.
+#[derive(Serialize)]
+struct SentGreeting<'a> {
+    #[serde(flatten)]
+    hello: &'a Hello,
+    #[serde(skip_serializing_if = "encoding::is_default")]
+    purpose: Purpose,
+}
+
+/// Reads only the purpose from a [`SentGreeting`].
+#[derive(Deserialize)]
+struct StatedPurpose {
+    purpose: Purpose,
+}
 
 /// Why a connection was refused. The refusal has no other effect.
 #[derive(Debug, thiserror::Error)]
@@ -179,6 +211,9 @@ struct Channel {
     writer: Writer,
     /// The result of the TLS handshake. `None` without encryption.
     tls: Option<Authenticated>,
+    purpose: Purpose,
+    /// A second descriptor of the socket, for options that depend on the purpose.
+    socket: OwnedFd,
 }
 
 /// The other end of an encrypted connection.
@@ -196,6 +231,7 @@ pub(super) struct HandshakeResult {
     pub(super) key: Option<KeyId>,
     /// The member that relays the connection.
     pub(super) hub: Option<NodeId>,
+    pub(super) purpose: Purpose,
     reader: Reader,
     writer: Writer,
 }
@@ -250,15 +286,16 @@ impl Handshake {
         &self,
         expected: Option<NodeId>,
         addr: SocketAddr,
+        purpose: Purpose,
     ) -> Result<HandshakeResult, HandshakeError> {
         if self.faults.separates_from(addr) {
             // As with an unplugged cable, there is no answer at all.
             tokio::time::sleep(self.connect_within).await;
             return Err(HandshakeError::Connect(io::ErrorKind::TimedOut.into()));
         }
-        match self.call_over(TcpStream::connect(addr), expected, addr).await {
+        match self.call_over(TcpStream::connect(addr), expected, addr, purpose).await {
             Err(first) if first.may_be_caused_by_job() && self.credentials.is_some() => {
-                let second = self.call_over(connect_from_reserved_port(addr), expected, addr).await;
+                let second = self.call_over(connect_from_reserved_port(addr), expected, addr, purpose).await;
                 // A firewall may refuse such ports, so a failed connection says nothing about the node.
                 second.map_err(|second| if matches!(second, HandshakeError::Connect(_)) { first } else { second })
             }
@@ -272,12 +309,13 @@ impl Handshake {
         connecting: impl Future<Output = io::Result<TcpStream>>,
         expected: Option<NodeId>,
         addr: SocketAddr,
+        purpose: Purpose,
     ) -> Result<HandshakeResult, HandshakeError> {
         let connected =
             timeout(self.connect_within, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = connected.map_err(HandshakeError::Connect)?;
         let greeting = async {
-            let mut channel = self.open(stream, Side::Caller).await?;
+            let mut channel = Channel { purpose, ..self.open(stream, Side::Caller).await? };
             self.greet(&mut channel, None).await?;
             let (hello, credential) = receive_greeting(&mut channel).await?;
             Ok::<_, HandshakeError>((channel, hello, credential))
@@ -339,6 +377,7 @@ impl Handshake {
     /// Begins the encryption on a socket. All frames enter and leave the process here.
     async fn open(&self, stream: TcpStream, side: Side) -> Result<Channel, HandshakeError> {
         self.prepare(&stream)?;
+        let socket = stream.as_fd().try_clone_to_owned()?;
         let is_encrypted = match side {
             Side::Caller => None,
             Side::Called => {
@@ -352,7 +391,7 @@ impl Handshake {
                 return Err(HandshakeError::Ciphertext);
             }
             let (reader, writer) = stream.into_split();
-            return Ok(Channel::new(Box::new(reader), Box::new(writer), None));
+            return Ok(Channel::new(Box::new(reader), Box::new(writer), None, socket));
         };
         if is_encrypted == Some(false) {
             return Err(HandshakeError::Plaintext);
@@ -370,14 +409,15 @@ impl Handshake {
             Side::Called => [of_called, of_caller],
         };
         let (reader, writer) = tokio::io::split(stream);
-        Ok(Channel::new(Box::new(reader), Box::new(writer), Some(Authenticated { key, side, datagram_keys })))
+        Ok(Channel::new(Box::new(reader), Box::new(writer), Some(Authenticated { key, side, datagram_keys }), socket))
     }
 
     /// Sends this node's `Hello`, and its credential if the connection is encrypted. `refusal` is the reason why this
     /// node closes the connection afterwards.
     async fn greet(&self, channel: &mut Channel, refusal: Option<&HandshakeError>) -> Result<(), HandshakeError> {
         let mut buffer = BytesMut::new();
-        let encoded = encoding::to_vec(&self.hello).map_err(io::Error::other)?;
+        let encoded = encoding::to_vec(&SentGreeting { hello: &self.hello, purpose: channel.purpose })
+            .map_err(io::Error::other)?;
         append(encoded.into(), &mut buffer)?;
         if let (Some(credentials), Some(Authenticated { key, .. })) = (&self.credentials, &channel.tls) {
             let credential = match refusal {
@@ -411,6 +451,9 @@ impl Handshake {
             return checked;
         };
         credentials.admit(tls.key, credential, clock::wall())?;
+        if channel.purpose == Purpose::Tunnel {
+            return checked;
+        }
         let [sending, accepted] = tls.datagram_keys;
         let peer = (tls.key, hello.cluster_addr);
         credentials.datagram_keys().add(peer, tls.side == Side::Caller, sending, accepted);
@@ -439,9 +482,13 @@ impl Handshake {
 
     fn greeted(&self, hello: Hello, channel: Channel) -> HandshakeResult {
         self.completed.fetch_add(1, Ordering::Relaxed);
-        let Channel { mut reader, writer, tls } = channel;
+        let Channel { mut reader, writer, tls, purpose, socket } = channel;
+        if purpose == Purpose::Tunnel {
+            // After a failure, the shorter timeout of links stays.
+            let _ = rustix::net::sockopt::set_tcp_user_timeout(socket, TUNNEL_OUTAGE_MS);
+        }
         reader.decoder_mut().set_max_frame_length(self.max_frame_bytes);
-        HandshakeResult { hello, key: tls.map(|tls| tls.key), hub: None, reader, writer }
+        HandshakeResult { hello, key: tls.map(|tls| tls.key), hub: None, purpose, reader, writer }
     }
 }
 
@@ -453,26 +500,38 @@ enum Side {
 }
 
 impl Channel {
-    fn new(reader: Box<dyn AsyncRead + Send + Unpin>, writer: Writer, tls: Option<Authenticated>) -> Self {
-        Self { reader: FramedRead::new(reader, codec(MAX_HELLO_BYTES)), writer, tls }
+    fn new(
+        reader: Box<dyn AsyncRead + Send + Unpin>,
+        writer: Writer,
+        tls: Option<Authenticated>,
+        socket: OwnedFd,
+    ) -> Self {
+        Self { reader: FramedRead::new(reader, codec(MAX_HELLO_BYTES)), writer, tls, purpose: Purpose::Link, socket }
     }
 }
 
 /// Receives the `Hello` of the other end, and its credential if the connection is encrypted.
 async fn receive_greeting(channel: &mut Channel) -> Result<(Hello, Option<Credential>), HandshakeError> {
-    let hello = receive(&mut channel.reader).await?;
-    let credential = if channel.tls.is_some() { Some(receive(&mut channel.reader).await?) } else { None };
+    let greeting = receive(&mut channel.reader).await?;
+    let hello = decode(&greeting)?;
+    if let Ok(StatedPurpose { purpose }) = decode(&greeting) {
+        channel.purpose = purpose;
+    }
+    let credential = if channel.tls.is_some() { Some(decode(&receive(&mut channel.reader).await?)?) } else { None };
     Ok((hello, credential))
 }
 
-async fn receive<T: DeserializeOwned>(reader: &mut Reader) -> Result<T, HandshakeError> {
+async fn receive(reader: &mut Reader) -> Result<BytesMut, HandshakeError> {
     let frame = reader.next().await.ok_or(HandshakeError::ClosedEarly)?;
-    let frame = frame.map_err(|error| {
+    frame.map_err(|error| {
         // The codec reports a frame that is too long in this way.
         let too_long = error.kind() == io::ErrorKind::InvalidData;
         if too_long { HandshakeError::NotAHello(error.to_string()) } else { HandshakeError::Io(error) }
-    })?;
-    rmp_serde::from_slice(&frame).map_err(|error| HandshakeError::NotAHello(error.to_string()))
+    })
+}
+
+fn decode<T: DeserializeOwned>(frame: &[u8]) -> Result<T, HandshakeError> {
+    rmp_serde::from_slice(frame).map_err(|error| HandshakeError::NotAHello(error.to_string()))
 }
 
 /// The writing half of a connection. The reading half is a task that ends together with it.
@@ -535,6 +594,12 @@ async fn read(encoded: Bytes, memory: &Arc<Semaphore>) -> Result<Received, Strin
 }
 
 impl HandshakeResult {
+    /// Returns the bytes that follow the handshake, without frames.
+    pub(super) fn into_stream(mut self) -> Box<dyn Stream> {
+        let read_ahead = io::Cursor::new(self.reader.read_buffer_mut().split());
+        Box::new(tokio::io::join(AsyncReadExt::chain(read_ahead, self.reader.into_inner()), self.writer))
+    }
+
     /// Starts to use the connection. `receive` gets each frame. While it runs, nothing further is read, and reading
     /// ends when it returns false. `on_end` is called when reading has ended.
     pub(super) fn split<R: Future<Output = bool> + Send>(

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::model::id::{Generation, NodeId};
 use crate::protocol::membership::Protocol;
 
-use super::connection::{Connection, HandshakeError, HandshakeResult, Received, UNUSED};
+use super::connection::{Connection, HandshakeError, HandshakeResult, Purpose, Received, UNUSED};
 use super::frame_queue::FrameQueue;
 use super::{Incoming, LinkEvent, LinkState, LinkStatus, Shared};
 
@@ -325,7 +325,7 @@ impl Link {
         self.shared.tracker.spawn(async move {
             let called = tokio::select! {
                 () = shared.stop.cancelled() => return,
-                called = shared.call(peer.node, addr) => called,
+                called = shared.call(peer.node, addr, Purpose::Link) => called,
             };
             // Unlike for calls of the peer, this waits until there is space, because `calling` is reset only by this
             // message.

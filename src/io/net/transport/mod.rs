@@ -49,11 +49,12 @@ mod preamble;
 mod relay;
 mod roster_exchange;
 mod traffic;
+mod tunnels;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -68,7 +69,7 @@ use crate::model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
 
 pub use self::call_back::{Dialled, ask_to_be_dialled};
 use self::callers::{Caller, Callers};
-use self::connection::{FRAMES_MEMORY_BYTES, Handshake, HandshakeError, HandshakeResult, Received};
+use self::connection::{FRAMES_MEMORY_BYTES, Handshake, HandshakeError, HandshakeResult, Purpose, Received};
 use self::directory::Directory;
 pub(crate) use self::directory::Entry;
 use self::link::{Arrival, LinkHandle};
@@ -76,6 +77,7 @@ use self::preamble::Preamble;
 use self::relay::Relays;
 use self::traffic::Meters;
 pub use self::traffic::{Count, Traffic};
+pub(crate) use self::tunnels::TunnelServer;
 use crate::io::credentials::Credentials;
 use crate::io::faults::Faults;
 use crate::io::limits::throttle::Throttle;
@@ -262,7 +264,7 @@ pub enum Listener {
 /// prove this node's membership, which a new node needs.
 pub async fn ask_who_listens(config: &TransportConfig, addr: SocketAddr, within: Duration) -> Listener {
     let handshake = Handshake::new(config);
-    match tokio::time::timeout(within, handshake.call(None, addr)).await {
+    match tokio::time::timeout(within, handshake.call(None, addr, Purpose::Link)).await {
         Ok(Ok(greeted)) => Listener::Node(greeted.hello.node),
         Ok(Err(HandshakeError::Ourselves)) => Listener::Itself,
         Ok(Err(HandshakeError::SameId(_))) => Listener::Duplicate,
@@ -307,6 +309,7 @@ struct Shared {
     unknown_places: Arc<Semaphore>,
     directory: Mutex<Directory>,
     relays: Relays,
+    tunnel_server: OnceLock<Box<dyn TunnelServer>>,
 }
 
 impl Shared {
@@ -423,6 +426,7 @@ impl Transport {
             unknown_places: Arc::new(Semaphore::new(config.max_unknown)),
             directory: Mutex::default(),
             relays: Relays::default(),
+            tunnel_server: OnceLock::new(),
             config,
             incoming,
             gossip,
@@ -475,7 +479,8 @@ impl Transport {
     /// # Errors
     /// The reason why no node of this cluster answers at `addr`.
     pub async fn greet(&self, addr: SocketAddr) -> Result<(), String> {
-        let greeted = self.shared.handshake.call(None, addr).await.map_err(|refusal| refusal.to_string())?;
+        let greeted =
+            self.shared.handshake.call(None, addr, Purpose::Link).await.map_err(|refusal| refusal.to_string())?;
         add_connection(&self.shared, greeted, addr);
         Ok(())
     }
@@ -584,8 +589,11 @@ async fn answer(shared: &Arc<Shared>, mut stream: tokio::net::TcpStream, remote:
     }
 }
 
-/// Gives a connection to the link of its node.
+/// Gives a connection to the link of its node, or to the server of tunnels.
 fn add_connection(shared: &Arc<Shared>, greeted: HandshakeResult, remote: SocketAddr) {
+    if greeted.purpose == Purpose::Tunnel {
+        return tunnels::accept(shared, greeted);
+    }
     let (node, addr) = (greeted.hello.node, greeted.hello.cluster_addr);
     let mut peers = shared.peers();
     if !peers.contains_key(&node) && peers.len() >= shared.config.max_peers {

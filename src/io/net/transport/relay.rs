@@ -28,7 +28,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
-use super::connection::{HandshakeError, HandshakeResult};
+use super::connection::{HandshakeError, HandshakeResult, Purpose};
 use super::preamble::Preamble;
 use super::{Shared, add_connection};
 use crate::model::id::NodeId;
@@ -134,9 +134,10 @@ impl Shared {
         self: &Arc<Self>,
         node: NodeId,
         addr: SocketAddr,
+        purpose: Purpose,
     ) -> Result<HandshakeResult, HandshakeError> {
         let Some(ways) = self.ways_to(node, addr) else {
-            return self.handshake.call(Some(node), addr).await;
+            return self.handshake.call(Some(node), addr, purpose).await;
         };
         let no_path = |reason: String| HandshakeError::Connect(io::Error::other(reason));
         if ways.is_empty() {
@@ -149,7 +150,7 @@ impl Shared {
             let reasons = &reasons;
             async move {
                 sleep(HEAD_START * position).await;
-                self.try_way(way, node, addr).await.map_err(|reason| reasons.lock().push(reason))
+                self.try_way(way, node, addr, purpose).await.map_err(|reason| reasons.lock().push(reason))
             }
             .boxed()
         });
@@ -170,17 +171,23 @@ impl Shared {
         Some(dial.into_iter().chain(call_backs).chain(hubs.map(Way::Relay)).collect())
     }
 
-    async fn try_way(self: &Arc<Self>, way: Way, node: NodeId, addr: SocketAddr) -> Result<HandshakeResult, String> {
+    async fn try_way(
+        self: &Arc<Self>,
+        way: Way,
+        node: NodeId,
+        addr: SocketAddr,
+        purpose: Purpose,
+    ) -> Result<HandshakeResult, String> {
         let (hub, is_relayed) = match way {
             Way::Dial(at) => {
-                return self.handshake.call(Some(node), at).await.map_err(|error| format!("at {at}: {error}"));
+                return self.handshake.call(Some(node), at, purpose).await.map_err(|error| format!("at {at}: {error}"));
             }
             Way::CallBack(hub) => (hub, false),
             Way::Relay(hub) => (hub, true),
         };
         let calling = async {
             let stream = self.connect_through(hub, node, is_relayed).await.map_err(HandshakeError::Connect)?;
-            self.handshake.call_over(std::future::ready(Ok(stream)), Some(node), addr).await
+            self.handshake.call_over(std::future::ready(Ok(stream)), Some(node), addr, purpose).await
         };
         let mut greeted = calling.await.map_err(|error| format!("through node {hub}: {error}"))?;
         greeted.hub = is_relayed.then_some(hub);

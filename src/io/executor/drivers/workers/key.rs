@@ -77,6 +77,7 @@ fn may_have_worker(spec: &Spec) -> bool {
     spec.driver == Driver::Process
         && spec.array.is_none()
         && spec.api.is_none()
+        && !spec.terminal
         && spec.serve.is_empty()
         && spec.files_out.is_empty()
         && spec.on_partition == OnPartition::Run

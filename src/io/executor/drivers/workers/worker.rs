@@ -205,6 +205,9 @@ impl IdleWorker {
             // No process was started for this pod, so `memory_kills` is not set yet.
             let _ = pod.facts.memory_kills.set(count);
         }
+        if let Some(surroundings) = worker.first_pod.entrance.surroundings.get() {
+            pod.entrance.surroundings.get_or_init(|| Arc::clone(surroundings));
+        }
         pod.worker.attach(channel, worker.used_cpu_ms);
         pod.session.mark_started();
         let mut spawned = Spawned::new(group, None, outputs, control);

@@ -1,0 +1,29 @@
+//! Opens a tunnel into a running job, through any node that answers.
+
+use flockwork::io::tunnel::Tunnel;
+use reqwest::StatusCode;
+use serde_json::Value;
+
+use super::{AddressError, Client, Request, RetrySafety, parse_answer, read_body, root_cause};
+use crate::cli::output::error::Failure;
+
+impl Client {
+    /// `target` is the body of the request.
+    pub(crate) async fn tunnel(&self, job: &str, target: &Value) -> Result<Tunnel, Failure> {
+        let request = Request::post(format!("/v1/jobs/{job}/tunnel"), RetrySafety::OnlyIfUnsent).json(target);
+        let request = Request { opens_tunnel: true, ..request };
+        let open = async |base: &str| {
+            let sent = tokio::time::timeout(request.answer_within, self.send(base, &request, None)).await;
+            let response = sent.map_err(|_| AddressError::Lost("no answer in time".to_owned()))??;
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                return Ok(Err((response.status(), read_body(response).await?)));
+            }
+            response.upgrade().await.map(Ok).map_err(|error| AddressError::Lost(root_cause(&error)))
+        };
+        Box::pin(self.try_addresses(&request, open)).await?.map(Tunnel::over).map_err(|(status, body)| {
+            let unexpected =
+                || Failure::internal(format!("the node answered with status {status} instead of a tunnel"));
+            parse_answer(status, &body).err().unwrap_or_else(unexpected)
+        })
+    }
+}

@@ -1,0 +1,32 @@
+//! `flockwork exec` runs a command inside a running job.
+
+use clap::Args;
+use serde_json::json;
+
+use super::remote_process::{Ending, Streams, connect};
+use super::terminal::own_terminal;
+use crate::cli::output::error::Outcome;
+use crate::cli::session::Session;
+
+/// `flockwork exec`.
+#[derive(Debug, Args)]
+pub(crate) struct ExecArgs {
+    /// Pass this command's standard input on
+    #[arg(short, long)]
+    interactive: bool,
+    /// Give the command a terminal; use -it for a shell or an editor
+    #[arg(short, long)]
+    tty: bool,
+    /// The job: its id or the first digits, ID.N for a task, or `last`
+    #[arg(value_name = "ID")]
+    job: String,
+    /// The program and its arguments
+    #[arg(value_name = "CMD", required = true, trailing_var_arg = true)]
+    command: Vec<String>,
+}
+
+pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Outcome {
+    let target = json!({"command": args.command, "terminal": args.tty.then(own_terminal)});
+    let tunnel = session.client()?.tunnel(&session.name_in_path(&args.job)?, &target).await?;
+    connect(tunnel, Streams { has_input: args.interactive, has_terminal: args.tty }).await.map(Ending::code)
+}

@@ -1,0 +1,113 @@
+//! Serves the tunnels into running pods: further commands, the terminal of a job, and its ports.
+//!
+//! - Nothing of a tunnel is stored or replicated.
+//! - If a tunnel breaks, its process gets SIGHUP. No such process outlives its pod.
+
+mod command;
+pub(super) mod container;
+pub(super) mod entrance;
+mod port;
+pub(super) mod process_io;
+pub(super) mod pty;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use self::entrance::Inside;
+use self::process_io::ProcessIo;
+use super::Executor;
+use super::pod::Pod;
+use crate::io::tunnel::{Message, Tunnel};
+use crate::model::request::{ErrorCode, RequestError};
+use crate::model::tunnel::{Target, TunnelRequest};
+
+/// The number of open tunnels into all pods of a node.
+pub(super) const MAX_TUNNELS: usize = 256;
+
+/// How long a client can read the last bytes after the end of the pod.
+const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A tunnel that the executor has accepted.
+pub(crate) struct OpenedTunnel {
+    pod: Arc<Pod>,
+    far_end: FarEnd,
+    /// Its places among the tunnels of the node and of the pod.
+    _places: [OwnedSemaphorePermit; 2],
+}
+
+enum FarEnd {
+    Command(ProcessIo),
+    /// The driver sends the streams when the pod has started.
+    Terminal(oneshot::Receiver<ProcessIo>),
+    Port(TcpStream),
+}
+
+impl Executor {
+    /// Starts the command of a tunnel, or connects to its port or terminal.
+    ///
+    /// # Errors
+    /// The attempt does not run here, does not offer the target, or has too many tunnels.
+    pub(crate) async fn open_tunnel(&self, request: TunnelRequest) -> Result<OpenedTunnel, RequestError> {
+        let core = &self.core;
+        let not_running = || {
+            let message = format!("the job is still starting on node {}, or has just ended", core.node_name());
+            RequestError::new(ErrorCode::Unavailable, message)
+        };
+        let pod = core.registry.get(request.attempt).ok_or_else(not_running)?;
+        let places = [&self.tunnel_places, pod.entrance.places()].map(|free| Arc::clone(free).try_acquire_owned());
+        let [Ok(of_node), Ok(of_pod)] = places else {
+            let most = entrance::MAX_TUNNELS_OF_POD;
+            let message =
+                format!("a job has at most {most} commands and forwarded connections, and a node {MAX_TUNNELS}");
+            return Err(RequestError::new(ErrorCode::SlowDown, message));
+        };
+        let far_end = match request.target {
+            Target::Terminal(terminal) => pod.entrance.attach(terminal).map(FarEnd::Terminal),
+            Target::Port(port) => {
+                let (inside, _visit) = pod.entrance.enter().ok_or_else(not_running)?;
+                port::connect(core, &pod, request.attempt, &inside, port).await.map(FarEnd::Port)
+            }
+            Target::Command { command, terminal } => match pod.entrance.enter().ok_or_else(not_running)? {
+                (Inside::Process(leader), visit) => command::start(core, &pod, leader, visit, command, terminal).await,
+                (Inside::Container(container), _) => container.exec(command, terminal).await,
+            }
+            .map(FarEnd::Command),
+        };
+        let far_end = far_end.map_err(|reason| RequestError::new(ErrorCode::Conflict, reason))?;
+        Ok(OpenedTunnel { pod, far_end, _places: [of_node, of_pod] })
+    }
+}
+
+impl OpenedTunnel {
+    /// Serves the client until the tunnel ends.
+    pub(crate) async fn serve(self, tunnel: Tunnel) {
+        let Self { pod, far_end, _places } = self;
+        let ended = pod.entrance.ended().clone();
+        // The pod holds its OS user and its token, which must not wait for a slow client.
+        drop(pod);
+        let serving = async {
+            match far_end {
+                FarEnd::Command(process) => process.serve(tunnel).await,
+                FarEnd::Port(socket) => tunnel.forward(socket).await,
+                FarEnd::Terminal(started) => tokio::select! {
+                    started = started => match started {
+                        Ok(process) => process.serve(tunnel).await,
+                        Err(_) => drop(tunnel.sender.send(Message::Exited(0)).await),
+                    },
+                    () = tunnel.sender.closed() => {}
+                },
+            }
+        };
+        let overdue = async {
+            ended.cancelled().await;
+            tokio::time::sleep(LAST_BYTES_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = serving => {}
+            () = overdue => {}
+        }
+    }
+}

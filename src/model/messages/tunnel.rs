@@ -1,0 +1,43 @@
+//! Defines the request for a *tunnel*: a byte stream from a client into a running attempt.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::id::AttemptKey;
+
+/// The first message on a tunnel between two nodes. The executor answers with `Result<(), RequestError>`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelRequest {
+    pub attempt: AttemptKey,
+    pub target: Target,
+}
+
+/// The far end of a tunnel.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// A further process of the attempt.
+    Command { command: Vec<String>, terminal: Option<Terminal> },
+    /// The terminal of a job that waits for its client.
+    Terminal(Terminal),
+    /// A TCP port on which the attempt listens.
+    Port(u16),
+}
+
+/// The terminal of a client.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Terminal {
+    /// The value for the variable `TERM`.
+    #[schema(example = "xterm")]
+    pub name: String,
+    /// The size of the window at the start.
+    pub size: WindowSize,
+}
+
+/// The size of a terminal's window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct WindowSize {
+    /// The height in lines.
+    pub rows: u16,
+    /// The width in characters.
+    pub columns: u16,
+}

@@ -1,0 +1,115 @@
+//! Opens tunnels to executors for the clients of this node, and serves those that other nodes open here.
+//!
+//! The coordinator has checked the rights of the client. Tunnels do not pass the loop of the node.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::io::executor::Executor;
+use crate::io::http_connection::Stream;
+use crate::io::transport::{Transport, TunnelServer};
+use crate::io::tunnel::{MAX_CONTENT_BYTES, Tunnel};
+use crate::model::encoding;
+use crate::model::features::TUNNELS_LEVEL;
+use crate::model::id::NodeId;
+use crate::model::request::{ErrorCode, RequestError};
+use crate::model::spec::MAX_SPEC_BYTES;
+use crate::model::tunnel::TunnelRequest;
+use crate::protocol::snapshot::Snapshot;
+
+/// How long the request and its answer may take.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Opens tunnels into attempts on any node.
+#[derive(Debug)]
+pub(crate) struct Tunnels {
+    me: NodeId,
+    executor: Executor,
+    transport: Transport,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+}
+
+impl Tunnels {
+    /// Also begins to serve the tunnels of other nodes.
+    pub(super) fn start(
+        me: NodeId,
+        executor: Executor,
+        transport: Transport,
+        snapshots: watch::Receiver<Arc<Snapshot>>,
+    ) -> Arc<Self> {
+        transport.serve_tunnels(Box::new(executor.clone()));
+        Arc::new(Self { me, executor, transport, snapshots })
+    }
+
+    /// Returns the connection of a tunnel that the executor `node` has accepted.
+    ///
+    /// # Errors
+    /// The executor refuses, is too old, or cannot be reached.
+    pub(crate) async fn open(&self, node: NodeId, request: &TunnelRequest) -> Result<Box<dyn Stream>, RequestError> {
+        let member = self.snapshots.borrow().view.get(&node).map(|member| member.info.clone());
+        let refusal = |message: String| RequestError::new(ErrorCode::Conflict, message);
+        let info = member.ok_or_else(|| refusal(format!("node {node}, which runs the job, is no member")))?;
+        if info.feature_level < TUNNELS_LEVEL {
+            let message = format!("node {} runs {}, which lets no client into a job", info.name, info.version);
+            return Err(refusal(message).with_hint("upgrade it first"));
+        }
+        let mut connection: Box<dyn Stream> = if node == self.me {
+            let (near, far) = tokio::io::duplex(2 * MAX_CONTENT_BYTES);
+            tokio::spawn(self.executor.serve(Box::new(far)));
+            Box::new(near)
+        } else {
+            self.transport.open_tunnel(node, info.cluster_addr).await.map_err(|why| {
+                RequestError::new(ErrorCode::Unavailable, format!("node {} cannot be reached: {why}", info.name))
+            })?
+        };
+        let asking = async {
+            write_value(&mut connection, request).await?;
+            read_value::<Result<(), RequestError>>(&mut connection).await
+        };
+        // Clients repeat a request after `Unavailable`, but this command may have started.
+        let lost =
+            |error| RequestError::new(ErrorCode::Internal, format!("node {} did not answer: {error}", info.name));
+        asking.await.map_err(lost)?.map(|()| connection)
+    }
+}
+
+impl TunnelServer for Executor {
+    fn serve(&self, mut connection: Box<dyn Stream>) -> BoxFuture<'static, ()> {
+        let executor = self.clone();
+        let serving = async move {
+            let opened = executor.open_tunnel(read_value(&mut connection).await?).await;
+            write_value(&mut connection, &opened.as_ref().map(|_| ())).await?;
+            match opened {
+                Ok(opened) => opened.serve(Tunnel::over(connection)).await,
+                Err(_) => connection.shutdown().await?,
+            }
+            io::Result::Ok(())
+        };
+        serving.map(|served| served.unwrap_or_else(|error| tracing::debug!(%error, "a tunnel was not opened"))).boxed()
+    }
+}
+
+async fn write_value(connection: &mut Box<dyn Stream>, value: &impl Serialize) -> io::Result<()> {
+    let encoded = encoding::to_vec(value).map_err(io::Error::other)?;
+    connection.write_all(&[&(encoded.len() as u32).to_be_bytes()[..], &encoded].concat()).await?;
+    connection.flush().await
+}
+
+/// Reads no byte beyond the value, because the messages of the tunnel follow it.
+async fn read_value<T: DeserializeOwned>(connection: &mut Box<dyn Stream>) -> io::Result<T> {
+    let reading = async {
+        let (length, mut encoded) = (connection.read_u32().await?, Vec::new());
+        connection.take(u64::from(length).min(MAX_SPEC_BYTES as u64)).read_to_end(&mut encoded).await?;
+        rmp_serde::from_slice(&encoded).map_err(io::Error::other)
+    };
+    timeout(OPEN_TIMEOUT, reading).await?
+}
