@@ -34,6 +34,8 @@ mod files;
 mod fleet;
 #[path = "../tests/simulation/flows.rs"]
 mod flows;
+#[path = "../tests/simulation/hooks.rs"]
+mod hooks;
 #[path = "../tests/simulation/network.rs"]
 mod network;
 #[path = "../tests/simulation/pods.rs"]

@@ -307,9 +307,10 @@ fn write(writer: &mut Writer, kind: u8, pick: usize, at: Timestamp) {
             copy.count_tasks(dot, ArrayProgress { revision: pick as u64 % 5, at, started_at: at, is_halted, tasks });
             assert!(copy.tasks >= before, "counts of tasks are never replaced by older ones");
         }
-        (13, _) => match pick % 3 {
+        (13, _) => match pick % 5 {
             0 => copy.set_paused(dot, pick.is_multiple_of(2), at),
             1 => copy.release(dot, at),
+            2 => copy.note_hooks(dot, &[ObjectId(dot.counter.into())]),
             _ => copy.handle_until(dot, Some(at)),
         },
         (14, Some(claim)) if (pick / 4).is_multiple_of(3) => copy.note_cut_off(dot, claim),

@@ -5,7 +5,8 @@
 //!
 //! 1. **A struct is [`Extensible`], or closed for ever.** Later versions extend the struct around a closed one. Closed
 //!    are `Backoff`, `Progress`, `ResultRef`, `LogTail`, `LogTails`, `Usage`, `BlobRef`, `Dot`, `Actor`, `Array`,
-//!    `Changes`, `Queue`, `Schedule`, `Service`, `Step`, `StoredCheckpoint`, `TaskOf` and `TaskCounts`.
+//!    `Changes`, `HookOf`, `Queue`, `Reported`, `Schedule`, `Service`, `Step`, `StoredCheckpoint`, `TaskOf` and
+//!    `TaskCounts`.
 //! 2. **Order.** The fields of version 0.1.0 come first, in the order of their declaration. All later fields follow in
 //!    the order of their names. So equal records have equal bytes, and equal versions, on all nodes. A test in this
 //!    file checks the order.

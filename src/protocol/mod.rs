@@ -36,6 +36,7 @@ pub use self::jobs::{
     arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, lifecycle, order,
     pending_reason, preemption, review_batch, scheduler, schedules, shares, task_plan,
 };
+pub(crate) use self::jobs::{hooks, state_reason};
 pub(crate) use self::metrics::counters;
 #[doc(hidden)]
 pub use self::metrics::{histogram, job_statistics};

@@ -86,11 +86,13 @@ pub enum Bug {
     IgnoreShares,
     /// An executor preempts a job before its minimum run time is over.
     PreemptAtOnce,
+    /// A new owner does not look for ended jobs whose hooks are missing.
+    ForgetHooksAtTakeover,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -127,6 +129,7 @@ impl Bug {
         Self::IgnoreOtherOwners,
         Self::IgnoreShares,
         Self::PreemptAtOnce,
+        Self::ForgetHooksAtTakeover,
     ];
 }
 

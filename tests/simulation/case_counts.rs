@@ -15,7 +15,7 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 59] = [
+const CHECKERS: [(&str, f64); 61] = [
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
     ("a checkpoint is on disk before its attempt starts", 0.0),
@@ -25,6 +25,7 @@ const CHECKERS: [(&str, f64); 59] = [
     ("a flow ends as its steps do", 5.0),
     ("a key conflicts only with another spec", 0.0),
     ("a node has exactly the blobs of its records", 0.0),
+    ("a node runs one hook at a time", 0.0),
     ("a pod report is answered once", 0.0),
     ("a pod starts only after its claim is replicated", 0.0),
     ("a queue keeps its limit without faults", 2.0),
@@ -48,6 +49,7 @@ const CHECKERS: [(&str, f64); 59] = [
     ("an attempt continues from the newest checkpoint", 2.0),
     ("an attempt has one pod", 0.0),
     ("an ended array starts no task", 5.0),
+    ("an outcome has one hook", 2.0),
     ("an update sets its values", 0.0),
     ("attempts on down nodes are marked lost", 0.0),
     ("attempts stay within their limits", 2.0),

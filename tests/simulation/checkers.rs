@@ -56,6 +56,10 @@ fn exceeds_parallel(peer: &Peer, job: ObjectId) -> bool {
     records.get(array).and_then(|held| held.record().parallel()).is_some_and(|most| ahead >= most as usize)
 }
 
+fn owes_hooks(peer: &Peer) -> bool {
+    peer.records().iter().any(|(_, held)| held.summary.owes_hooks())
+}
+
 /// The findings of the checkers.
 #[derive(Debug, Default)]
 pub struct Findings {
@@ -162,7 +166,7 @@ impl World {
                 let mut failed = record.attempts.values().filter(|attempt| attempt.outcome.phase == Phase::Failed);
                 failed.any(|attempt| attempt.claim.executor.node == node)
             };
-            let (shape, wall) = (Shape::of(record.spec()), self.local_now(self.up()[0]).wall);
+            let (shape, wall) = (Shape::of_job(&record), self.local_now(self.up()[0]).wall);
             let can_run = |peer: &Peer| {
                 let view = peer.membership().view();
                 let info = peer.membership().me();
@@ -222,6 +226,7 @@ impl World {
             && self.up().iter().filter_map(|node| self.peer(*node)).all(Peer::is_fully_replicated)
             && self.up().iter().all(|node| self.sees_all(*node) && self.is_converged(*node) && self.is_on_disk(*node))
             && !self.up().iter().any(|node| self.is_leaving(*node))
+            && !self.up().iter().filter_map(|node| self.peer(*node)).any(owes_hooks)
     }
 
     /// Whether the node was asked to leave just before the faults ended, and still leaves.
@@ -264,6 +269,7 @@ impl World {
             .flat_map(|peer| peer.records().iter().filter(|(_, held)| !held.summary.is_file()).map(|(job, _)| job))
             .collect();
         self.judge_files();
+        let hooks = self.hooks();
         for job in &jobs {
             let record = self.merged(*job).expect("a node holds the record");
             self.judge_record(&record);
@@ -272,6 +278,7 @@ impl World {
             self.judge_reports(&record);
             self.judge_array(&record);
             self.judge_flow(&record);
+            self.judge_hooks(&record, &hooks);
         }
         for (job, tracked) in self.clients.jobs.clone() {
             if !jobs.contains(&job) && self.may_have_expired(job) {

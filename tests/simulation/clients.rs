@@ -187,7 +187,8 @@ impl World {
 
     fn random_draft(&mut self) -> JobDraft {
         if self.rng.chance(2.0) {
-            return JobDraft { spec: self.random_flow(), retry_of: None };
+            let flow = self.random_flow();
+            return JobDraft { spec: self.with_random_hooks(flow, 25.0), retry_of: None };
         }
         let ms = if self.rng.chance(10.0) { self.rng.number(2_000..15_000) } else { self.rng.number(10..1_500) };
         let failures = if self.rng.chance(25.0) { self.rng.number(1..4) as u32 } else { 0 };
@@ -254,6 +255,7 @@ impl World {
             spec.lost_after = Some(Duration::from_millis(500));
         }
         self.share_at_random(&mut spec);
+        spec = self.with_random_hooks(spec, 5.0);
         if self.rng.chance(60.0) {
             self.clients.next_key += 1;
             let key = format!("key-{}", self.clients.next_key);

@@ -12,6 +12,7 @@ mod explore;
 mod files;
 mod fleet;
 mod flows;
+mod hooks;
 mod network;
 mod pods;
 mod queues;

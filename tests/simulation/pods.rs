@@ -42,6 +42,7 @@ pub struct Run {
     pub claim: Dot,
     pub number: u32,
     pub node: usize,
+    /// Zero for a hook.
     pub slots: u32,
     /// When its process began to run; `None` if it never did.
     pub started: Option<Duration>,
@@ -134,7 +135,10 @@ pub fn work(ms: u64, failures: u32) -> Spec {
 }
 
 fn plan_of(spec: &Spec, number: u32) -> Plan {
-    let word = |at: usize| spec.command.get(at).and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
+    // The plan of a hook is the argument of its shell.
+    let words =
+        spec.command.iter().flat_map(|text| text.split(' ')).skip_while(|word| ["/bin/sh", "-c"].contains(word));
+    let word = |at: usize| words.clone().nth(at).and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
     let takes = Duration::from_millis(word(1));
     let fails = u64::from(number) <= word(2);
     let leased = spec.on_partition == OnPartition::Pause;
@@ -180,7 +184,12 @@ impl World {
             self.ledger.submitted_twice.insert(job);
         }
         let plan = plan_of(spec, number);
-        let slots = spec.slots;
+        let slots = if submission.hook_of.is_some() { 0 } else { spec.slots };
+        if slots == 0 {
+            let mut live = self.ledger.live.values().map(|run| &self.ledger.runs[*run]);
+            let is_free = !live.any(|run| run.node == node && run.slots == 0);
+            self.check("a node runs one hook at a time", is_free, text);
+        }
         let depth = match checkpoint {
             Some(blob) => {
                 let is_on_disk = self.nodes[node].disk.blobs.contains_key(&blob.id);

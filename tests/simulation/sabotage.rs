@@ -122,7 +122,7 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 12] = [
+    const SCENARIOS: [(Bug, Scenario); 13] = [
         (Bug::StopAtFirstMisfit, |bug, seed| sharing::job_behind_one_that_fits_nowhere(Some(bug), seed)),
         (Bug::IgnoreOtherOwners, |bug, seed| sharing::urgent_jobs_behind_a_backlog(Some(bug), seed)),
         (Bug::IgnoreShares, |bug, seed| sharing::two_people_with_backlogs(Some(bug), seed, [false, false])),
@@ -130,6 +130,7 @@ fn scenario_of(bug: Bug) -> Option<Scenario> {
         (Bug::IgnoreLateReports, executor_returns_after_its_jobs_were_replaced),
         (Bug::LeaveWithoutHandoff, node_with_the_only_copy_is_stopped),
         (Bug::TrustMinority, node_is_cut_off_while_others_run_long_jobs),
+        (Bug::ForgetHooksAtTakeover, jobs_fail_while_their_owner_is_paused),
         (Bug::ForgetHalt, task_succeeds_after_its_array_ended),
         (Bug::StopWatchingAtEnd, task_succeeds_after_its_array_ended),
         (Bug::MarkHandledTooEarly, owner_dies_before_a_run_begins),
@@ -159,6 +160,21 @@ fn submit(world: &mut World, specs: Vec<Spec>) -> Vec<ObjectId> {
         submitted.id
     });
     written.collect()
+}
+
+/// The jobs of one queue have one owner. Other nodes run them, and report their ends before the next owner takes over.
+fn jobs_fail_while_their_owner_is_paused(bug: Bug, seed: u64) -> World {
+    let mut world = cluster(bug, seed, 3);
+    let spec = Spec { queue: "q=99".parse().ok(), on_failure: Some("work 10 0".into()), ..work(2_000, 1) };
+    let count = 3 * world.options.slots as usize;
+    let job = submit(&mut world, vec![spec; count])[0];
+    world.run_for(SECOND * 3 / 2);
+    let owns = |node: &usize| world.peer(*node).is_some_and(|peer| peer.decides_for(peer.records().partition_of(job)));
+    let owner = (0..3).find(owns).expect("a node decides for the job");
+    world.pause(owner);
+    world.run_for(SECOND * 30);
+    world.heal_and_check();
+    world
 }
 
 /// A node is cut off while it runs a task. The others count the task as failed, and the array ends. Then the node

@@ -106,6 +106,24 @@ pub(super) async fn page_of_steps(
     Ok(page)
 }
 
+/// Returns a draft with the hooks, the name and the person of the flow of `step`. It is empty if that flow has no hooks.
+pub(super) async fn hooks_of_retried_flow(app: &App, step: Option<ObjectId>) -> Result<JobDraft, ApiError> {
+    let without_hooks = JobDraft { spec: Spec::default(), retry_of: None };
+    let Some(step) = step else { return Ok(without_hooks) };
+    let step = app.job(step.into()).await?.record;
+    let Some(id) = step.submission.flow else { return Ok(without_hooks) };
+    let flow = match app.job(id.into()).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(without_hooks),
+        answer => answer?.record,
+    };
+    if !flow.spec().has_hooks() || flow.spec().submitted_by != step.spec().submitted_by {
+        return Ok(without_hooks);
+    }
+    let Spec { name, on_end, on_failure, submitted_by, token_id, user, .. } = flow.spec().clone();
+    let spec = Spec { name, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
+    Ok(JobDraft { spec, retry_of: Some(id) })
+}
+
 /// Gives an array all its tasks again if it waits for a job that is retried too. Its earlier tasks had other input.
 pub(super) async fn widen_later_arrays(app: &App, drafts: &mut [Result<JobDraft, ApiError>]) -> Result<(), ApiError> {
     let retried: BTreeSet<ObjectId> = drafts.iter().flatten().filter_map(|draft| draft.retry_of).collect();

@@ -365,8 +365,10 @@ pub(super) async fn submit_as_flow(
     let order: Vec<Option<ObjectId>> = drafts.iter().map(|draft| draft.retry_of).collect();
     let durability = drafts.first().map(|draft| draft.spec.durability).unwrap_or_default();
     let ttl = drafts.first().and_then(|draft| draft.spec.ttl);
-    let spec = Spec { steps: flows::steps_of_retries(drafts)?, key, durability, ttl, ..Spec::default() };
-    let draft = signed(app, JobDraft { spec, retry_of: None })?;
+    let old = flows::hooks_of_retried_flow(app, order.first().copied().flatten()).await?;
+    let spec = Spec { steps: flows::steps_of_retries(drafts)?, key, durability, ttl, ..old.spec };
+    // With `retry_of`, the hooks keep the rights of their author if an administrator retries the flow.
+    let draft = JobDraft { retry_of: None, ..signed(app, JobDraft { spec, retry_of: old.retry_of })? };
     check_steps(app, &draft.spec).await?;
     let outcome = app.in_time(app.handle().submit(vec![draft])).await?.pop();
     let submitted = outcome.unwrap_or_else(|| Err(missing_answer()))?;

@@ -149,6 +149,14 @@ pub(crate) struct JobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub(super) flow: Option<ObjectId>,
+    /// IDs of the jobs that run `on_failure` and `on_end` for this job. A schedule has the latest one of `on_failure`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub(super) hooks: Vec<ObjectId>,
+    /// ID of the job whose `on_failure` or `on_end` this job runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub(super) hook_of: Option<ObjectId>,
     /// The steps, if this job is a flow. Lists leave them out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) steps: Vec<StepView>,
@@ -666,6 +674,8 @@ impl JobView {
             next_runs: record.next_runs(now, SHOWN_RUNS),
             tasks,
             flow: record.submission.flow,
+            hooks: record.hooks().to_vec(),
+            hook_of: record.submission.hook_of.as_ref().map(|hook| hook.job),
             steps: Vec::new(),
             array: record.submission.task_of.map(|task| task.array),
             number: record.submission.task_of.map(|task| task.number),

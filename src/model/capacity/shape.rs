@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::resources::Resources;
-use crate::model::features::{CHANGES_LEVEL, required_level};
+use crate::model::features::{CHANGES_LEVEL, HOOKS_LEVEL, required_level};
 use crate::model::job::Job;
 use crate::model::member::{ClusterView, Member, MemberState, NodeInfo, Status};
 use crate::model::spec::{Driver, Spec};
@@ -55,7 +55,10 @@ impl Shape {
 
     /// The shape of a stored job. A job that was changed needs a node that obeys the changes.
     pub fn of_job(record: &Job) -> Self {
-        let shape = Self::of(record.spec());
+        let mut shape = Self::of(record.spec());
+        if record.is_hook() {
+            (shape.need, shape.feature_level) = (record.need(), shape.feature_level.max(HOOKS_LEVEL));
+        }
         let for_changes = if record.changes.is_some() { CHANGES_LEVEL } else { 0 };
         Self { feature_level: shape.feature_level.max(for_changes), ..shape }
     }

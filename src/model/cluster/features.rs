@@ -35,6 +35,9 @@ pub const ACTIVITY_LEVEL: u16 = 2;
 #[doc(hidden)]
 pub const TUNNELS_LEVEL: u16 = 2;
 
+/// The lowest feature level of nodes that create and run [hooks](crate::model::hook).
+pub(crate) const HOOKS_LEVEL: u16 = 2;
+
 /// A field of a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
 struct Feature {
@@ -62,6 +65,8 @@ const FEATURES: &[Feature] = &[
     Feature { level: 2, name: "preemptible", is_used: |spec| spec.preemptible, leave_out: None },
     Feature { level: 2, name: "stop_grace", is_used: |spec| spec.stop_grace.is_some(), leave_out: None },
     Feature { level: 2, name: "lost_after", is_used: |spec| spec.lost_after.is_some(), leave_out: None },
+    Feature { level: HOOKS_LEVEL, name: "on_end", is_used: |spec| spec.on_end.is_some(), leave_out: None },
+    Feature { level: HOOKS_LEVEL, name: "on_failure", is_used: |spec| spec.on_failure.is_some(), leave_out: None },
     Feature { level: 1, name: "queue", is_used: |spec| spec.queue.is_some(), leave_out: None },
     Feature { level: 1, name: "resources", is_used: |spec| !spec.resources.is_empty(), leave_out: None },
     Feature { level: 1, name: "schedule", is_used: |spec| spec.schedule.is_some(), leave_out: None },

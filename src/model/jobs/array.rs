@@ -651,6 +651,8 @@ pub fn template(array: &Spec) -> Spec {
     Spec {
         after,
         halt: None,
+        on_end: None,
+        on_failure: None,
         hold: false,
         parallel: None,
         key: None,

@@ -136,13 +136,27 @@ pub fn fits_one_flow<'a>(specs: impl Iterator<Item = &'a Spec>) -> bool {
 /// # Errors
 /// The first invalid field, with its allowed values.
 pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
-    let Spec { after, durability, env, key, name, schedule, submitted_by, token_id, ttl, user, .. } =
-        Spec { steps: Vec::new(), ..spec.clone() };
-    let allowed =
-        Spec { after, durability, env, key, name, schedule, submitted_by, token_id, ttl, user, ..Spec::default() };
+    let Spec {
+        after, durability, env, key, name, on_end, on_failure, schedule, submitted_by, token_id, ttl, user, ..
+    } = Spec { steps: Vec::new(), ..spec.clone() };
+    let allowed = Spec {
+        after,
+        durability,
+        env,
+        key,
+        name,
+        on_end,
+        on_failure,
+        schedule,
+        submitted_by,
+        token_id,
+        ttl,
+        user,
+        ..Spec::default()
+    };
     if allowed != (Spec { steps: Vec::new(), ..spec.clone() }) {
-        let message =
-            "allows only name, key, env, after, schedule, ttl and durability beside it: set other fields in each step";
+        let message = "allows only name, key, env, after, schedule, ttl, durability, on_failure and on_end beside it: \
+                       set other fields in each step";
         return Err(InvalidField::new("steps", message));
     }
     if spec.steps.len() > MAX_STEPS {

@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use super::array::{ArrayProgress, TaskOf};
 use super::attempt::Attempt;
+use super::hook::{HookOf, Reported};
 use super::report::Checkpoint;
 use super::spec::Spec;
 use crate::model::encoding::{self, at_most, is_default, shared};
@@ -68,6 +69,9 @@ pub struct Submission {
     /// The flow that has submitted this job as one of its steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow: Option<ObjectId>,
+    /// The job whose `on_failure` or `on_end` this job runs. Absent if it is no hook.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hook_of: Option<Box<HookOf>>,
     /// The array to which this job belongs. Absent if it is no task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task_of: Option<TaskOf>,
@@ -90,7 +94,18 @@ impl Submission {
     /// Creates the submission of a job that retries no other job.
     pub fn new(spec: Spec, submitted_at: Timestamp, coordinator: NodeId, preference_list: Vec<NodeId>) -> Self {
         let (retry_of, file, task_of, unknown) = (None, None, None, UnknownFields::default());
-        Self { spec, submitted_at, coordinator, preference_list, retry_of, file, flow: None, task_of, unknown }
+        Self {
+            spec,
+            submitted_at,
+            coordinator,
+            preference_list,
+            retry_of,
+            file,
+            flow: None,
+            hook_of: None,
+            task_of,
+            unknown,
+        }
     }
 
     /// The name of a field that this version does not know, or whose value it does not know. If there is one, this node
@@ -194,6 +209,9 @@ pub struct Job {
     /// When all dependencies of the job were known to hold. Absent if the job has none, or still waits for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub released_at: Option<Timestamp>,
+    /// The outcomes whose hooks exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reported: Option<Box<Reported>>,
     /// The origin of an attempt that did not run for this job, but for an equal one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reused: Option<Box<Reuse>>,
@@ -240,6 +258,7 @@ impl Job {
             handled_until: None,
             kept_until: None,
             inputs_hash: None,
+            reported: None,
             reused: None,
             unknown,
         }
@@ -259,7 +278,7 @@ impl Job {
     ///
     /// The operation is commutative, associative and idempotent, because each part merges by such a rule:
     ///
-    /// - Submission, stop request, checkpoint, count of tasks, reuse, hash of the inputs, and the times and pauses of
+    /// - Submission, stop request, checkpoint, count of tasks, reuse, hooks, hash of the inputs, and the times and pauses of
     ///   schedules and dependencies: the maximum of a total order. Two copies have different submissions only if a client
     ///   used one idempotency key on both sides of a network partition.
     /// - Clock: as vector clocks merge.
@@ -306,6 +325,7 @@ impl Job {
         if let Some(changes) = &other.changes {
             self.changes.get_or_insert_default().merge(changes);
         }
+        Reported::merge_into(&mut self.reported, other.reported.as_deref());
         Reuse::merge_into(&mut self.reused, other.reused.as_deref());
         self.unknown.merge(&other.unknown);
         for (dot, attempt) in &other.attempts {

@@ -8,6 +8,7 @@ pub mod export;
 pub mod flow;
 #[doc(hidden)]
 pub mod headline;
+pub mod hook;
 pub mod job;
 pub mod kind;
 pub mod output_order;

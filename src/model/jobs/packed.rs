@@ -36,12 +36,15 @@ pub struct Summary {
     /// A job that others may reuse has the value [`REUSABLE`].
     attempts: u8,
     /// The hour after which the record may be deleted, as three little-endian bytes: enough for 1900 years from 1970.
-    /// [`NEVER`] if the record is not sealed.
+    /// [`NEVER`] or [`OWES_HOOKS`] if the record is not sealed.
     expires_hour: [u8; 3],
 }
 
 /// The value of `expires_hour` for a record that is not sealed.
 const NEVER: u32 = (1 << 24) - 1;
+
+/// The value of `expires_hour` for a record that is not sealed, and [owes hooks](Job::owes_hooks).
+const OWES_HOOKS: u32 = NEVER - 1;
 
 /// The value of `attempts` for this and all higher numbers.
 const MANY_ATTEMPTS: u8 = 253;
@@ -81,7 +84,8 @@ impl Summary {
             | flag_if(!record.spec().after.is_empty() || is_retried_step, SummaryFlags::IS_DEPENDENT)
             | flag_if(record.is_file(), SummaryFlags::IS_FILE)
             | flag_if(record.files().next().is_some(), SummaryFlags::NAMES_FILES);
-        let hour = record.expires_hour().map_or(NEVER, |hour| hour.min(NEVER - 1)).to_le_bytes();
+        let unsealed = if record.owes_hooks() { OWES_HOOKS } else { NEVER };
+        let hour = record.expires_hour().map_or(unsealed, |hour| hour.min(OWES_HOOKS - 1)).to_le_bytes();
         Self {
             state: record.state(),
             flags: SummaryFlags(flags),
@@ -97,7 +101,12 @@ impl Summary {
     /// The hour after which the record may be deleted, counted from 1970. `None` if it is a job that is not sealed.
     pub fn expires_hour(&self) -> Option<u32> {
         let [a, b, c] = self.expires_hour;
-        Some(u32::from_le_bytes([a, b, c, 0])).filter(|hour| *hour != NEVER)
+        Some(u32::from_le_bytes([a, b, c, 0])).filter(|hour| *hour < OWES_HOOKS)
+    }
+
+    /// See [`Job::owes_hooks`].
+    pub fn owes_hooks(&self) -> bool {
+        self.expires_hour == OWES_HOOKS.to_le_bytes()[..3]
     }
 
     /// Whether the job has any attempt.

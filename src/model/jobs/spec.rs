@@ -311,6 +311,13 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
     #[schema(value_type = Option<String>, example = "30m")]
     pub lost_after: Option<Duration>,
+    /// Like `on_failure`, but the command runs after any end, and after each run of a schedule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_end: Option<String>,
+    /// A shell command that runs as a job of its own if this job, array or flow fails. For a schedule, it runs at the first
+    /// failure and at the recovery. Variables such as `FLOCKWORK_HOOK_STATE` and `FLOCKWORK_HOOK_REASON` describe the outcome.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_failure: Option<String>,
     /// How many tasks of an array may run at once. The default is as many as the nodes can run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallel: Option<u32>,
@@ -427,6 +434,8 @@ impl Default for Spec {
             stop_grace: None,
             keep_output: None,
             lost_after: None,
+            on_end: None,
+            on_failure: None,
             parallel: None,
             queue: None,
             resources: BTreeMap::new(),

@@ -60,6 +60,8 @@ pub enum Requester {
     Flow(ObjectId, FlowQuestion),
     /// The owner of due jobs with `cache`. It reads one of their inputs, or with `None` searches equal jobs.
     Cache(Option<ObjectId>),
+    /// The owner of this failed array or flow. It searches a failed task or step for the hooks.
+    Hook(ObjectId),
 }
 
 /// How long a submit may take, including the time until enough copies exist.

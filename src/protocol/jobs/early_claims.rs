@@ -61,6 +61,7 @@ pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
 pub fn group_of_eligible(task: &Job) -> Option<ObjectId> {
     let spec = task.spec();
     let is_eligible = spec.queue.is_none()
+        && !task.is_hook()
         && spec.on_partition == OnPartition::Run
         && spec.lost_limit > 0
         && !spec.has_input_files()

@@ -116,7 +116,10 @@ pub fn pending_reason(
         let what = if record.attempts.is_empty() { "start" } else { "start its next attempt" };
         return because(WaitingFor::Time, format!("waits until {due} to {what}"));
     }
-    let need = record.spec().need();
+    if record.is_hook() {
+        return because(WaitingFor::Resources, "waits for its turn: each node runs one hook at a time".to_owned());
+    }
+    let need = record.need();
     let is_free = |member: &Member| shape.fits(member) && member.info.free().fits(&need);
     if let Some(queue) = &record.spec().queue
         && view.values().any(is_free)

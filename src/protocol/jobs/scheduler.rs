@@ -12,6 +12,7 @@
 //! - A job that has been due for [`PATIENCE`] gets a *growing reservation* on one node, so that a stream of small jobs
 //!   cannot starve a large one. See [`Scheduler::poll_reservation`].
 
+mod hooks;
 mod lanes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,6 +89,13 @@ pub struct JobClass {
     pub lane: Lane,
 }
 
+impl JobClass {
+    /// Whether the jobs are hooks. Each other job takes at least one slot.
+    fn is_of_hooks(&self) -> bool {
+        self.shape.need.slots == 0
+    }
+}
+
 /// A job that waits, or that is offered to a node.
 #[derive(Debug)]
 struct WaitingJob {
@@ -122,6 +130,10 @@ pub struct Scheduler {
     waiting: BTreeMap<ObjectId, WaitingJob>,
     /// The first job of each class that may start.
     heads: Heads,
+    /// The first job of each class of hooks. These classes are never in `heads`.
+    hook_heads: Heads,
+    /// The hash of the lane whose hook was placed last.
+    last_hook_lane: u32,
     /// The classes whose jobs fit on no live node. They return to `heads` when the members change.
     unplaceable: ParkedClasses,
     /// The classes whose queue is full, by the name of the queue. They return to `heads` when a place becomes free.
@@ -230,6 +242,7 @@ impl Scheduler {
                 parked.jobs = parked.jobs.saturating_add_signed(added);
                 &mut parked.heads
             }
+            None if class.is_of_hooks() => &mut self.hook_heads,
             None => &mut self.heads,
         };
         if old != new {
@@ -432,8 +445,9 @@ impl Scheduler {
 
     /// The number of jobs that wait with a better rank than this one, or `None` if the job does not wait.
     pub fn ahead_of(&self, job: ObjectId) -> Option<u32> {
-        let position = self.waiting.get(&job)?.position;
-        let ahead: usize = self.classes.values().map(|positions| positions.range(..position).count()).sum();
+        let WaitingJob { position, class, .. } = self.waiting.get(&job)?;
+        let rivals = self.classes.iter().filter(|(other, _)| other.is_of_hooks() == class.is_of_hooks());
+        let ahead: usize = rivals.map(|(_, positions)| positions.range(..position).count()).sum();
         Some(u32::try_from(ahead).unwrap_or(u32::MAX))
     }
 
@@ -471,7 +485,8 @@ impl Scheduler {
     /// When the next offer is overdue, or a node that declined may get another offer.
     pub fn poll_timeout(&self) -> Option<Moment> {
         let overdue = self.offers.values().map(|offer| offer.until).min();
-        let again = self.declined.values().min().copied().filter(|_| !self.heads.is_empty());
+        let again =
+            self.declined.values().min().copied().filter(|_| !self.heads.is_empty() || !self.hook_heads.is_empty());
         [overdue, again].into_iter().flatten().min()
     }
 

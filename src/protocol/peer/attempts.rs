@@ -193,7 +193,7 @@ impl Peer {
             pod.is_preemptible = record.spec().preemptible;
         }
         self.update_pod_timeout(&record, claim);
-        self.count_use(now, job, record.spec().submitted_by.as_deref().unwrap_or_default(), &record.spec().need());
+        self.count_use(now, job, record.spec().submitted_by.as_deref().unwrap_or_default(), &record.need());
         Some(PodStart {
             key,
             number: attempt.claim.number,
@@ -268,11 +268,12 @@ impl Peer {
         self.handle_pod(now, PodEvent::Ended { key, at: now.wall, end, left: Box::default() });
     }
 
-    /// Returns whether the attempt must wait because its checkpoint is still being fetched.
+    /// Returns whether the attempt must wait because its checkpoint, or the output for a hook, is still being fetched.
     fn waits_for_checkpoint(&mut self, now: Now, record: &Job, key: AttemptKey) -> bool {
         let awaited = self.newer_checkpoints.get(&record.id).map(|awaited| &awaited.checkpoint);
         let blob = awaited.or(record.checkpoint.as_ref()).map(|checkpoint| checkpoint.blob.id);
-        let may_arrive = blob.is_some_and(|id| self.blobs.may_arrive(id));
+        let may_arrive =
+            blob.into_iter().chain(record.hook_tails().map(|tail| tail.id)).any(|id| self.blobs.may_arrive(id));
         self.pods.waits_for_checkpoint(now.moment, key, may_arrive)
     }
 

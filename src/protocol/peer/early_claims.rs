@@ -66,7 +66,7 @@ impl Peer {
     pub(super) fn take_or_await_capacity(&mut self, now: Now, record: &Job, claim: Dot) -> bool {
         let job = record.id;
         if self.early_claims.contains(claim)
-            || self.reservations.take(job, claim, &record.spec().need())
+            || self.reservations.take(job, claim, &record.need())
             || self.sabotage.has(Bug::ExceedCapacity)
         {
             return true;
@@ -84,7 +84,7 @@ impl Peer {
                 self.early_claims.remove(claim);
                 continue;
             };
-            if !self.reservations.take(job, claim, &record.spec().need()) {
+            if !self.reservations.take(job, claim, &record.need()) {
                 break;
             }
             progress = true;

@@ -359,6 +359,8 @@ impl Peer {
     fn idle_since(&mut self, now: Now) -> Option<Timestamp> {
         let has_run_job = self.reservations.take_activity();
         let known = self.membership.me().idle_since.filter(|_| !has_run_job);
-        self.reservations.used().is_zero().then(|| known.unwrap_or(now.wall))
+        // A hook takes only a port.
+        let used = self.reservations.used();
+        (used.is_zero() && used.ports.is_empty()).then(|| known.unwrap_or(now.wall))
     }
 }

@@ -97,6 +97,7 @@ use super::event_log::EventLog;
 use super::flows::Flows;
 use super::handoff::Handoff;
 use super::heavy_requests::HeavyRequests;
+use super::hooks::FailureSearches;
 use super::job_statistics::JobStatistics;
 use super::long_polls::LongPolls;
 use super::membership::Membership;
@@ -185,6 +186,7 @@ pub struct Peer {
     early_claims: EarlyClaims,
     arrays: Arrays,
     flows: Flows,
+    failure_searches: FailureSearches,
     /// By how many milliseconds the clock of this node is ahead of the median clock of the members.
     clock_lead_ms: i64,
     /// The revoked tokens whose jobs are cancelled.
@@ -342,6 +344,7 @@ impl Peer {
             early_claims: EarlyClaims::default(),
             arrays: Arrays::default(),
             flows: Flows::default(),
+            failure_searches: FailureSearches::default(),
             needed_jobs: NeededJobs::default(),
             clock_lead_ms: 0,
             revoked_tokens: BTreeSet::new(),
@@ -730,6 +733,7 @@ impl Peer {
         progress |= self.look_up_equal_jobs(now);
         if self.scheduler.wants_pass() || self.has_kept_capacity && self.other_owners.awaited().is_none() {
             progress |= self.start_early_claims(now);
+            progress |= self.place_hooks(now);
             progress |= self.schedule(now);
             progress |= self.claim_early(now);
         }
@@ -749,6 +753,7 @@ impl Peer {
                 Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
                 Requester::Dependency(job) => self.handle_dependency(now, job, &response),
                 Requester::Cache(input) => self.handle_cache_answer(now, input, &response),
+                Requester::Hook(job) => self.handle_hook_answer(now, job, response),
                 Requester::Flow(flow, question) => self.handle_flow_answer(now, flow, question, &response),
             }
         }

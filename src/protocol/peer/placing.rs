@@ -135,6 +135,7 @@ impl Peer {
     /// Requests a growing reservation for a job that has waited for long. Also checks full queues again: the place of a
     /// lost exclusive job becomes free after a time, and so does the next start that a rate allows.
     pub(super) fn help_starved_jobs(&mut self, now: Now) {
+        self.scheduler.is_due |= self.scheduler.next_hooks().next().is_some();
         let with_place = self.scheduler.full_queues().filter(|queue| self.free_places(now, queue) > 0);
         for name in with_place.map(|queue| queue.name.clone()).collect::<Vec<_>>() {
             self.scheduler.handle_free_place(&name);
@@ -177,7 +178,7 @@ impl Peer {
         if executor == self.me
             && let Some(record) = self.records.get(job).map(|held| held.record())
         {
-            let need = record.spec().need();
+            let need = record.need();
             self.count_use(now, job, record.spec().submitted_by.as_deref().unwrap_or_default(), &need);
             let fits = self.reservations.take(job, dot, &need);
             debug_assert!(fits, "a node claims a job for itself only if it has free capacity");
@@ -229,7 +230,7 @@ impl Peer {
         if freed > 0
             && let Some(member) = self.membership.view().get(&from)
         {
-            let (mut load, need) = (member.info.load.clone(), after.spec().need());
+            let (mut load, need) = (member.info.load.clone(), after.need());
             load.used = (0..freed).fold(load.used, |used, _| used.minus(&used.choose(&need)));
             self.membership.update_load(from, load);
         }

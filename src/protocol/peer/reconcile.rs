@@ -253,8 +253,15 @@ impl Peer {
             self.decide_as_owner(now, job);
             let has_open_attempts =
                 |held: &Held<'_>| held.summary.has_unreported_attempts() && !held.state().is_terminal();
-            if let Some(record) = self.records.get(job).filter(has_open_attempts).map(|held| held.record()) {
+            let held = self.records.get(job);
+            let owes_hooks = held.as_ref().is_some_and(|held| held.summary.owes_hooks());
+            if let Some(record) = held.filter(has_open_attempts).map(|held| held.record()) {
                 self.inquire_about_executors(now, &record);
+            }
+            if owes_hooks {
+                self.create_hooks(now, job);
+            } else {
+                self.failure_searches.remove(job);
             }
         } else {
             self.stop_deciding(job);
@@ -267,6 +274,8 @@ impl Peer {
             return;
         };
         let record = held.record();
+        // The ended job waits for the copies of its hook.
+        self.jobs_to_reconcile.extend(record.submission.hook_of.as_ref().map(|hook| hook.job));
         if let Some(changes) = self.changes_to_inherit(&record) {
             self.write(now, job, |record, dot| record.add_changes(dot, &changes));
             return;
@@ -410,6 +419,7 @@ impl Peer {
     }
 
     fn stop_deciding(&mut self, job: ObjectId) {
+        self.failure_searches.remove(job);
         self.unqueue(job);
         self.arrays.remove(job);
         self.flows.remove(job);

@@ -183,9 +183,11 @@ impl Peer {
         }
     }
 
-    /// Reconciles all open jobs of a partition, because this node has begun or stopped deciding for them.
+    /// Reconciles the jobs of a partition that are open or owe hooks, because this node has begun or stopped deciding.
     pub(super) fn reconcile_partition(&mut self, partition: Partition) {
-        let open = self.records.in_partition(partition).filter(|(_, held)| !held.state().is_terminal());
+        let with_hooks = !self.sabotage.has(Bug::ForgetHooksAtTakeover);
+        let jobs = self.records.in_partition(partition);
+        let open = jobs.filter(|(_, held)| !held.state().is_terminal() || with_hooks && held.summary.owes_hooks());
         self.jobs_to_reconcile.extend(open.map(|(job, _)| job));
     }
 

@@ -10,6 +10,7 @@ mod deaths;
 mod dependencies;
 mod files;
 mod flows;
+mod hooks;
 mod jobs;
 mod members;
 mod on_partition;

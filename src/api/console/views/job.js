@@ -190,6 +190,8 @@ export function Job({ id, filters }) {
         ${spec.queue && html`<dt>queue</dt><dd><${QueueLine} queue=${spec.queue} /></dd>`}
         <dt>submitted</dt><dd>${moment(data.submitted_at)}${data.spec.submitted_by && ` by ${data.spec.submitted_by}`}</dd>
         ${data.retry_of && html`<dt>retry of</dt><dd><${JobLink} id=${data.retry_of} /></dd>`}
+        ${data.hook_of && html`<dt>hook of</dt><dd><${JobLink} id=${data.hook_of} /></dd>`}
+        ${data.hooks?.map((hook) => html`<dt>hook</dt><dd><${JobLink} id=${hook} /></dd>`)}
         ${data.checkpoint && html`<dt>checkpoint</dt><dd>${checkpointText(data.checkpoint)}</dd>`}
         <${Result} job=${data} />
         ${data.replicas && html`<dt>stored</dt><dd>on ${data.replicas.agree} of ${counted(data.replicas.of, "node")}${data.final ? "; its state is final" : ""}</dd>`}

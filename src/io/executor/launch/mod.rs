@@ -10,6 +10,7 @@ mod cache_access;
 pub(super) mod environment;
 pub(super) mod failure;
 pub(super) mod gpu_access;
+pub(super) mod hook_output;
 pub(super) mod name_service;
 pub(super) mod permits;
 pub(super) mod pod_access;

@@ -18,7 +18,7 @@ use crate::io::executor::drivers::process::{self, Spawned};
 use crate::io::executor::drivers::{container, handler, workers};
 use crate::io::executor::files;
 use crate::io::executor::files::work_dirs::WorkDirPool;
-use crate::io::executor::launch::account;
+use crate::io::executor::launch::{account, hook_output};
 use crate::io::executor::output::log_tail_upload;
 use crate::io::executor::pod::Pod;
 use crate::model::attempt::Exit;
@@ -28,7 +28,15 @@ use crate::model::spec::Driver;
 use crate::protocol::effect::{PodArtifacts, PodEnd, PodEvent, PodReport, PodStart};
 
 /// Supervises one pod from its start to its end. `begun` is the result of the start, if a sequence has made it already.
-pub(crate) async fn run_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, begun: Option<Result<Spawned, PodEnd>>) {
+pub(crate) async fn run_pod(
+    core: Arc<Core>,
+    pod: Arc<Pod>,
+    mut start: PodStart,
+    begun: Option<Result<Spawned, PodEnd>>,
+) {
+    if start.submission.hook_of.is_some() {
+        Box::pin(hook_output::add_to(&core, &mut start)).await;
+    }
     let key = start.key;
     let spec = &start.submission.spec;
     let driver = spec.driver;

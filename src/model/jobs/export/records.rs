@@ -55,6 +55,11 @@ impl ExportedJob {
     /// Removes all references to a blob that cannot be read.
     pub fn leave_out(&mut self, blob: BlobRef) {
         self.record.checkpoint.take_if(|checkpoint| checkpoint.blob == blob);
+        if self.record.is_hook()
+            && let Some(hook) = &mut Arc::make_mut(&mut self.record.submission).hook_of
+        {
+            hook.tails = hook.tails.map(|tail| tail.filter(|tail| *tail != blob));
+        }
         for attempt in self.record.attempts.values_mut() {
             attempt.result.take_if(|result| result.blob() == blob);
             attempt.tails.stdout.take_if(|tail| tail.blob == blob);
@@ -109,6 +114,9 @@ impl ExportedJob {
         let has_ended = record.state().is_terminal();
         // The old seal may have expired. The new owner seals the record again, and keeps it for a whole retention.
         record.seal = None;
+        if has_ended {
+            record.waive_hooks();
+        }
         let mut writes: Vec<Dot> = record.stop.iter().map(|stop| stop.dot).collect();
         for (claim, attempt) in &mut record.attempts {
             writes.extend([*claim, attempt.outcome.dot]);

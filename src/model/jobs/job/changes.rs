@@ -196,6 +196,9 @@ impl Job {
             Kind::QueueSetting | Kind::File => {
                 refuse("never runs", "`flockwork queue set` changes the limit of a queue")
             }
+            Kind::Job if self.is_hook() && update.timeout.is_some() => {
+                refuse("is a hook, so its `timeout` is fixed", "let the hook submit a job for longer work")
+            }
             Kind::Job if update.parallel.is_some() => refuse("is no array, so it has no `parallel`", "name an array"),
             Kind::Job if update.hold == Some(true) && state == JobState::Running && !self.is_held() => {
                 refuse("runs, and only a waiting job can be paused", "`flockwork cancel` stops it")

@@ -29,7 +29,7 @@ impl Job {
     pub fn blobs(&self) -> BTreeSet<BlobRef> {
         let checkpoint = self.checkpoint.as_ref().map(|checkpoint| checkpoint.blob);
         let attempts = self.attempts.values().flat_map(|attempt| attempt.blobs());
-        checkpoint.into_iter().chain(attempts).chain(self.piece()).collect()
+        checkpoint.into_iter().chain(attempts).chain(self.piece()).chain(self.hook_tails()).collect()
     }
 
     /// Whether the record refers to any blob.
@@ -37,6 +37,7 @@ impl Job {
         self.checkpoint.is_some()
             || self.attempts.values().any(|attempt| attempt.blobs().next().is_some())
             || self.piece().is_some()
+            || self.hook_tails().next().is_some()
     }
 
     fn piece(&self) -> Option<BlobRef> {

@@ -88,6 +88,8 @@ impl Job {
             queue: None,
             parallel: None,
             halt: None,
+            on_end: None,
+            on_failure: None,
             hold: false,
             preemptible: false,
             stop_grace: None,

@@ -49,6 +49,9 @@ impl Job {
                 format!("must be absent, or count at most {MAX_TASKS} tasks of an array"),
             ));
         }
+        if self.hook_tails().any(|tail| tail.size > MAX_TAIL_BYTES) {
+            return Err(InvalidField::new("hook_of", "has a log tail that is too large"));
+        }
         let known = |dot: &Dot| dot.counter > 0 && (self.is_final() || self.clock.get(&dot.actor) >= dot.counter);
         for (dot, attempt) in &self.attempts {
             if !known(dot) || !known(&attempt.outcome.dot) {

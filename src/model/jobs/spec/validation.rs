@@ -11,7 +11,7 @@ use crate::model::file::{TOP, check_path};
 use crate::model::gpu::MAX_GPUS;
 use crate::model::resources::invalid_named_resources;
 use crate::model::roster::{Role, check_secret_name};
-use crate::model::{array, flow, schedule, service};
+use crate::model::{array, flow, hook, schedule, service};
 
 /// The maximum length of all patterns in `files_out`. Comparing files with long patterns needs much memory.
 const MAX_PATTERNS_BYTES: usize = 16 << 10;
@@ -189,6 +189,7 @@ impl Spec {
         if self.after.len() > MAX_DEPENDENCIES {
             return Err(InvalidField::new("after", format!("must name at most {MAX_DEPENDENCIES} jobs")));
         }
+        hook::spec::validate(self)?;
         service::validate(&self.serve)?;
         schedule::validate(self)?;
         array::validate(self)

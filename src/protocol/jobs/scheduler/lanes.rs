@@ -78,9 +78,9 @@ impl Scheduler {
         Some((position.job, &self.waiting.get(&position.job)?.class.lane, seconds(position)))
     }
 
-    /// The place of a waiting job.
+    /// The place of a waiting job. A hook has none.
     pub fn ticket_of(&self, job: ObjectId) -> Option<Ticket> {
-        let waiting = self.waiting.get(&job)?;
+        let waiting = self.waiting.get(&job).filter(|waiting| !waiting.class.is_of_hooks())?;
         Some(Ticket { lane: waiting.class.lane.clone(), rank: seconds(waiting.position) })
     }
 

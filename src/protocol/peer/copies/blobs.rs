@@ -91,7 +91,8 @@ impl Peer {
                 let attempts = record.iter().flat_map(|record| record.attempts.values());
                 let executors = attempts.map(|attempt| attempt.claim.executor.node);
                 let source = record.as_ref().and_then(|record| Some(record.reused.as_ref()?.source));
-                let jobs = [job].into_iter().chain(source);
+                let reported = record.as_ref().and_then(|record| Some(record.submission.hook_of.as_ref()?.source));
+                let jobs = [job].into_iter().chain(source).chain(reported);
                 let nodes = jobs.flat_map(|job| ring.all_replicas(records.partition_of(job))).chain(executors);
                 nodes.filter(|node| *node != me && membership.is_live(*node)).collect()
             };

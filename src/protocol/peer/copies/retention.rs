@@ -99,13 +99,16 @@ impl Peer {
 
     /// Returns the other nodes that must agree before the record is sealed. Returns `None` while it cannot be sealed:
     /// one of these nodes is down, an outcome was not reported, the submission has a field that this version does not
-    /// know, or the array of the task, or a task of the array, can still change.
+    /// know, a hook is missing, or the array of the task, or a task of the array, can still change.
     fn nodes_that_must_agree(&self, record: &Job, lookups: &mut Lookups) -> Option<BTreeSet<NodeId>> {
         let view = self.membership.view();
         let waived = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
         let may_report = |node: NodeId| !waived(node) && !self.is_away(node);
         let is_unknown = record.submission.first_unknown().is_some();
-        if is_unknown || record.unreported_attempts().any(|attempt| may_report(attempt.claim.executor.node)) {
+        if is_unknown
+            || record.owes_hooks()
+            || record.unreported_attempts().any(|attempt| may_report(attempt.claim.executor.node))
+        {
             return None;
         }
         // The tasks of an array expire after it has ended, because its owner would create them again.

@@ -5,6 +5,7 @@ mod cached_jobs;
 mod dependencies;
 pub(super) mod files;
 mod flows;
+mod hooks;
 pub(super) mod needed_jobs;
 mod schedules;
 mod uncreated_tasks;

@@ -1,0 +1,167 @@
+//! Describes in a sentence why a job is in its state, for people.
+//!
+//! The sentence depends only on the job record, the time, and the members as this node sees them. Answers that need more,
+//! for instance the length of a queue, come from the owner (`GET /v1/jobs/{id}/explain`).
+
+use crate::model::array::TaskCounts;
+use crate::model::attempt::{Attempt, Exit, NOTE_PREFIX, Phase};
+use crate::model::id::NodeId;
+use crate::model::job::{Job, JobState, StopKind};
+use crate::model::member::ClusterView;
+use crate::model::time::Timestamp;
+use crate::protocol::pending_reason::{PendingReason, obstacle_of_tasks};
+
+/// Finds the names of nodes in a cluster view.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Names<'a>(pub(crate) &'a ClusterView);
+
+impl Names<'_> {
+    /// Returns the name of a node, or its id if the node is not in the view.
+    pub(crate) fn of(self, node: NodeId) -> String {
+        self.0.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone())
+    }
+}
+
+/// Returns the reason for the state that the job has at `now`. `pending` says why the job is pending, if it is.
+pub(crate) fn of(record: &Job, pending: Option<&PendingReason>, view: &ClusterView, now: Timestamp) -> String {
+    if let Some(text) = record.flow_text() {
+        return text;
+    }
+    let (names, representative) = (Names(view), record.representative_attempt());
+    if let Some(runs) = record.counts_text().filter(|_| record.spec().schedule.is_some()) {
+        let next = record.next_runs(now, 1).first().map(|next| format!("the next run begins at {next}"));
+        let next = next.unwrap_or_else(|| {
+            record.stop.as_ref().map_or_else(|| "paused".to_owned(), |stop| with_reason("cancelled", &stop.reason))
+        });
+        return format!("{next}; recent runs: {}", runs.replace("runs ", ""));
+    }
+    if let (Some(progress), Some(counts)) = (&record.tasks, record.counts_text()) {
+        return of_array(record, &progress.tasks, counts, names);
+    }
+    match record.state() {
+        JobState::Pending => of_pending(record, representative, pending, names),
+        JobState::Running => running(record, representative, names),
+        JobState::Succeeded => representative.map_or_else(String::new, |attempt| {
+            let (number, node) = (attempt.claim.number, names.of(attempt.claim.executor.node));
+            let what = match record.representative_reuse() {
+                Some(reuse) => format!("reused from {}, which succeeded on {node}", reuse.shown_origin()),
+                None => format!("attempt {number} succeeded on {node}"),
+            };
+            with_reason(&what, &attempt.outcome.reason)
+        }),
+        JobState::Cancelled => match &record.stop {
+            Some(stop) if stop.skipped => with_reason("skipped", &stop.reason),
+            Some(stop) => with_reason("cancelled", &stop.reason),
+            None => "cancelled".to_owned(),
+        },
+        JobState::Failed => failed(record, representative, names),
+    }
+}
+
+/// Describes the tasks of an array, and why it was stopped or why none of them runs. `counts` are its tasks as text.
+fn of_array(record: &Job, tasks: &TaskCounts, counts: String, names: Names<'_>) -> String {
+    let why = match &record.stop {
+        Some(stop) => {
+            let what = match stop.kind {
+                StopKind::Cancelled if stop.skipped => "skipped",
+                StopKind::Cancelled => "cancelled",
+                StopKind::TimedOut => "time limit reached",
+            };
+            with_reason(what, &stop.reason)
+        }
+        None if record.tasks.as_ref().is_some_and(|progress| progress.is_halted) => "ended by --halt".to_owned(),
+        None if tasks.unfinished() > 0 => obstacle_of_tasks(record, names.0).unwrap_or_default(),
+        None => String::new(),
+    };
+    if why.is_empty() { counts } else { format!("{counts}; {why}") }
+}
+
+/// Describes the last attempt, if there is one, and what the job waits for.
+fn of_pending(
+    record: &Job,
+    representative: Option<&Attempt>,
+    pending: Option<&PendingReason>,
+    names: Names<'_>,
+) -> String {
+    let waits = pending.map_or("", |reason| &reason.sentence);
+    match representative {
+        Some(last) if last.failed_cut_off => {
+            format!("{}; its node was cut off, so this uses no retry; {waits}", end_of(last, names))
+        }
+        Some(last) if last.outcome.phase == Phase::Failed => {
+            format!("{}; {}; {waits}", end_of(last, names), retries_used(record))
+        }
+        Some(last) => format!("{}; {waits}", end_of(last, names)),
+        None => waits.to_owned(),
+    }
+}
+
+fn running(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> String {
+    let Some(attempt) = representative else { return String::new() };
+    let (number, node) = (attempt.claim.number, names.of(attempt.claim.executor.node));
+    match (&record.stop, attempt.outcome.phase) {
+        (Some(stop), _) => {
+            let why = match stop.kind {
+                StopKind::Cancelled if stop.skipped => "skipped",
+                StopKind::Cancelled => "cancelled",
+                StopKind::TimedOut => "time limit reached",
+            };
+            format!("stopping ({}): attempt {number} is being stopped on {node}", with_reason(why, &stop.reason))
+        }
+        (None, Phase::Claimed) => format!("attempt {number} is about to start on {node}"),
+        (None, _) => match attempt.reason_for_stopping() {
+            Some(why) => format!("stopping ({why}): attempt {number} is being stopped on {node}"),
+            None => format!("attempt {number} runs on {node}"),
+        },
+    }
+}
+
+fn failed(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> String {
+    if let Some(stop) = &record.stop {
+        return with_reason("time limit reached", &stop.reason);
+    }
+    let Some(last) = representative else { return String::new() };
+    let spec = record.spec();
+    let verdict = match last.outcome.exit {
+        Some(Exit::Code(code)) if last.outcome.phase == Phase::Failed && spec.no_retry_on.contains(&code) => {
+            "`no_retry_on` rules out a retry after this code".to_owned()
+        }
+        _ if spec.terminal => "a job with a terminal is never started again".to_owned(),
+        _ if record.losses() > spec.lost_limit => {
+            let lost = match record.losses() {
+                1 => "1 attempt was lost".to_owned(),
+                losses => format!("{losses} attempts were lost"),
+            };
+            format!("{lost}, and the limit is {}", spec.lost_limit)
+        }
+        _ => retries_used(record),
+    };
+    format!("{}; {verdict}", end_of(last, names))
+}
+
+fn end_of(attempt: &Attempt, names: Names<'_>) -> String {
+    let (number, node, outcome) = (attempt.claim.number, names.of(attempt.claim.executor.node), &attempt.outcome);
+    let what = match (outcome.phase, outcome.exit) {
+        (Phase::Lost, _) => format!("attempt {number} was lost with {node}"),
+        (Phase::Returned, _) => format!("attempt {number} was returned by {node}"),
+        (Phase::Stopped, _) => format!("attempt {number} was stopped on {node}"),
+        (_, Some(exit)) => format!("attempt {number}: {} on {node}", exit.text()),
+        (_, None) => format!("attempt {number} failed on {node}"),
+    };
+    with_reason(&what, &outcome.reason)
+}
+
+pub(crate) fn with_reason(what: &str, reason: &str) -> String {
+    match reason {
+        "" => what.to_owned(),
+        _ if reason.starts_with(NOTE_PREFIX) => format!("{what}; {reason}"),
+        _ => format!("{what}: {reason}"),
+    }
+}
+
+fn retries_used(record: &Job) -> String {
+    match record.spec().retries {
+        0 => "no retries were asked for".to_owned(),
+        retries => format!("{} of {retries} retries used", record.failures().saturating_sub(1).min(retries)),
+    }
+}
