@@ -397,10 +397,8 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> Outcome {
         let login = Login::read(&state)?;
         let form = sources.settle("output", cli.output, sources.file.output, OutputForm::default());
         let addresses = sources.addresses(cli.addr.clone(), login.as_ref(), &state);
-        Ok((
-            Session { addresses, login, printer: Printer::new(form.value), json_array: None, state: state.clone() },
-            form,
-        ))
+        let (hooks, printer) = (submit::hooks::Hooks::of_settings(&sources.file), Printer::new(form.value));
+        Ok((Session { addresses, hooks, login, printer, json_array: None, state: state.clone() }, form))
     };
     match cli.command {
         Command::Cluster(command) => {

@@ -14,11 +14,14 @@ use super::output::render::{OutputForm, Printer};
 use super::settings::config::{Setting, Source};
 use super::settings::login::Login;
 use super::settings::state::StateFolder;
+use super::submit::hooks::Hooks;
 
 /// The settings that all commands share.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) addresses: Setting<Vec<String>>,
+    /// The hooks of the settings file.
+    pub(crate) hooks: Hooks,
     pub(crate) login: Option<Login>,
     pub(crate) printer: Printer,
     /// The results so far, if they are printed as one array.

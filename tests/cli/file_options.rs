@@ -119,3 +119,24 @@ fn steps_get_local_files_and_their_program_from_the_directory_of_the_flow() {
     let error = specs(&[("sub/f.toml", flow), ("params.csv", "")], "-f sub/f.toml").unwrap_err();
     assert!(error.contains("step a") && error.contains("sub/params.csv"), "{error}");
 }
+
+#[test]
+fn hook_comes_from_the_option_or_the_file_or_the_settings() {
+    let more = [("settings", "on_end = 'default'"), ("own.toml", "on_end = 'own'\nsteps.a.run = 'true'")];
+    for (arguments, hook) in [
+        ("true", Some("default")),
+        ("--on-end=given true", Some("given")),
+        ("--on-end= true", None),
+        ("-a list true", Some("default")),
+        ("-a list --job-per-line true", None),
+        ("-a list --job-per-line --on-end=given true", Some("given")),
+        ("-f job.json", Some("default")),
+        ("--every=9s -f job.toml", Some("default")),
+        ("--every=9s -f own.toml", Some("own")),
+        ("--every=9s -f own.toml --on-end=given", Some("given")),
+        ("--every=9s -f own.toml --on-end=", None),
+    ] {
+        let spec = &specs(&[&FILES[..], &more].concat(), &format!("--config settings {arguments}")).unwrap()[0];
+        assert_eq!((spec["on_end"].as_str(), spec.pointer("/steps/0/spec/on_end")), (hook, None), "{arguments}");
+    }
+}

@@ -41,6 +41,7 @@ mod docker_faults;
 mod files;
 mod flows;
 mod gpus;
+mod hooks;
 mod identity;
 mod job_environment;
 mod leases;

@@ -48,6 +48,10 @@ pub(crate) struct Job {
     pub(crate) timed_out: bool,
     #[serde(default)]
     pub(crate) retry_of: Option<String>,
+    #[serde(default)]
+    pub(crate) hooks: Vec<String>,
+    #[serde(default)]
+    pub(crate) hook_of: Option<String>,
     /// The equal job that ran in place of this one.
     #[serde(default)]
     pub(crate) reused_from: Option<String>,

@@ -420,6 +420,8 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         ("reason", printable(job.reason.as_deref().unwrap_or_default()).into_owned()),
         ("flow", job.flow.clone().unwrap_or_default()),
         ("retry of", job.retry_of.clone().unwrap_or_default()),
+        ("hooks", job.hooks.join(", ")),
+        ("hook of", job.hook_of.clone().unwrap_or_default()),
         ("next runs", job.next_runs.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
         ("submitted", time(job.submitted_at)),
         ("person", printable(job.spec["submitted_by"].as_str().unwrap_or_default()).into_owned()),

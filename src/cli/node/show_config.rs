@@ -10,9 +10,14 @@ use crate::cli::settings::config::{Setting, Source, Sources};
 
 pub(crate) fn show(session: &Session, output: &Setting<OutputForm>, plan: &NodePlan, sources: &Sources<'_>) -> Outcome {
     let addresses = &session.addresses;
+    let of_file = |name, value: &Option<String>| {
+        (name, value.clone().map(Value::from), if value.is_some() { Source::File } else { Source::Default })
+    };
     let client = [
         ("addr", serde_json::to_value(&addresses.value).ok(), addresses.source.clone()),
         ("output", serde_json::to_value(output.value).ok(), output.source.clone()),
+        of_file("on_failure", &sources.file.on_failure),
+        of_file("on_end", &sources.file.on_end),
     ];
     let node = plan.entries();
     match session.printer.form {

@@ -45,6 +45,8 @@ use crate::cli::output::render::{OutputForm, note};
 pub(crate) struct SettingsFile {
     pub(crate) addr: Option<OneOrMany>,
     pub(crate) output: Option<OutputForm>,
+    pub(crate) on_failure: Option<String>,
+    pub(crate) on_end: Option<String>,
     pub(crate) node: NodeSettings,
 }
 

@@ -1,5 +1,6 @@
 //! Applies the options of `submit -f` to the specs and steps of its file. A field that the file sets stays as it is.
 
+use flockwork::model::hook::Trigger;
 use flockwork::model::spec::Spec;
 use serde_json::{Map, Value};
 
@@ -24,6 +25,14 @@ impl FileDefaults {
             serde_json::from_value(serde_json::to_value(options.without_submitter_context())?)?;
         let of_arrays = ["parallel", "halt"].into_iter().filter_map(|name| fields.remove_entry(name)).collect();
         Ok(Self { fields, of_arrays, tasks_per_job })
+    }
+
+    /// Leaves out the hooks, because they apply to a flow as a whole.
+    pub(super) fn for_steps(mut self) -> Self {
+        for trigger in Trigger::ALL {
+            self.fields.remove(trigger.field());
+        }
+        self
     }
 
     /// Returns the spec with the fields `own`. `place` tells it from the other specs of the file, in its key.

@@ -34,10 +34,11 @@ async fn read(
     client: Option<&Client>,
     args: &SubmitArgs,
     (file, text): (&str, &str),
-    defaults: &FileDefaults,
+    defaults: FileDefaults,
 ) -> Result<Flow, Failure> {
-    let name = text::name_of(file);
-    let mut flow = Flow::read(name, text, defaults)?;
+    let (name, defaults) = (text::name_of(file), defaults.for_steps());
+    let mut flow = Flow::read(name, text, &defaults)?;
+    flow.hooks = args.options.hooks.or(&flow.hooks);
     defaults.check_effect(name, &flow.specs())?;
     // A pipe, such as that of `<(...)`, has no directory of its own.
     let directory = Path::new(file).parent().filter(|_| Path::new(file).is_file()).unwrap_or(Path::new(""));
@@ -46,9 +47,10 @@ async fn read(
 }
 
 /// Returns the spec of the flow as a whole. `options` is the spec that the options describe.
-fn whole(flow: &Flow, options: &Spec) -> Result<Spec, Failure> {
+fn whole(session: &Session, flow: &Flow, options: &Spec) -> Result<Spec, Failure> {
     let name = options.name.clone().or_else(|| flow.name.clone());
-    Ok(Spec { name, ttl: options.ttl, durability: options.durability, steps: flow.steps()?, ..Spec::default() })
+    let hooks = flow.hooks.or(&session.hooks).set_in(Spec::default());
+    Ok(Spec { name, ttl: options.ttl, durability: options.durability, steps: flow.steps()?, ..hooks })
 }
 
 fn fits(spec: &Spec) -> bool {
@@ -74,8 +76,8 @@ pub(super) async fn schedule_of(
     }
     let (key, after) = (options.key.take(), std::mem::take(&mut options.after));
     let client = (!args.dry_run).then(|| session.client()).transpose()?;
-    let flow = read(client.as_ref(), args, (file, text), &FileDefaults::new(&options, args.tasks_per_job)?).await?;
-    let mut spec = Spec { key, after, schedule: schedule(args).map(Box::new), ..whole(&flow, &options)? };
+    let flow = read(client.as_ref(), args, (file, text), FileDefaults::new(&options, args.tasks_per_job)?).await?;
+    let mut spec = Spec { key, after, schedule: schedule(args).map(Box::new), ..whole(session, &flow, &options)? };
     if spec.steps.is_empty() || !fits(&spec) {
         let message = format!("{}: a scheduled flow has 1 to 2,000 steps, and at most 1 MiB", text::name_of(file));
         return Err(Failure::usage(message).with_hint("give long lists to a step as a file, with files_in"));
@@ -94,14 +96,18 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     }
     let defaults = file_defaults(args)?;
     if args.dry_run {
-        return dry_run(session, &read(None, args, (file, text), &defaults).await?.specs());
+        let flow = read(None, args, (file, text), defaults).await?;
+        for (field, command) in flow.hooks.or(&session.hooks).fields() {
+            note(&format!("the flow as a whole has {field}: {}", printable(command)));
+        }
+        return dry_run(session, &flow.specs());
     }
     let client = session.client()?.persistent();
-    let mut flow = read(Some(&client), args, (file, text), &defaults).await?;
+    let mut flow = read(Some(&client), args, (file, text), defaults).await?;
     flow.restore_earlier_specs(&client, &args.options).await?;
     flow.check_secrets(&client).await?;
     // `--key` applies to each step. So a repeated submit is a new flow, which finds the steps of the first one.
-    let spec = Spec { key: Some(random_key()), ..whole(&flow, &args.options.spec(Vec::new())?)? };
+    let spec = Spec { key: Some(random_key()), ..whole(session, &flow, &args.options.spec(Vec::new())?)? };
     let obstacle = match knows_flows(&client).await? {
         _ if spec.steps.is_empty() => Some("it has no steps"),
         true => (!fits(&spec)).then_some("it has more than 2,000 steps or 1 MiB"),
@@ -110,6 +116,11 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     let (id, steps, code) = match obstacle {
         None => submit_whole(session, &client, &spec).await?,
         Some(obstacle) => {
+            if let Some((field, _)) = flow.hooks.or(&session.hooks).fields().next() {
+                let message = format!("{field} needs a flow with an id, and this one gets none, because {obstacle}");
+                let hint = format!("--{} '' submits the flow without it", field.replace('_', "-"));
+                return Err(Failure::usage(message).with_hint(hint));
+            }
             note(&format!("the flow gets no id, and its steps are submitted one by one, because {obstacle}"));
             (None, flow.submit_in_layers(session, &client).await?, exit::SUCCESS)
         }

@@ -24,6 +24,7 @@ use serde_json::Value;
 
 use super::context::SubmitContext;
 use super::earlier_specs::EarlierField;
+use super::hooks::Hooks;
 use super::input_files::{self, InputFile, LocalInputs, Project, TakenOut, Task};
 use crate::cli::client::Client;
 use crate::cli::output::error::Failure;
@@ -148,6 +149,8 @@ pub(crate) struct JobOptions {
     /// at most 10m]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
     lost_after: Option<Duration>,
+    #[command(flatten)]
+    pub(super) hooks: Hooks,
     /// Idempotency key: repeated submits with the same key and spec create one job [default: a random key]
     #[arg(long, value_name = "KEY")]
     pub(crate) key: Option<String>,
@@ -408,7 +411,7 @@ impl JobOptions {
             data: self.stored.data.clone(),
             keep_output: self.keep_output.clone(),
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
-            ..Spec::default()
+            ..self.hooks.set_in(Spec::default())
         })
     }
 }

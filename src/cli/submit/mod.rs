@@ -8,6 +8,7 @@ mod failure_summary;
 mod file_defaults;
 mod flow_file;
 mod flows;
+pub(super) mod hooks;
 pub(super) mod input_files;
 pub(super) mod job_options;
 mod line_jobs;
@@ -113,6 +114,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if specs.is_empty() {
         note("nothing to submit: the input is empty");
         return Ok(exit::SUCCESS);
+    }
+    if !matches!(spec_file, Some((_, SpecFile::Flow(_)))) {
+        args.options.hooks.or(&session.hooks).add_as_defaults(&mut specs);
     }
     if args.dry_run {
         if let Some(times) = schedule(args).and_then(|schedule| schedule.times(now()).ok()) {

@@ -57,6 +57,9 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
     args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
+    if args.detach {
+        args.options.hooks = args.options.hooks.or(&session.hooks);
+    }
     let has_input = args.options.input().is_some();
     // A terminal gets its input while the job runs.
     args.options.pass_input &= !args.tty;

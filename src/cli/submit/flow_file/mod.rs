@@ -17,6 +17,7 @@ use serde_json::{Map, Value, json};
 
 use super::earlier_specs::EarlierField;
 use super::file_defaults::FileDefaults;
+use super::hooks::Hooks;
 use super::job_options::JobOptions;
 use super::send::{accepted, submit_all};
 use super::spec_file::{check_spec, read_spec};
@@ -31,6 +32,7 @@ use crate::cli::settings::text::one_line;
 #[derive(Debug)]
 pub(crate) struct Flow {
     pub(crate) name: Option<String>,
+    pub(super) hooks: Hooks,
     steps: Vec<Step>,
 }
 
@@ -60,6 +62,8 @@ struct Reference {
 struct FlowFile {
     /// The steps' names begin with it.
     name: Option<String>,
+    on_failure: Option<String>,
+    on_end: Option<String>,
     steps: BTreeMap<String, Map<String, Value>>,
 }
 
@@ -117,7 +121,8 @@ impl Flow {
             }
             steps.insert(name.clone(), Step { name, spec, inputs, written_command, after, files_from });
         }
-        in_order(steps).map(|steps| Self { name: flow.name, steps }).map_err(wrong)
+        let hooks = Hooks { on_failure: flow.on_failure, on_end: flow.on_end };
+        in_order(steps).map(|steps| Self { name: flow.name, hooks, steps }).map_err(wrong)
     }
 
     /// Stores the local files of all steps, whose paths begin at `directory`. Without a client, only computes their ids.
