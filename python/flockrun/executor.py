@@ -136,6 +136,8 @@ class Executor(StandardExecutor):
         if client is not None and not isinstance(client, Client):
             raise TypeError(f"the first argument must be a flockrun.Client or the number of workers, not {client!r}")
         _check_options(initializer, keep_warm, max_tasks_per_child, max_workers)
+        if hooks := spec.keys() & {"on_failure", "on_end"}:
+            raise TypeError(f"{min(hooks)} is for whole jobs, and calls share their jobs: use Future.add_done_callback")
         self._client = (client or Client())._async
         self._launcher = Launcher(
             self._client,

@@ -22,6 +22,7 @@ from .system import state_folder, user_folder, write_private
 from .tokens import Token
 
 DEFAULT_PORT = 7070
+_SETTINGS = ("addr", "output", "on_failure", "on_end", "node")
 _ADDRESS = re.compile(r"(?:(https?)://)?(\[[0-9a-fA-F:.]+\]|[\w.-]+)(?::([0-9]{1,5}))?/*")
 
 
@@ -138,8 +139,8 @@ def _addresses_of_file() -> str | list[str]:
         import tomli as tomllib
     try:
         settings = tomllib.loads(re.sub("\r\n?", "\n", decode_text(path.read_bytes())))
-        if unknown := settings.keys() - {"addr", "output", "node"}:
-            raise ValueError(f"unknown setting `{min(unknown)}`, expected one of `addr`, `output`, `node`")
+        if unknown := settings.keys() - set(_SETTINGS):
+            raise ValueError(f"unknown setting `{min(unknown)}`, expected one of `{'`, `'.join(_SETTINGS)}`")
         addr = settings.get("addr", [])
         if isinstance(addr, str) or isinstance(addr, list) and all(isinstance(text, str) for text in addr):
             return addr

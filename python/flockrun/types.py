@@ -45,6 +45,8 @@ class SpecArgs(TypedDict, total=False):
     preemptible: bool
     stop_grace: Duration
     terminal: bool
+    on_failure: str
+    on_end: str
     durability: Literal["one", "majority", "all"]
     on_partition: Literal["run", "pause"]
     driver: Literal["process", "container", "handler"]

@@ -245,3 +245,12 @@ def test_second_local_cluster_is_refused(client: Client) -> None:
     with pytest.raises(FlockworkError, match="already runs"), flockrun.up():
         pass
     assert os.environ["XDG_STATE_HOME"]
+
+
+def test_hooks_are_for_jobs_and_not_for_calls(client: Client, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "told")
+    with open(os.open(tmp_path / "told", os.O_RDWR)) as told:
+        client.submit(["false"], on_failure=f"echo $FLOCKWORK_HOOK_STATE >{tmp_path}/told")
+        assert select.select([told], [], [], 60)[0] and told.readline() == "failed\n"
+    with pytest.raises(TypeError, match="on_end"):
+        flockrun.Executor(client, on_end="true")
