@@ -389,6 +389,10 @@ fn every_request_has_a_route() {
                 None if words.iter().any(|word| word == "-d" || word.starts_with("--data")) => "POST".to_owned(),
                 None => "GET".to_owned(),
             };
+            // A webhook belongs to another program.
+            if words.iter().any(|word| word == "$WEBHOOK") {
+                continue;
+            }
             // Reports of a job go to the address in this variable, which is no part of the HTTP interface.
             let url = words.iter().find(|word| word.contains(":70") || word.contains("$FLOCKWORK_POD_URL"));
             let url = url.unwrap_or_else(|| panic!("{}: no URL in curl {words:?}", page.path.display()));
