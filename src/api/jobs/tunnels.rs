@@ -14,8 +14,9 @@ use crate::api::http::errors::{ApiError, ErrorBody};
 use crate::api::http::input::{JobPath, Query, read_json};
 use crate::io::tunnel::upgrade::Upgrade;
 use crate::model::id::{AttemptKey, NodeId};
-use crate::model::job::Job;
+use crate::model::job::{Job, JobState};
 use crate::model::kind::Kind;
+use crate::model::request::{ErrorCode, RequestError};
 use crate::model::spec::{Driver, Spec};
 use crate::model::tunnel::{Target, Terminal, TunnelRequest};
 
@@ -122,6 +123,10 @@ fn check_kind(record: &Job) -> Result<(), ApiError> {
 
 fn running_attempt(record: &Job) -> Result<(NodeId, AttemptKey), ApiError> {
     let id = record.shown_id();
+    // Clients repeat the request, so `exec` may follow `submit` at once.
+    if record.state() == JobState::Pending {
+        return Err(RequestError::new(ErrorCode::Unavailable, format!("job {id} has not started yet")).into());
+    }
     let (claim, attempt) = record.current_attempt().filter(|(_, attempt)| attempt.is_live()).ok_or_else(|| {
         ApiError::conflict(format!("job {id} does not run: its state is {}", record.state().as_str()))
     })?;

@@ -48,7 +48,7 @@ pub(crate) async fn connect(Tunnel { sender, receiver }: Tunnel, streams: Stream
             Streams { has_terminal: false, .. } => sender.send_all(tokio::io::empty()).await,
             Streams { .. } => {}
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     tokio::select! {
         code = show_output(receiver, raw.is_some()) => code.map(Ending::Exited),

@@ -73,7 +73,7 @@ impl ProcessIo {
                     // The first one may only end a line.
                     (Message::EndOfData, Some(_)) => drop(input.write_all(&[CTRL_D; 2]).await),
                     (Message::EndOfData, None) => {
-                        drop(std::mem::replace(&mut input, Box::pin(tokio::io::sink())).shutdown().await)
+                        drop(std::mem::replace(&mut input, Box::pin(tokio::io::sink())).shutdown().await);
                     }
                     (Message::Resize(size), Some(resize)) => resize(size).await,
                     (Message::Resize(_) | Message::Stderr(_) | Message::Started | Message::Exited(_), _) => {}

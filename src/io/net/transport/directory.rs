@@ -27,6 +27,11 @@ impl Directory {
         self.others.get(&node).filter(|entry| entry.cluster_addr == addr)?.reach.as_ref()
     }
 
+    /// The address under which the ways to `node` are known. For a node behind a router, this is its alias.
+    pub(super) fn cluster_addr(&self, node: NodeId) -> Option<SocketAddr> {
+        self.others.get(&node).map(|entry| entry.cluster_addr)
+    }
+
     /// The address at which a hub listens.
     pub(super) fn hub_address(&self, hub: NodeId) -> Option<SocketAddr> {
         self.others.get(&hub).filter(|entry| entry.reach.is_none()).map(|entry| entry.cluster_addr)

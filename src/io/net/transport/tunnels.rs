@@ -10,7 +10,6 @@ use super::connection::{HandshakeResult, Purpose};
 use super::{Shared, Transport};
 use crate::io::http_connection::Stream;
 use crate::model::id::NodeId;
-use crate::model::reach::alias;
 
 /// How often a tunnel checks that its caller is still a member.
 const ROSTER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,9 +30,7 @@ impl Transport {
     /// # Errors
     /// The reason why the node cannot be reached.
     pub(crate) async fn open_tunnel(&self, node: NodeId, addr: SocketAddr) -> Result<Box<dyn Stream>, String> {
-        // The ways to a node behind a router are known by its alias.
-        let alias = alias(node, addr.port());
-        let addr = if self.reach_of(node, alias).is_some_and(|reach| reach.listens_at == addr) { alias } else { addr };
+        let addr = self.shared.directory.lock().cluster_addr(node).unwrap_or(addr);
         let called = self.shared.call(node, addr, Purpose::Tunnel).await;
         called.map(HandshakeResult::into_stream).map_err(|error| error.to_string())
     }

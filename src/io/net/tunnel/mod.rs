@@ -104,7 +104,7 @@ async fn read_packets(
     while let Some(packet) = packets.next().await {
         match packet? {
             Packet::Credit(cost) => {
-                window.add_permits((cost as usize).min(WINDOW_BYTES.saturating_sub(window.available_permits())))
+                window.add_permits((cost as usize).min(WINDOW_BYTES.saturating_sub(window.available_permits())));
             }
             Packet::Message(message) => {
                 let place = Arc::clone(&room).try_acquire_many_owned(message.cost());
