@@ -256,6 +256,7 @@ async fn openapi_document_has_every_route() {
         "post /v1/jobs/{id}/retire",
         "post /v1/jobs/{id}/retry",
         "post /v1/jobs/{id}/trigger",
+        "post /v1/jobs/{id}/tunnel",
         "post /v1/jobs/{id}/update",
         "post /v1/nodes/{id}/drain",
         "post /v1/pieces/join",
