@@ -6,7 +6,7 @@ use flockwork::io::tunnel::{Message, Tunnel, TunnelReceiver, TunnelSender};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::terminal::{EscapeKeys, RawMode, window_size};
+use super::terminal::{EscapeKeys, RESTORE_SCREEN, RawMode, window_size};
 use crate::cli::output::error::{Failure, Kind};
 
 /// The streams of a process in a job.
@@ -50,13 +50,18 @@ pub(crate) async fn connect(Tunnel { sender, receiver }: Tunnel, streams: Stream
         }
         std::future::pending::<()>().await;
     };
-    tokio::select! {
+    let ending = tokio::select! {
         code = show_output(receiver, raw.is_some()) => code.map(Ending::Exited),
         () = input => Err(Failure::new(Kind::Disconnected, "the connection to the job was closed")),
         never = send_sizes(&sender, resized), if streams.has_terminal => match never {},
         _ = interrupt.recv() => Ok(Ending::Interrupted(130)),
         _ = terminate.recv() => Ok(Ending::Interrupted(143)),
+    };
+    if raw.is_some() && !matches!(ending, Ok(Ending::Exited(_))) {
+        // The terminal may be closed.
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), RESTORE_SCREEN);
     }
+    ending
 }
 
 /// Returns when the user ends the connection, or closes the terminal.
@@ -86,7 +91,7 @@ async fn show_output(mut receiver: TunnelReceiver, is_raw: bool) -> Result<u8, F
         match receiver.next().await.ok_or_else(lost_connection)? {
             Message::Data(bytes) => write(&mut stdout, &bytes).await?,
             // A process with a terminal has only one output, so this is a line of its node.
-            Message::Stderr(line) if is_raw => write(&mut stderr, &[b"\r\n", &line[..], b"\r"].concat()).await?,
+            Message::Stderr(line) if is_raw => write(&mut stderr, &[RESTORE_SCREEN, &line[..], b"\r"].concat()).await?,
             Message::Stderr(bytes) => write(&mut stderr, &bytes).await?,
             Message::Exited(code) => return Ok(code),
             Message::Started | Message::EndOfData | Message::Resize(_) => {}

@@ -5,6 +5,9 @@ use std::io::{IsTerminal, stderr, stdin, stdout};
 use flockwork::model::tunnel::{Terminal, WindowSize};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
+/// Cleans up after a program that could not: leaves the alternate screen, shows the cursor, resets colours, and begins a line.
+pub(super) const RESTORE_SCREEN: &[u8] = b"\x1b[?1047l\x1b[?25h\x1b[0m\r\n";
+
 pub(crate) fn own_terminal() -> Terminal {
     Terminal { name: std::env::var("TERM").unwrap_or_else(|_| "dumb".to_owned()), size: window_size() }
 }
