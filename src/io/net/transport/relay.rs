@@ -136,7 +136,7 @@ impl Shared {
         addr: SocketAddr,
         purpose: Purpose,
     ) -> Result<HandshakeResult, HandshakeError> {
-        let Some(ways) = self.ways_to(node, addr) else {
+        let Some(ways) = self.ways_to(node, addr, purpose) else {
             return self.handshake.call(Some(node), addr, purpose).await;
         };
         let no_path = |reason: String| HandshakeError::Connect(io::Error::other(reason));
@@ -159,16 +159,19 @@ impl Shared {
     }
 
     /// The ways to `node`, the best first. `None` if it listens at `addr`.
-    fn ways_to(&self, node: NodeId, addr: SocketAddr) -> Option<Vec<Way>> {
+    fn ways_to(&self, node: NodeId, addr: SocketAddr, purpose: Purpose) -> Option<Vec<Way>> {
         let directory = self.directory.lock();
         let Some(reach @ Reach { listens_at, hubs, .. }) = directory.reach(node, addr) else {
             return node_of_alias(addr).map(|_| Vec::new());
         };
+        // A hub asks the node to call back over their link, so only a tunnel can take this way.
+        let me = self.config.hello.node;
+        let as_hub = (purpose == Purpose::Tunnel && hubs.contains(&me)).then_some(Way::CallBack(me));
         let hubs = hubs.iter().copied().filter(|hub| directory.hub_address(*hub).is_some());
         let is_apart = directory.own.as_ref().is_some_and(|own| reach.is_apart_from(own));
         let call_backs = hubs.clone().filter(|_| directory.own.is_none()).map(Way::CallBack);
         let dial = (!is_apart).then_some(Way::Dial(*listens_at));
-        Some(dial.into_iter().chain(call_backs).chain(hubs.map(Way::Relay)).collect())
+        Some(as_hub.into_iter().chain(dial).chain(call_backs).chain(hubs.map(Way::Relay)).collect())
     }
 
     async fn try_way(
@@ -195,10 +198,14 @@ impl Shared {
     }
 
     async fn connect_through(self: &Arc<Self>, hub: NodeId, to: NodeId, is_relayed: bool) -> io::Result<TcpStream> {
-        let hub_addr =
-            self.directory.lock().hub_address(hub).ok_or_else(|| io::Error::other("it is no hub any more"))?;
         let mut open = OpenTicket::new(self, CallTicket(rand::random()));
         let join_at = (!is_relayed).then_some(self.config.hello.cluster_addr);
+        if hub == self.config.hello.node {
+            self.pass_call_on(open.ticket, to, join_at).map_err(io::Error::other)?;
+            return open.next_connection().await;
+        }
+        let hub_addr =
+            self.directory.lock().hub_address(hub).ok_or_else(|| io::Error::other("it is no hub any more"))?;
         self.send(hub, hub_addr, &Frame::Relay(RelayMessage::Connect { ticket: open.ticket, to, join_at }));
         match open.next("that member does not answer").await? {
             Arrival::Joined(stream) => Ok(stream),
