@@ -21,10 +21,11 @@ const PREVIOUS: &str = "0.2.0";
 
 const SECRET: &str = "set before the upgrade";
 
-/// Builds a release unless it is built already, and returns its directory.
+/// Builds a release unless it is built already, and returns its directory. It is optimized if this test is.
 fn release(version: &str) -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/build.sh");
-    let built = Command::new(script).arg(version).stdin(Stdio::null()).output().unwrap();
+    let option = (!cfg!(debug_assertions)).then_some("--optimized");
+    let built = Command::new(script).arg(version).args(option).stdin(Stdio::null()).output().unwrap();
     assert!(built.status.success(), "cannot build {version}: {}", String::from_utf8_lossy(&built.stderr));
     String::from_utf8(built.stdout).unwrap().trim_end().into()
 }
@@ -133,7 +134,7 @@ impl OldClient {
     }
 }
 
-/// `UPGRADED_NODES=30` makes the cluster a large one.
+/// `UPGRADED_NODES=30` makes the cluster a large one. Two processors carry so many nodes only with `--release`.
 #[tokio::test]
 async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
     let nodes = std::env::var("UPGRADED_NODES").map_or(3, |nodes| nodes.parse().unwrap());
