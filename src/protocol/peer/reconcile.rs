@@ -201,7 +201,12 @@ impl Peer {
         }
         if !self.ring.is_replica(self.records.partition_of(job)) {
             let targets = self.permanent_targets(job);
-            self.replication.track(now.moment, job, revision, targets);
+            if self.leaving.is_some() {
+                // The handoff may be past this partition, and waits until the replicas have the new revision.
+                self.replication.spread(now.moment, job, revision, targets);
+            } else {
+                self.replication.track(now.moment, job, revision, targets);
+            }
         }
         self.repeat_reported_outcomes(now, job);
         self.records.get(job).map(|held| held.version)
