@@ -42,6 +42,8 @@ mod network;
 mod pods;
 #[path = "../tests/simulation/queues.rs"]
 mod queues;
+#[path = "../tests/simulation/rounds.rs"]
+mod rounds;
 #[path = "../tests/simulation/running_work.rs"]
 mod running_work;
 #[cfg(feature = "sabotage")]

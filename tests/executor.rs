@@ -158,6 +158,7 @@ fn pod(number: u128, spec: Spec) -> PodStart {
         submission: Arc::new(submission),
         checkpoint: None,
         stored_checkpoint: None,
+        rank: None,
         gpus: None,
     }
 }

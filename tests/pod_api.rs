@@ -96,6 +96,7 @@ impl TestExecutor {
             submission: Arc::new(submission),
             checkpoint: checkpoint.map(Blob::reference),
             stored_checkpoint: None,
+            rank: None,
             gpus: None,
         });
     }

@@ -138,6 +138,8 @@ class Executor(StandardExecutor):
         _check_options(initializer, keep_warm, max_tasks_per_child, max_workers)
         if hooks := spec.keys() & {"on_failure", "on_end"}:
             raise TypeError(f"{min(hooks)} is for whole jobs, and calls share their jobs: use Future.add_done_callback")
+        if "nodes" in spec:
+            raise TypeError("nodes is for commands, and a call runs on one node: use Client.submit")
         self._client = (client or Client())._async
         self._launcher = Launcher(
             self._client,

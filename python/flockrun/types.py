@@ -22,6 +22,8 @@ class SpecArgs(TypedDict, total=False):
     umask: str
     limits: Mapping[str, int]
     stdin: str | bytes
+    nodes: int
+    launcher: bool
     cpus: float
     memory: str | int
     slots: int

@@ -30,7 +30,7 @@ pub use self::cluster::{config, features, invite, member, part_time, ring, roste
 #[doc(hidden)]
 pub use self::jobs::headline;
 pub use self::jobs::{
-    array, attempt, dependency, export, flow, hook, job, kind, queue, report, schedule, service, spec, trace,
+    array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
 };
 #[doc(hidden)]
 pub use self::jobs::{output_order, packed};

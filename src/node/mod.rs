@@ -20,6 +20,7 @@ mod logs;
 mod naming;
 mod node_loop;
 pub mod options;
+mod other_ranks;
 mod publisher;
 mod reminders;
 mod results;
@@ -392,6 +393,7 @@ impl Node {
         );
         let handle = Handle::new(commands_to, snapshots, events.clone()).with_tunnels(&tunnels);
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
+        services.executor.set_other_ranks(Arc::new(handle.clone()));
         let node_loop = NodeLoop::new(peer, services, snapshots_to, events.clone(), options.config.retention);
         let running = async move {
             let _tunnels = tunnels;

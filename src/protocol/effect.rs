@@ -57,6 +57,12 @@ pub enum Effect {
     StartSequence(Vec<PodStart>),
     /// End a pod: send SIGTERM, and SIGKILL after the grace period.
     StopPod(AttemptKey),
+    /// Let the pod of a rank end: that of rank 0 after [`PodReport::Exited`], or an idle one with exit code 0.
+    ReleaseRank {
+        key: AttemptKey,
+        /// For rank 0: the files that other ranks have left, with their numbers.
+        files: Vec<(usize, FileRef)>,
+    },
     /// Replace the time limit of a pod. It counts from the start of the pod.
     SetPodTimeout { key: AttemptKey, timeout: Option<Duration> },
     /// Revoke the pod's token for the pod API, because its job was stopped or continues elsewhere. The pod's later
@@ -125,6 +131,28 @@ pub struct PodStart {
     pub stored_checkpoint: Option<StoredCheckpoint>,
     /// The GPUs of the attempt, as `CUDA_VISIBLE_DEVICES` names them. `None` if the node does not assign GPUs.
     pub gpus: Option<Vec<String>>,
+    /// The place of the pod in its round, if the job has the field `nodes`.
+    pub rank: Option<Arc<RankStart>>,
+}
+
+/// The place of a pod among the ranks of its round.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RankStart {
+    /// The position of this node in `hosts`.
+    pub number: usize,
+    /// The port at which rank 0 may listen.
+    pub port: u16,
+    /// The nodes of all ranks.
+    pub hosts: Vec<Host>,
+}
+
+/// The node of a rank.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Host {
+    pub node: NodeId,
+    pub name: String,
+    /// The IP address at which the other ranks reach the node.
+    pub address: String,
 }
 
 /// An event that an executor reports about a pod. It reports the end of each started pod exactly once.
@@ -183,6 +211,8 @@ pub enum PodReport {
     },
     /// The job asks to begin again, perhaps on another node. The attempt counts against no limit.
     Requeue,
+    /// The command of rank 0 has ended. The pod collects the output of the other ranks until [`Effect::ReleaseRank`].
+    Exited(PodEnd),
     /// The network services of the pod, with their present health.
     Services(Vec<ServiceInstance>),
     /// The present log tails of the outputs that have grown.
@@ -208,6 +238,9 @@ pub enum Rejected {
     /// The person who has submitted the job has used up the quota of this node's disk.
     #[error("the submitter of the job stores as much on the node as its disk has free")]
     NoSpace,
+    /// The pod is a rank above 0.
+    #[error("only rank 0 saves checkpoints and results, and all ranks continue from its checkpoint")]
+    OtherRank,
 }
 
 /// The log tails of a pod: the last bytes of its two outputs.

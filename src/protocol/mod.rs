@@ -24,7 +24,7 @@ mod storage;
 pub mod storage_queue;
 
 #[doc(hidden)]
-pub use self::attempts::{pods, previous_run, reported_outcomes, reservations};
+pub use self::attempts::{pods, previous_run, ranks, reported_outcomes, reservations};
 #[doc(hidden)]
 pub use self::clients::{client_requests, event_follower, event_log, heavy_requests, long_polls, pending_submits};
 #[doc(hidden)]
@@ -33,7 +33,7 @@ pub use self::cluster::{absences, failure_detector, membership, ownership, ring}
 pub use self::copies::{agreement, blobs, comparison, convergence, handoff, old_copies, replication, unlisted_holders};
 #[doc(hidden)]
 pub use self::jobs::{
-    arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, lifecycle, order,
+    arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, gathering, lifecycle, order,
     pending_reason, preemption, review_batch, scheduler, schedules, shares, task_plan,
 };
 pub(crate) use self::jobs::{hooks, state_reason};

@@ -72,6 +72,10 @@ pub enum Bug {
     StopWatchingAtEnd,
     /// The owner of a schedule notes a planned time as handled before other nodes have its run.
     MarkHandledTooEarly,
+    /// A rank starts its pod without waiting until the others are ready.
+    StartRankAlone,
+    /// A rank continues although another rank of its round has failed or is lost.
+    OutliveRound,
     /// Owners do not postpone the expiry of the files that their jobs need.
     ForgetNeededFiles,
     /// A node deletes files whose time has passed as soon as it starts.
@@ -92,7 +96,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 39] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -122,6 +126,8 @@ impl Bug {
         Self::ForgetHalt,
         Self::StopWatchingAtEnd,
         Self::MarkHandledTooEarly,
+        Self::StartRankAlone,
+        Self::OutliveRound,
         Self::ForgetNeededFiles,
         Self::DropFilesAtStart,
         Self::TrustMinority,

@@ -142,7 +142,7 @@ async fn dependencies_signals_and_cancel_work_by_number() {
     assert_eq!(site.read("after.txt").trim(), after);
 
     for (arguments, message) in [
-        (&["sbatch", "-N", "2", "--wrap", "x"][..], "flockwork runs a job on one node"),
+        (&["sbatch", "-N", "2", "-w", "a,b", "--wrap", "x"][..], "only a job on one node can name its node"),
         (&["sbatch", "--licenses=a", "--wrap", "x"], "no node has the resource or license `a`"),
         (&["sbatch", "--nodefile=f", "--wrap", "x"], "--nodefile is not possible"),
         (&["sbatch", "missing.sh"], "missing.sh"),

@@ -41,6 +41,7 @@ impl World {
             return;
         }
         self.attempts.next_check = self.now + CHECK_INTERVAL;
+        self.check_rounds();
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref()).filter(|process| !process.paused);
         let (mut live, mut marked) = (Vec::new(), Vec::new());
         for process in processes {
@@ -95,7 +96,12 @@ impl World {
         let ended = self.ledger.runs_of(record.id).filter(|run| run.ended.is_some());
         let expected = ended.filter_map(|run| {
             let attempt = record.attempts.get(&run.claim)?;
-            lives(run, attempt.claim.executor.generation).then_some((run, attempt.outcome.reported_by_executor))
+            let follower = run.rank.as_ref().and_then(|rank| attempt.followers().get(rank.number.checked_sub(1)?));
+            let (executor, is_reported) = follower
+                .map_or((attempt.claim.executor, attempt.outcome.reported_by_executor), |it| {
+                    (it.executor, it.reported.is_some())
+                });
+            lives(run, executor.generation).then_some((run, is_reported))
         });
         let (reported, missing): (Vec<_>, Vec<_>) = expected.partition(|(_, is_reported)| *is_reported);
         let reported = reported.len();

@@ -15,7 +15,7 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 61] = [
+const CHECKERS: [(&str, f64); 65] = [
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
     ("a checkpoint is on disk before its attempt starts", 0.0),
@@ -29,10 +29,12 @@ const CHECKERS: [(&str, f64); 61] = [
     ("a pod report is answered once", 0.0),
     ("a pod starts only after its claim is replicated", 0.0),
     ("a queue keeps its limit without faults", 2.0),
+    ("a rank starts only when all ranks are ready", 0.0),
     ("a receipt counts only synced copies", 0.0),
     ("a repeated submit is acknowledged in the end", 0.0),
     ("a request is answered once", 0.0),
     ("a resumed node compares before it decides", 0.0),
+    ("a round succeeds only with all its ranks", 0.0),
     ("a seal loses nothing that a node knows", 2.0),
     ("a step starts only when all steps are stored", 0.0),
     ("a stopped attempt does not start", 0.0),
@@ -43,6 +45,7 @@ const CHECKERS: [(&str, f64); 61] = [
     ("acknowledged jobs are known", 2.0),
     ("acknowledged results are not lost", 2.0),
     ("all nodes have the same view", 0.0),
+    ("all ranks get the same checkpoint", 0.0),
     ("an acknowledged cancel is not lost", 2.0),
     ("an answer has the version of its record", 0.0),
     ("an array has the states of its tasks", 5.0),
@@ -69,6 +72,7 @@ const CHECKERS: [(&str, f64); 61] = [
     ("no overlap without a fault", 5.0),
     ("no pod starts after its job was sealed", 2.0),
     ("no record is quarantined", 0.0),
+    ("no round stays half started", 0.0),
     ("one key with one spec is one job", 0.0),
     ("records are valid", 0.0),
     ("records in memory are on disk", 0.0),

@@ -129,6 +129,7 @@ impl World {
             // Nodes do not learn at once that a fault has ended.
             self.run_for(Duration::from_secs(1));
             self.resume_held_jobs();
+            self.cancel_jobs_that_never_fit();
             self.check_free_capacity_is_used(&mut waited_seconds);
             if self.now + RECOVERY_TIMEOUT / 2 >= until {
                 self.start_awaited_nodes();
@@ -179,6 +180,7 @@ impl World {
             // An exclusive job also waits for attempts that may still run elsewhere, and a job in a queue for its place.
             let has_to_wait = record.spec().on_partition == OnPartition::Pause
                 || peers().any(|peer| exceeds_parallel(peer, *job))
+                || record.spec().nodes.is_some_and(|nodes| self.nodes_free_for(&shape) < nodes as usize)
                 || record.spec().queue.as_ref().is_some_and(|queue| {
                     peers().any(|peer| peer.records().queues().running(&queue.name, |_| true) > 0)
                 });
@@ -279,6 +281,7 @@ impl World {
             self.judge_array(&record);
             self.judge_flow(&record);
             self.judge_hooks(&record, &hooks);
+            self.judge_rounds(&record);
         }
         for (job, tracked) in self.clients.jobs.clone() {
             if !jobs.contains(&job) && self.may_have_expired(job) {
@@ -539,7 +542,7 @@ impl World {
         }
         let text = format!("a client was told that {} is {}, and it is {}", short(job.0), told.as_str(), now.as_str());
         let executor_died = self.merged(job).is_some_and(|record| {
-            let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
+            let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
             executors.filter_map(|node| self.place_of(node)).any(|node| self.nodes[node].crashes > 0)
         });
         // All nodes that knew this state died before another node could learn it.

@@ -255,6 +255,7 @@ impl World {
             spec.lost_after = Some(Duration::from_millis(500));
         }
         self.share_at_random(&mut spec);
+        spec = self.with_random_nodes(spec);
         spec = self.with_random_hooks(spec, 5.0);
         if self.rng.chance(60.0) {
             self.clients.next_key += 1;

@@ -16,6 +16,7 @@ mod hooks;
 mod network;
 mod pods;
 mod queues;
+mod rounds;
 mod running_work;
 mod saved_work;
 mod sharing;

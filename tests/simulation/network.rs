@@ -493,6 +493,7 @@ pub fn describe(packet: &Packet) -> String {
         Message::RequestWork { free } => format!("request work: {} free slots", free.slots),
         Message::RequestTurn { until, jobs, .. } => format!("request {jobs} jobs until {until:?}"),
         Message::Heads { has_offered, heads, .. } => format!("{} heads, offered: {has_offered}", heads.len()),
+        Message::KeepCapacity { job, .. } => format!("keep capacity for {}", short(job.0)),
         Message::Preempt { job, .. } => format!("preempt for {}", short(job.0)),
         Message::CannotPreempt { job } => format!("cannot preempt for {}", short(job.0)),
         Message::Request { call, request } => {

@@ -7,6 +7,7 @@
 //! - A checkpoint stands for a depth: the number of checkpoints that it builds on, itself included. So the start of a
 //!   pod shows whether saved work was lost.
 //! - All pods of a node end with its process.
+//! - Only one rank of a round fails, and the ranks take different times.
 //! - Pods run on while the process is paused. Only pods of exclusive jobs end then, when the lease from their node
 //!   expires.
 //!
@@ -27,6 +28,7 @@ use flockwork::model::time::Timestamp;
 use flockwork::protocol::effect::{OutputTails, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
 
 use crate::network::short;
+use crate::rounds::RankRun;
 use crate::world::{SimEvent, World};
 
 /// How long a node may be paused before its guard ends the pods of exclusive jobs.
@@ -50,6 +52,9 @@ pub struct Run {
     pub ended: Option<Duration>,
     /// The number of checkpoints, each continuing the one before, on which its work builds.
     pub depth: u64,
+    /// The depth with which it began.
+    pub first_depth: u64,
+    pub rank: Option<RankRun>,
     serial: u64,
     plan: Plan,
 }
@@ -68,10 +73,11 @@ pub struct Ledger {
     pub runs: Vec<Run>,
     /// The nodes on which all pods fail, as jobs do that need the network.
     pub failing_nodes: BTreeSet<usize>,
-    by_key: BTreeMap<AttemptKey, usize>,
-    live: BTreeMap<AttemptKey, usize>,
+    /// The runs, by their attempt and their node.
+    by_key: BTreeMap<(AttemptKey, usize), usize>,
+    live: BTreeMap<(AttemptKey, usize), usize>,
     /// Attempts that were stopped before their pod started.
-    stopped_before_start: BTreeSet<AttemptKey>,
+    stopped_before_start: BTreeSet<(AttemptKey, usize)>,
     /// The pods of a sequence that wait for the end of a run.
     followers: BTreeMap<usize, Vec<PodStart>>,
     /// How many pods have started after another one in a sequence, and how many were postponed.
@@ -100,6 +106,16 @@ impl Ledger {
     /// The pods that run now.
     pub fn running(&self) -> impl Iterator<Item = &Run> {
         self.live.values().map(|run| &self.runs[*run]).filter(|run| run.started.is_some())
+    }
+
+    /// The positions in `runs` of the pods that have not ended.
+    pub fn live_runs(&self) -> impl Iterator<Item = usize> {
+        self.live.values().copied()
+    }
+
+    /// The position in `runs` of the pod that an attempt has or had on `node`.
+    pub fn run_on(&self, node: usize, key: AttemptKey) -> Option<usize> {
+        self.by_key.get(&(key, node)).copied()
     }
 
     /// Ends all pods of a node, because its process died.
@@ -148,6 +164,19 @@ fn plan_of(spec: &Spec, number: u32) -> Plan {
     }
 }
 
+fn plan_of_rank(spec: &Spec, number: u32, job: ObjectId, rank: &RankRun) -> Plan {
+    let plan = plan_of(spec, number);
+    let position = if spec.launcher { 0 } else { (job.0 as usize).wrapping_add(rank.number) % rank.nodes };
+    match plan.exit {
+        Exit::TimedOut => plan,
+        // The failure comes first, so the other ranks must be stopped.
+        Exit::Code(1) if position == 0 => Plan { takes: plan.takes / 3, ..plan },
+        Exit::Code(_) | Exit::Signal(_) => {
+            Plan { takes: plan.takes - plan.takes * position as u32 / 8, exit: Exit::Code(0), ..plan }
+        }
+    }
+}
+
 /// The sum of slots multiplied by time that a job needs at most, with all its attempts and all its tasks.
 pub fn slot_time_needed(spec: &Spec) -> Duration {
     let mut takes = Duration::ZERO;
@@ -158,12 +187,12 @@ pub fn slot_time_needed(spec: &Spec) -> Duration {
         }
     }
     let tasks = spec.array.as_ref().and_then(|array| array.numbers().ok()).map_or(1, |numbers| numbers.len());
-    takes * tasks as u32
+    takes * tasks as u32 * spec.nodes.unwrap_or(1)
 }
 
 impl World {
     pub fn start_pod(&mut self, node: usize, start: PodStart) {
-        let PodStart { key, number, submission, checkpoint, .. } = start;
+        let PodStart { key, number, submission, checkpoint, rank, .. } = start;
         let Some(process) = self.process(node).map(|process| process.number) else {
             return;
         };
@@ -171,8 +200,10 @@ impl World {
         let spec = &submission.spec;
         let run = self.ledger.runs.len();
         let text = || format!("n{node} starts {} {claim}", short(job.0));
-        let (is_first, is_stopped) =
-            (self.ledger.by_key.insert(key, run).is_none(), self.ledger.stopped_before_start.contains(&key));
+        let (is_first, is_stopped) = (
+            self.ledger.by_key.insert((key, node), run).is_none(),
+            self.ledger.stopped_before_start.contains(&(key, node)),
+        );
         self.check("an attempt has one pod", is_first, text);
         self.check("a stopped attempt does not start", !is_stopped, text);
         self.check_claim_is_safe(node, job, claim);
@@ -183,7 +214,11 @@ impl World {
         if *first != submission {
             self.ledger.submitted_twice.insert(job);
         }
-        let plan = plan_of(spec, number);
+        let rank = rank.map(|rank| {
+            let (number, nodes, is_idle) = (rank.number, rank.hosts.len(), spec.launcher && rank.number > 0);
+            RankRun { number, nodes, is_idle, end: None, is_released: false, last_event: None }
+        });
+        let plan = rank.as_ref().map_or_else(|| plan_of(spec, number), |rank| plan_of_rank(spec, number, job, rank));
         let slots = if submission.hook_of.is_some() { 0 } else { spec.slots };
         if slots == 0 {
             let mut live = self.ledger.live.values().map(|run| &self.ledger.runs[*run]);
@@ -199,9 +234,13 @@ impl World {
             None => 0,
         };
         self.check_starts_from_checkpoint(node, job, claim, checkpoint);
-        let run_of = Run { job, claim, number, node, slots, started: None, ended: None, depth, serial: 0, plan };
+        if rank.is_some() {
+            self.check_start_of_rank(node, key, depth);
+        }
+        let (started, ended, first_depth) = (None, None, depth);
+        let run_of = Run { job, claim, number, node, slots, started, ended, depth, first_depth, rank, serial: 0, plan };
         self.ledger.runs.push(run_of);
-        self.ledger.live.insert(key, run);
+        self.ledger.live.insert((key, node), run);
         let (taken, has) = (self.ledger.slots_taken(node), self.nodes[node].slots);
         self.check("no node uses more slots than it has", taken <= has, || {
             format!("n{node} uses {taken} slots for its pods, but has only {has}")
@@ -225,7 +264,7 @@ impl World {
         let is_in_time = self.ledger.runs[run].ended.is_some()
             && self.process(node).is_some_and(|up| !up.paused)
             && self.rng.chance(80.0);
-        if is_in_time && !self.ledger.stopped_before_start.contains(&followers[0].key) {
+        if is_in_time && !self.ledger.stopped_before_start.contains(&(followers[0].key, node)) {
             self.ledger.followed += 1;
             return self.start_sequence(node, followers);
         }
@@ -235,9 +274,9 @@ impl World {
     }
 
     pub fn stop_pod(&mut self, node: usize, key: AttemptKey) {
-        let Some(run) = self.ledger.live.get(&key).copied() else {
-            if !self.ledger.by_key.contains_key(&key) {
-                self.ledger.stopped_before_start.insert(key);
+        let Some(run) = self.ledger.live.get(&(key, node)).copied() else {
+            if !self.ledger.by_key.contains_key(&(key, node)) {
+                self.ledger.stopped_before_start.insert((key, node));
             }
             return;
         };
@@ -281,7 +320,7 @@ impl World {
             .ledger
             .live
             .range(..)
-            .filter(|(other, _)| other.job == job && **other != key)
+            .filter(|((other, _), _)| other.job == job && *other != key)
             .map(|(_, run)| *run)
             .collect();
         let beside: Vec<usize> =
@@ -295,8 +334,12 @@ impl World {
         self.check_no_overlap(job, node, &places);
         self.check_queue_limit(run);
         let takes = self.ledger.runs[run].plan.takes;
-        self.schedule(takes, SimEvent::PodEnds { node, process, run, end: None });
-        for part in 1..=2 {
+        let (is_idle, is_follower) =
+            self.ledger.runs[run].rank.as_ref().map_or((false, false), |it| (it.is_idle, it.number > 0));
+        if !is_idle {
+            self.schedule(takes, SimEvent::PodEnds { node, process, run, end: None });
+        }
+        for part in (1..=2).filter(|_| !is_follower) {
             self.schedule(takes * part / 4, SimEvent::PodReports { node, process, run });
         }
         let event = PodEvent::Started { key, at: self.local_wall(node) };
@@ -321,16 +364,26 @@ impl World {
         self.note(node, || format!("pod: {} ends, {end:?}", short(job.0)));
         self.ledger.runs[run].ended = Some(self.now);
         let key = AttemptKey { job, claim };
-        self.ledger.live.remove(&key);
+        self.ledger.live.remove(&(key, node));
         let output = Blob::new(format!("{claim} says goodbye{}", ".".repeat(200)));
-        let result = (end == PodEnd::Exited(Exit::Code(0))).then(|| Blob::new(format!("{claim} is done")));
+        let is_follower = self.ledger.runs[run].rank.as_ref().is_some_and(|rank| rank.number > 0);
+        let result =
+            (end == PodEnd::Exited(Exit::Code(0)) && !is_follower).then(|| Blob::new(format!("{claim} is done")));
         let left = PodArtifacts {
             result,
             tails: OutputTails { stdout: Some((0, output)), ..OutputTails::default() },
             ..PodArtifacts::default()
         };
-        let event = PodEvent::Ended { key, at: self.local_wall(node), end, left: Box::new(left) };
-        self.send_pod_events(node, process, vec![event]);
+        let mut events =
+            vec![PodEvent::Ended { key, at: self.local_wall(node), end: end.clone(), left: Box::new(left) }];
+        if let Some(rank) = &mut self.ledger.runs[run].rank {
+            rank.end = Some(end.clone());
+            if rank.number == 0 {
+                rank.last_event = events.pop_if(|_| !rank.is_released);
+                events.insert(0, PodEvent::Reported { key, report: PodReport::Exited(end) });
+            }
+        }
+        self.send_pod_events(node, process, events);
         self.continue_sequence(node, process, run);
     }
 
@@ -386,7 +439,7 @@ impl World {
         }
     }
 
-    fn send_pod_events(&mut self, node: usize, process: u64, events: Vec<PodEvent>) {
+    pub fn send_pod_events(&mut self, node: usize, process: u64, events: Vec<PodEvent>) {
         self.schedule(Duration::from_micros(50), SimEvent::Pod { node, process, events });
     }
 }

@@ -16,7 +16,7 @@ impl World {
         let beside: Vec<_> = self
             .ledger
             .running()
-            .filter(|run| run.job != job)
+            .filter(|run| run.job != job && run.rank.as_ref().is_none_or(|rank| rank.number == 0))
             .filter_map(|run| self.ledger.spec_of(run.job))
             .filter(|spec| spec.queue.as_ref().is_some_and(|other| other.name == queue.name))
             .collect();

@@ -60,8 +60,12 @@ impl World {
 
     fn is_protected(&self, run: usize) -> bool {
         let run = &self.ledger.runs[run];
-        let apart_at = self.running_work.apart_at.get(&run.node).copied().unwrap_or_default();
-        run.started.is_some_and(|started| started > apart_at + VIEW_UPDATE_TIMEOUT)
+        self.was_with_majority_since(run.node, run.started)
+    }
+
+    pub fn was_with_majority_since(&self, node: usize, since: Option<Duration>) -> bool {
+        let apart_at = self.running_work.apart_at.get(&node).copied().unwrap_or_default();
+        since.is_some_and(|since| since > apart_at + VIEW_UPDATE_TIMEOUT)
     }
 
     /// Checks a pod that its node tells to end.
@@ -81,7 +85,7 @@ impl World {
         }
         self.running_work.wasted += self.now - started;
         self.note_nodes_without_majority();
-        if record.state() == JobState::Succeeded || !self.is_protected(run) {
+        if record.state() == JobState::Succeeded || !self.is_protected(run) || self.follows_other_rank(&record, run) {
             return;
         }
         let claim = self.ledger.runs[run].claim;

@@ -122,7 +122,7 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 13] = [
+    const SCENARIOS: [(Bug, Scenario); 14] = [
         (Bug::StopAtFirstMisfit, |bug, seed| sharing::job_behind_one_that_fits_nowhere(Some(bug), seed)),
         (Bug::IgnoreOtherOwners, |bug, seed| sharing::urgent_jobs_behind_a_backlog(Some(bug), seed)),
         (Bug::IgnoreShares, |bug, seed| sharing::two_people_with_backlogs(Some(bug), seed, [false, false])),
@@ -131,6 +131,7 @@ fn scenario_of(bug: Bug) -> Option<Scenario> {
         (Bug::LeaveWithoutHandoff, node_with_the_only_copy_is_stopped),
         (Bug::TrustMinority, node_is_cut_off_while_others_run_long_jobs),
         (Bug::ForgetHooksAtTakeover, jobs_fail_while_their_owner_is_paused),
+        (Bug::OutliveRound, rank_fails_early),
         (Bug::ForgetHalt, task_succeeds_after_its_array_ended),
         (Bug::StopWatchingAtEnd, task_succeeds_after_its_array_ended),
         (Bug::MarkHandledTooEarly, owner_dies_before_a_run_begins),
@@ -257,6 +258,14 @@ fn job_needs_a_file_for_longer_than_its_retention(bug: Bug, seed: u64) -> World 
     nodes.iter().for_each(|node| world.start(*node));
     world.run_for(SECOND * 60);
     world.judge_files();
+    world
+}
+
+/// One rank fails after a third of the time that the others need.
+fn rank_fails_early(bug: Bug, seed: u64) -> World {
+    let mut world = cluster(bug, seed, 3);
+    submit(&mut world, vec![Spec { nodes: Some(3), ..work(30_000, 1) }]);
+    (0..30).for_each(|_| world.run_for(SECOND));
     world
 }
 

@@ -85,7 +85,8 @@ impl World {
     pub fn check_preemption(&mut self, record: &Job, run: usize) -> bool {
         let (claim, started) = (self.ledger.runs[run].claim, self.ledger.runs[run].started);
         let has_rival = record.attempts.iter().any(|(dot, attempt)| *dot != claim && attempt.is_live());
-        if !record.spec().preemptible || has_rival || record.state().is_terminal() {
+        let follows_rank = record.round(claim).is_some_and(|round| round.is_broken());
+        if !record.spec().preemptible || has_rival || follows_rank || record.state().is_terminal() {
             return false;
         }
         // A slow disk delays the start, and a missing majority ends an exclusive job at any time.

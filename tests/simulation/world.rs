@@ -42,6 +42,7 @@ use crate::clients::{ClientRequest, Clients};
 use crate::disk::{Disk, Write};
 use crate::network::{Gossip, Network, Packet, describe};
 use crate::pods::Ledger;
+use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
 use crate::saved_work::SavedWork;
 
@@ -361,6 +362,7 @@ pub struct World {
     pub saved_work: SavedWork,
     pub running_work: RunningWork,
     pub attempts: Attempts,
+    pub rounds: Rounds,
     /// The events that nodes published for their clients, with the node.
     pub published_events: Vec<(usize, Event)>,
     pub trace: Trace,
@@ -394,6 +396,7 @@ impl World {
             saved_work: SavedWork::default(),
             running_work: RunningWork::default(),
             attempts: Attempts::default(),
+            rounds: Rounds::default(),
             published_events: Vec::new(),
             trace: Trace::Off,
             queue: Queue::default(),
@@ -681,6 +684,7 @@ impl World {
             Effect::StartPod(start) => self.start_pod(node, start),
             Effect::StartSequence(starts) => self.start_sequence(node, starts),
             Effect::StopPod(key) => self.stop_pod(node, key),
+            Effect::ReleaseRank { key, .. } => self.release_rank(node, key),
             Effect::RevokePodAccess(_) | Effect::SetPodTimeout { .. } => {}
             Effect::AnswerPod { answer, result } => self.handle_pod_answer(node, answer, result),
             Effect::FetchBlob { from, blob } => self.fetch_blob(node, from, blob),

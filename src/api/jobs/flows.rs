@@ -45,8 +45,14 @@ impl StepView {
 
 /// Returns why no live node can run the job, or one of its steps.
 pub(crate) fn warning(spec: &Spec, view: &ClusterView) -> Option<String> {
-    let of_step = |step: &Step| Some(format!("step {}: {}", step.name, Shape::of(&step.spec).no_fitting_node(view)?));
-    if spec.steps.is_empty() { Shape::of(spec).no_fitting_node(view) } else { spec.steps.iter().find_map(of_step) }
+    let of_step = |step: &Step| {
+        Some(format!("step {}: {}", step.name, Shape::of(&step.spec).too_few_nodes(step.spec.nodes, view)?))
+    };
+    if spec.steps.is_empty() {
+        Shape::of(spec).too_few_nodes(spec.nodes, view)
+    } else {
+        spec.steps.iter().find_map(of_step)
+    }
 }
 
 /// Refuses a request for something that only the steps of a flow have, such as `output`.

@@ -11,6 +11,7 @@ mod named_inputs;
 mod new_inputs;
 pub(super) mod pieces;
 pub(super) mod queues;
+mod ranks;
 pub(super) mod read;
 pub(super) mod reason;
 pub(super) mod schedules;

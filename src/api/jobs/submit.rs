@@ -502,13 +502,13 @@ pub(super) fn common_status(statuses: &[StatusCode]) -> StatusCode {
 /// Returns for each draft why no live node can run it, or `None` if a node can. Drafts of one request mostly have the
 /// same shape, so the last result is reused.
 fn warnings_of(drafts: &[JobDraft], view: &ClusterView) -> Vec<Option<String>> {
-    let mut last: Option<(Shape, Option<String>)> = None;
+    let mut last: Option<(_, Option<String>)> = None;
     let warning = |draft: &JobDraft| {
-        let shape = Shape::of(&draft.spec);
+        let shape = (Shape::of(&draft.spec), draft.spec.nodes);
         match &last {
             Some((known, warning)) if *known == shape => warning.clone(),
             _ => {
-                let warning = shape.no_fitting_node(view);
+                let warning = shape.0.too_few_nodes(draft.spec.nodes, view);
                 last = Some((shape, warning.clone()));
                 warning
             }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 
 use super::flows::StepView;
+use super::ranks::RankView;
 use super::reason::{self, Names};
 use crate::api::auth::requester::Requester;
 use crate::model::array::{Row, TaskCounts};
@@ -209,6 +210,9 @@ pub(crate) struct ShortJobView {
     /// The node of the latest attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<NodeRef>,
+    /// The number of nodes, if the job asks for one. `node` is then that of rank 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nodes: Option<u32>,
     /// Present while the node of the running attempt does not answer.
     #[serde(skip_serializing_if = "Option::is_none")]
     silent_node: Option<SilentNodeView>,
@@ -292,13 +296,14 @@ pub(crate) struct UsedView {
 impl ShortJobView {
     pub(super) fn with_usage(record: &Job, snapshot: &Snapshot) -> Self {
         let own = record.attempts.iter().filter(|(claim, _)| record.reuse_of(**claim).is_none());
+        let nodes = record.spec().nodes.unwrap_or(1);
         let used = own.filter_map(|(_, attempt)| {
             let usage = attempt.usage.as_deref().copied().unwrap_or_default();
             Some(UsedView {
                 started_at: attempt.started_at?,
                 ended_at: (!attempt.is_live()).then_some(attempt.outcome.at),
-                slots: record.spec().slots,
-                gpus: f64::from(record.spec().gpus.millis) / 1_000.0,
+                slots: record.spec().slots.saturating_mul(nodes),
+                gpus: f64::from(record.spec().gpus.millis) * f64::from(nodes) / 1_000.0,
                 cpu_ms: usage.cpu_ms,
                 peak_memory_bytes: usage.peak_memory_bytes,
             })
@@ -326,6 +331,7 @@ impl ShortJobView {
             reason: None,
             waiting_for: None,
             node: latest.map(|attempt| NodeRef::new(attempt.claim.executor.node, names)),
+            nodes: record.spec().nodes,
             silent_node: SilentNodeView::of(record, snapshot),
             attempts: record.attempts.len(),
             attempt: latest.map(|attempt| attempt.claim.number),
@@ -507,6 +513,9 @@ pub(crate) struct AttemptView {
     pub(super) usage: Option<UsageView>,
     /// Other attempts of the job that ran, or may have run, at the same time.
     pub(crate) overlaps: Vec<OverlapView>,
+    /// The part of each node, from rank 0 on, if the job has the field `nodes`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) ranks: Vec<RankView>,
 }
 
 /// Processor time and memory that all processes of an attempt used together.
@@ -774,6 +783,7 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
             .as_deref()
             .map(|usage| UsageView { cpu_ms: usage.cpu_ms, peak_memory_bytes: usage.peak_memory_bytes }),
         overlaps,
+        ranks: RankView::of(attempt, names),
     }
 }
 

@@ -179,6 +179,19 @@ pub(crate) struct Attempt {
     pub(crate) usage: Option<Usage>,
     #[serde(default)]
     pub(crate) overlaps: Vec<Overlap>,
+    #[serde(default)]
+    pub(crate) ranks: Vec<Rank>,
+}
+
+/// The part of an attempt that runs on one node.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Rank {
+    pub(crate) node_name: String,
+    pub(crate) address: String,
+    #[serde(default)]
+    pub(crate) end: Option<String>,
+    #[serde(default)]
+    pub(crate) reason: String,
 }
 
 /// The processor time and memory that an attempt used.
@@ -224,6 +237,8 @@ pub(crate) struct ListedJob {
     pub(crate) title: String,
     pub(crate) state: JobState,
     pub(crate) node: Option<ListedNode>,
+    #[serde(default)]
+    pub(crate) nodes: Option<usize>,
     #[serde(default)]
     pub(crate) silent_node: Option<SilentNode>,
     pub(crate) attempt: Option<u32>,
@@ -276,6 +291,7 @@ impl From<Job> for ListedJob {
         Self {
             title: job.title(),
             node: attempt.map(|attempt| ListedNode { name: attempt.node_label().to_owned() }),
+            nodes: attempt.map(|attempt| attempt.ranks.len()),
             attempt: attempt.map(|attempt| attempt.number),
             next_run: job.next_runs.first().copied(),
             silent_node: job.silent_node,
@@ -294,6 +310,11 @@ impl From<Job> for ListedJob {
             ended_at: job.ended_at,
         }
     }
+}
+
+/// Returns the name of the first of several nodes, with the number of the others: `node-1 +3`.
+pub(crate) fn with_other_nodes(first: &str, nodes: usize) -> String {
+    if nodes > 1 { format!("{first} +{}", nodes - 1) } else { first.to_owned() }
 }
 
 /// Returns the whole id of a job as people see it: `ARRAY.NUMBER` for a task.
@@ -358,6 +379,11 @@ impl Attempt {
     /// Returns the name of the executor, or else its id.
     pub(crate) fn node_label(&self) -> &str {
         self.node_name.as_deref().filter(|name| !name.is_empty()).unwrap_or(&self.node)
+    }
+
+    /// Returns the names of all nodes that run the attempt.
+    pub(crate) fn node_names(&self) -> Vec<&str> {
+        [self.node_label()].into_iter().chain(self.ranks.iter().skip(1).map(|rank| rank.node_name.as_str())).collect()
     }
 
     /// Returns the exit code or the signal as text. Empty if there is neither.

@@ -57,9 +57,10 @@ const OPTIONS: &[(&[&str], &[&str], &str)] = &[
     (&["run"], &["--array"], "`flockwork submit --array 1-10 -- CMD {}` runs the command for each of the numbers"),
     (
         RUN,
-        &["-n", "--ntasks", "-N", "--nodes", "--replicas"],
+        &["-n", "--ntasks", "--replicas"],
         "`flockwork submit --array 1-10 -- CMD {}` runs the command for each of the numbers",
     ),
+    (RUN, &["-N"], "`--nodes N` runs the command on N nodes at once"),
     (&["run"], &["-j", "--jobs", "--parallel"], "`flockwork node --slots N` sets how many jobs a node runs at once"),
     (
         RUN,

@@ -29,7 +29,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::flow_steps::{flow_of, flows_of, is_skipped_within};
-use super::client::answers::{Attempt, Job, JobsPage, ListedJob};
+use super::client::answers::{Attempt, Job, JobsPage, ListedJob, with_other_nodes};
 use super::client::job_status::show_status;
 use super::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
 use super::client::task_names::with_task_names;
@@ -306,13 +306,14 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
             format!("{}/{} {what}, {} failed", tasks.ended(), tasks.total(), tasks.failed)
         }
         (Some(tasks), _, _) => format!("{}/{} {what}", tasks.ended(), tasks.total()),
-        (None, Some(node), _) => match job.silent_node.map(|silent| silent.lost_in_seconds) {
-            Some(Some(left)) => {
-                format!("{} (lost in {})", printable(&node.name), span(Duration::from_secs(left)))
+        (None, Some(node), _) => {
+            let nodes = with_other_nodes(&printable(&node.name), job.nodes.unwrap_or(1));
+            match job.silent_node.map(|silent| silent.lost_in_seconds) {
+                Some(Some(left)) => format!("{nodes} (lost in {})", span(Duration::from_secs(left))),
+                Some(None) => format!("{nodes} (down)"),
+                None => nodes,
             }
-            Some(None) => format!("{} (down)", printable(&node.name)),
-            None => printable(&node.name).into_owned(),
-        },
+        }
         (None, None, _) => String::new(),
     };
     let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then_some(now));
@@ -475,7 +476,7 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         let overlaps: Vec<String> = overlaps.into_iter().map(|(_, text)| text).collect();
         vec![
             attempt.number.to_string(),
-            printable(attempt.node_label()).into_owned(),
+            with_other_nodes(&printable(attempt.node_label()), attempt.ranks.len()),
             printer.paint(&json_tables::lower_snake(&format!("{:?}", attempt.phase)), Tone::of_phase(attempt.phase)),
             span_between(attempt.started_at, until),
             attempt.exit_text(),
@@ -489,7 +490,20 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         &["NODE", "REASON"],
         rows.collect(),
     )?;
-    Ok(())
+    job.representative_attempt().map_or(Ok(()), |attempt| print_ranks(printer, attempt))
+}
+
+/// Prints the nodes of an attempt that runs on several.
+fn print_ranks(printer: Printer, attempt: &Attempt) -> Result<(), Failure> {
+    if attempt.ranks.len() < 2 {
+        return Ok(());
+    }
+    let rows = attempt.ranks.iter().enumerate().map(|(number, rank)| {
+        let texts = [&rank.node_name, &rank.address, rank.end.as_deref().unwrap_or("-"), &rank.reason];
+        [number.to_string()].into_iter().chain(texts.map(|text| printable(text).into_owned())).collect()
+    });
+    printer.line("")?;
+    Ok(printer.table(&["RANK", "NODE", "ADDRESS", "END", "REASON"], &["NODE", "REASON"], rows.collect())?)
 }
 
 /// Returns JSON on one line, with a space after each comma and colon so that the line can be wrapped.

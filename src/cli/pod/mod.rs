@@ -5,6 +5,7 @@
 
 mod checkpoint;
 mod job_tasks;
+pub(super) mod remote;
 
 use std::io::Read;
 use std::sync::OnceLock;
@@ -53,6 +54,15 @@ pub(crate) enum PodCommand {
     },
     /// End this attempt and begin the job again, perhaps on another node. This counts as no failure
     Requeue,
+    /// Run a shell command on another node of this job, as ssh would. Only rank 0 of a job with --nodes can
+    Rsh {
+        /// The rank, or the name or the address of its node
+        #[arg(value_name = "HOST")]
+        host: String,
+        /// The command
+        #[arg(value_name = "CMD", required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        command: Vec<String>,
+    },
     /// Run the tasks of a job that has several; only the node starts this command
     #[command(hide = true, name = TASKS_ARGUMENT)]
     RunTasks,
@@ -104,24 +114,27 @@ impl PodApi {
     }
 
     async fn answer_to(&self, request: reqwest::RequestBuilder) -> Result<Answer, Failure> {
-        let response = request.send().await.map_err(unreachable)?;
-        let status = response.status();
-        let text = response.text().await.map_err(unreachable)?;
-        let answer: Answer = serde_json::from_str(&text).unwrap_or_default();
-        if !status.is_success() {
-            let kind = match status.as_u16() {
-                503 | 507 => Kind::Unreachable,
-                500 => Kind::Internal,
-                _ => Kind::Refused,
-            };
-            let (message, hint) = match answer.error {
-                Some(ErrorMessage { message, hint }) => (message, hint),
-                None => (format!("the node answered {status}"), None),
-            };
-            return Err(Failure { hint, ..Failure::new(kind, message) });
-        }
-        Ok(answer)
+        read_answer(request.send().await.map_err(unreachable)?).await
     }
+}
+
+async fn read_answer(response: reqwest::Response) -> Result<Answer, Failure> {
+    let status = response.status();
+    let text = response.text().await.map_err(unreachable)?;
+    let answer: Answer = serde_json::from_str(&text).unwrap_or_default();
+    if !status.is_success() {
+        let kind = match status.as_u16() {
+            503 | 507 => Kind::Unreachable,
+            500 => Kind::Internal,
+            _ => Kind::Refused,
+        };
+        let (message, hint) = match answer.error {
+            Some(ErrorMessage { message, hint }) => (message, hint),
+            None => (format!("the node answered {status}"), None),
+        };
+        return Err(Failure { hint, ..Failure::new(kind, message) });
+    }
+    Ok(answer)
 }
 
 fn unreachable(error: reqwest::Error) -> Failure {
@@ -158,6 +171,13 @@ pub(crate) fn pod(command: PodCommand) -> Outcome {
         }
         PodCommand::Result { file } => ("result", read(&file, MAX_RESULT_BYTES)?),
         PodCommand::Requeue => ("requeue", Vec::new()),
+        PodCommand::Rsh { host, command } => {
+            let runtime = runtime()?;
+            let outcome = runtime.block_on(remote::rsh(&host, &command));
+            // A thread may still wait for standard input.
+            runtime.shutdown_background();
+            return outcome;
+        }
         PodCommand::RunTasks => return job_tasks::run(api),
     };
     runtime()?.block_on(post(&api, kind, body))

@@ -17,7 +17,7 @@ use flockwork::model::queue::Queue;
 use flockwork::model::resources::{Cpus, Gpus, Memory};
 use flockwork::model::service::{Check, Service, parse_name};
 use flockwork::model::spec::{
-    Backoff, Driver, Durability, InvalidField, Limit, MAX_SPEC_BYTES, OnPartition, Pull, Spec, Stdin,
+    Backoff, Driver, Durability, InvalidField, Limit, MAX_SPEC_BYTES, OnPartition, Pull, Spec, Stdin, is_mpi_launcher,
 };
 use flockwork::model::time::duration;
 use serde_json::Value;
@@ -100,6 +100,13 @@ pub(crate) struct JobOptions {
     /// How much of each output outlives the node that ran the job: a size such as 10MiB, or all [default: 1MiB]
     #[arg(long, value_name = "SIZE")]
     keep_output: Option<String>,
+    /// Run the command on N nodes at once. Resources are for each node. If it fails on one node, it is stopped on all
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    nodes: Option<u32>,
+    /// With --nodes: run the command only on the first node, from which it starts processes on the others [default: only
+    /// for mpirun and mpiexec]
+    #[arg(long, requires = "nodes")]
+    launcher: bool,
     /// Processors to reserve, such as 0.5; also the limit on nodes with the label limits=enforced
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     cpus: Option<Cpus>,
@@ -357,6 +364,8 @@ impl JobOptions {
         }
         let SubmitContext { cwd, cwd_optional, submitter_env } = context;
         Ok(Spec {
+            nodes: self.nodes,
+            launcher: self.launcher || self.nodes.is_some() && is_mpi_launcher(&command),
             command,
             name: self.name.clone(),
             env,

@@ -81,7 +81,7 @@ async fn send_sizes(sender: &TunnelSender, mut resized: Signal) -> Infallible {
     }
 }
 
-async fn show_output(mut receiver: TunnelReceiver, is_raw: bool) -> Result<u8, Failure> {
+pub(crate) async fn show_output(mut receiver: TunnelReceiver, is_raw: bool) -> Result<u8, Failure> {
     async fn write(output: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> std::io::Result<()> {
         output.write_all(bytes).await?;
         output.flush().await
@@ -94,7 +94,7 @@ async fn show_output(mut receiver: TunnelReceiver, is_raw: bool) -> Result<u8, F
             Message::Stderr(line) if is_raw => write(&mut stderr, &[RESTORE_SCREEN, &line[..], b"\r"].concat()).await?,
             Message::Stderr(bytes) => write(&mut stderr, &bytes).await?,
             Message::Exited(code) => return Ok(code),
-            Message::Started | Message::EndOfData | Message::Resize(_) => {}
+            Message::Started | Message::EndOfData | Message::Resize(_) | Message::Signal(_) => {}
         }
     }
 }

@@ -29,6 +29,7 @@ use super::layout::{Layout, directory_id};
 use super::output::log::AttemptLog;
 use super::output::streams::OutputThreads;
 use super::pod::Pod;
+use super::ranks::{OtherRanks, PodRank};
 use super::reaping::children::Children;
 use super::reaping::guard::{Guard, GuardConfig, GuardProgram};
 use super::reaping::guard_link::GuardLink;
@@ -65,6 +66,7 @@ pub(super) struct Core {
     pub(super) workers: Workers,
     /// Set when the node can reach others.
     pub(super) files: OnceLock<Arc<dyn FileStore>>,
+    pub(super) other_ranks: OnceLock<Arc<dyn OtherRanks>>,
     /// The name of the node, if it has changed since the start.
     pub(super) new_node_name: OnceLock<String>,
     pub(super) launching: Launching,
@@ -200,6 +202,7 @@ impl Core {
             caches: Caches::open(&config, &layout, origin.start),
             workers: Workers::new(Machine::new(&layout.dir)),
             files: OnceLock::new(),
+            other_ranks: OnceLock::new(),
             new_node_name: OnceLock::new(),
             registry: Registry::new(events),
             tasks: Tasks { tracker, runtime, closing: closing.clone() },
@@ -250,8 +253,13 @@ impl Core {
     pub(super) fn register(&self, start: &PodStart) -> Option<Arc<Pod>> {
         let (key, spec) = (start.key, &start.submission.spec);
         let (session, token) = self.pod_api.open_session(key, spec.submitted_by.as_deref());
-        let log = AttemptLog::of_job(self.layout.attempt(key), self.config.log_limit_bytes, spec);
-        self.registry.add(key, Pod::new(start, session, token, log))
+        let log_in = |dir| AttemptLog::of_job(dir, self.config.log_limit_bytes, spec);
+        let rank = start.rank.as_ref().map(|rank| {
+            session.rank.get_or_init(|| Arc::clone(rank));
+            let own_log = || log_in(self.layout.attempt(key).with_added_extension("rank-0"));
+            Box::new(PodRank::new(Arc::clone(rank), spec, own_log))
+        });
+        self.registry.add(key, Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank))
     }
 
     /// Whether the node was frozen since it was told to start the pod, for so long that the guard ends leased pods.

@@ -32,8 +32,8 @@
 //! - `cached-files/`, `caches/`: input files, and the directories of people, which stay between jobs.
 //! - `ended/`: when the guard ended pods, one file for each start of the node.
 //!
-//! The executor does not know why a pod is started or stopped, what its exit means for the job, or that other nodes
-//! exist.
+//! The executor does not know why a pod is started or stopped, or what its exit means for the job. Only the ranks of a round
+//! know that other nodes exist (`ranks`).
 
 mod caches;
 mod cgroups;
@@ -45,6 +45,7 @@ mod launch;
 mod layout;
 mod output;
 mod pod;
+mod ranks;
 mod reaping;
 mod registry;
 mod sandbox;
@@ -67,6 +68,7 @@ pub use drivers::job_tasks::TASKS_ARGUMENT;
 pub(crate) use files::download::Parts;
 pub(crate) use files::placing::InputFile;
 pub use files::{FileReader, FileStore, JobInputs};
+pub(crate) use ranks::OtherRanks;
 pub(crate) use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use sandbox::shares::MAX_PROCESSES_APART;
@@ -131,8 +133,12 @@ impl Executor {
     }
 
     /// Starts a pod without blocking. The executor reports its start and its end as events.
-    pub fn start_pod(&self, start: PodStart) {
+    pub fn start_pod(&self, mut start: PodStart) {
         let core = &self.core;
+        if start.rank.as_ref().is_some_and(|rank| rank.number > 0) {
+            let submission = Arc::make_mut(&mut start.submission);
+            submission.spec = submission.spec.of_followers();
+        }
         if let Some(pod) = core.register(&start) {
             core.tasks.spawn(run_pod(Arc::clone(core), pod, start, None));
         }

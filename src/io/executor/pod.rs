@@ -15,6 +15,7 @@ use super::drivers::workers::WorkerLink;
 use super::files::work_dirs::WorkDir;
 use super::launch::pod_access::ApiToken;
 use super::output::log::AttemptLog;
+use super::ranks::PodRank;
 use super::sandbox::Sandbox;
 use super::supervision::activity::Activity;
 use super::tunnels::entrance::Entrance;
@@ -49,6 +50,7 @@ pub(super) struct Pod {
     pub(super) worker: WorkerLink,
     pub(super) activity: Activity,
     pub(super) entrance: Entrance,
+    pub(super) rank: Option<Box<PodRank>>,
     /// The pod's work directory, while it runs.
     work_dir: Mutex<Option<WorkDir>>,
 }
@@ -75,7 +77,13 @@ pub(super) struct PodFacts {
 }
 
 impl Pod {
-    pub(super) fn new(start: &PodStart, session: Arc<PodSession>, token: String, log: AttemptLog) -> Self {
+    pub(super) fn new(
+        start: &PodStart,
+        session: Arc<PodSession>,
+        token: String,
+        log: AttemptLog,
+        rank: Option<Box<PodRank>>,
+    ) -> Self {
         Self {
             since: Tick::now(),
             requested_at: BootTime::now(),
@@ -92,8 +100,14 @@ impl Pod {
             worker: WorkerLink::default(),
             activity: Activity::new(start),
             entrance: Entrance::new(Arc::clone(&start.submission)),
+            rank,
             work_dir: Mutex::default(),
         }
+    }
+
+    /// The log to which the pod's own processes write.
+    pub(super) fn own_output(&self) -> &Arc<AttemptLog> {
+        self.rank.as_ref().and_then(|rank| rank.own_output.as_ref()).unwrap_or(&self.log)
     }
 
     /// Stores a note for people about the pod's end. Only the first note is kept.

@@ -87,7 +87,10 @@ impl Registry {
     pub(super) fn stop_all(&self) {
         let mut state = self.state.lock();
         state.shutting_down = true;
-        state.pods.values().for_each(|pod| pod.stop.cancel());
+        for pod in state.pods.values() {
+            pod.stop.cancel();
+            pod.rank.iter().for_each(|rank| rank.released.cancel());
+        }
     }
 
     pub(super) async fn wait_until_idle(&self) {

@@ -10,6 +10,7 @@
 //! POST $FLOCKWORK_POD_URL?kind=checkpoint-directory    {"files": {"a/b": FILE}}; saves these files as the checkpoint
 //! POST $FLOCKWORK_POD_URL?kind=result        the bytes, up to 64 KiB
 //! POST $FLOCKWORK_POD_URL?kind=requeue       ends the attempt; the job begins again
+//! POST $FLOCKWORK_POD_URL?kind=command       {"host": "1", "command": ["ls"]}; becomes a tunnel into another rank
 //! Authorization: Bearer $FLOCKWORK_POD_TOKEN
 //! ```
 //!
@@ -26,6 +27,7 @@
 //! The server is separate from the node's API, with its own connections, memory and timeouts, so that pods cannot block
 //! the node's clients. Handlers run inside the node and use the same functions without the server.
 
+mod rank_commands;
 mod stored_checkpoints;
 mod time_limit;
 mod token;
@@ -33,7 +35,7 @@ mod token;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -57,11 +59,11 @@ use crate::model::id::AttemptKey;
 use crate::model::report::{MAX_MESSAGE_BYTES, MIN_PROGRESS_INTERVAL, Progress};
 use crate::model::request::Receipt;
 use crate::model::time::Timestamp;
-use crate::protocol::effect::{PodEvent, PodReport, Rejected};
+use crate::protocol::effect::{PodEvent, PodReport, RankStart, Rejected};
 
 use self::stored_checkpoints::{StreamedBody, Uploads};
 use self::token::TokenKey;
-use super::executor::FileStore;
+use super::executor::{FileStore, OtherRanks};
 use super::http_connection::{self, HeaderLimits};
 use super::isolated_users::{JobConnections, is_isolated_user};
 use super::per_client::Semaphores;
@@ -151,6 +153,7 @@ impl From<Rejected> for ReportError {
             Rejected::Overtaken => Self::Overtaken,
             Rejected::NotStored => Self::NotStored,
             Rejected::NoSpace => Self::NoSpace,
+            Rejected::OtherRank => Self::Invalid { field: "rank", message: rejected.to_string() },
         }
     }
 }
@@ -176,6 +179,7 @@ struct Shared {
     users: Semaphores<u32>,
     owners: JobConnections,
     uploads: Uploads,
+    other_ranks: OnceLock<Arc<dyn OtherRanks>>,
     tracker: TaskTracker,
     runtime: Handle,
     closing: CancellationToken,
@@ -214,6 +218,7 @@ impl PodApi {
             users: Semaphores::default(),
             owners: JobConnections::new(MAX_CONNECTIONS_OF_PERSON, MAX_CONNECTIONS_OF_USER),
             uploads: Uploads::new(),
+            other_ranks: OnceLock::new(),
             tracker: tracker.clone(),
             runtime: runtime.clone(),
             closing,
@@ -225,6 +230,11 @@ impl PodApi {
     /// Sets the store for large checkpoints. Only the first call has an effect.
     pub(crate) fn set_files(&self, files: Arc<dyn FileStore>) {
         let _ = self.shared.uploads.files.set(files);
+    }
+
+    /// Sets the way to the ranks on other nodes. Only the first call has an effect.
+    pub(crate) fn set_other_ranks(&self, others: Arc<dyn OtherRanks>) {
+        let _ = self.shared.other_ranks.set(others);
     }
 
     /// The URL to which pods send their reports.
@@ -244,6 +254,7 @@ impl PodApi {
             upload_slot: Arc::new(Semaphore::new(1)),
             revoked: CancellationToken::new(),
             time_limit: time_limit::ChangedTimeLimit::default(),
+            rank: OnceLock::new(),
             activity: Mutex::new(PodActivity {
                 is_open: true,
                 last_report_at: Instant::now(),
@@ -288,6 +299,8 @@ pub(crate) struct PodSession {
     revoked: CancellationToken,
     activity: Mutex<PodActivity>,
     pub(crate) time_limit: time_limit::ChangedTimeLimit,
+    /// Set before the start, if the pod is a rank.
+    pub(crate) rank: OnceLock<Arc<RankStart>>,
 }
 
 /// The activity of a pod, as its requests to the node show it.
@@ -668,10 +681,11 @@ enum Kind {
     CheckpointDirectory,
     Result,
     Requeue,
+    Command,
 }
 
 impl Kind {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Heartbeat,
         Self::Progress,
         Self::Checkpoint,
@@ -679,12 +693,13 @@ impl Kind {
         Self::CheckpointDirectory,
         Self::Result,
         Self::Requeue,
+        Self::Command,
     ];
 
     /// The size of a body that the node reads into memory. It streams a larger checkpoint, and all files.
     fn limit_bytes(self) -> u64 {
         match self {
-            Self::Heartbeat | Self::Progress | Self::Requeue => MAX_SMALL_BODY_BYTES,
+            Self::Heartbeat | Self::Progress | Self::Requeue | Self::Command => MAX_SMALL_BODY_BYTES,
             Self::Checkpoint | Self::CheckpointDirectory => MAX_CHECKPOINT_BYTES,
             Self::CheckpointFile => 0,
             Self::Result => MAX_RESULT_BYTES,
@@ -700,6 +715,7 @@ impl Kind {
             Self::CheckpointDirectory => "checkpoint-directory",
             Self::Result => "result",
             Self::Requeue => "requeue",
+            Self::Command => "command",
         }
     }
 }
@@ -729,6 +745,7 @@ async fn handle_request(shared: &Shared, request: Request) -> Result<Response, E
         Kind::Heartbeat | Kind::Progress | Kind::Requeue => {
             execute(&session, kind, read_body(&session, kind, request).await?).await
         }
+        Kind::Command => rank_commands::start(&session, request).await,
         // If the pod closes its connection, the node still stores the bytes. So the upload must keep its slot and memory.
         Kind::Checkpoint | Kind::CheckpointFile | Kind::CheckpointDirectory | Kind::Result => {
             tokio::spawn(handle_upload(session, kind, request)).await.map_err(|_| ReportError::Unavailable)?
@@ -769,6 +786,7 @@ async fn execute(session: &Arc<PodSession>, kind: Kind, body: ReceivedBody) -> R
         Kind::Checkpoint => return Ok(stored(session.checkpoint(body.bytes).await?)),
         Kind::CheckpointDirectory => return Ok(stored(session.save_directory(body.bytes).await?)),
         Kind::CheckpointFile => unreachable!("`read_body` streams all files"),
+        Kind::Command => unreachable!("`rank_commands` reads its own body"),
     }
     Ok(axum::Json(json!({})).into_response())
 }
@@ -851,7 +869,7 @@ async fn read_body(session: &PodSession, kind: Kind, request: Request) -> Result
     }
     let memory = match kind {
         Kind::Checkpoint | Kind::CheckpointDirectory | Kind::Result => session.reserve_memory(max_bytes).await?,
-        Kind::Heartbeat | Kind::Progress | Kind::Requeue | Kind::CheckpointFile => Vec::new(),
+        Kind::Heartbeat | Kind::Progress | Kind::Requeue | Kind::Command | Kind::CheckpointFile => Vec::new(),
     };
     let mut stream = body.into_data_stream();
     let reading = async {

@@ -10,6 +10,7 @@ use super::resources::Resources;
 use crate::model::features::{CHANGES_LEVEL, HOOKS_LEVEL, required_level};
 use crate::model::job::Job;
 use crate::model::member::{ClusterView, Member, MemberState, NodeInfo, Status};
+use crate::model::reach::node_of_alias;
 use crate::model::spec::{Driver, Spec};
 
 /// The requirements of a job on the node that runs it.
@@ -73,6 +74,17 @@ impl Shape {
             && self.require.iter().all(|(label, value)| has_label(info, label, value))
     }
 
+    /// Whether `member` could be one of the job's `nodes`. The ranks must be able to dial each other.
+    pub fn fits_rank(&self, nodes: usize, member: &Member) -> bool {
+        self.fits(member) && (nodes == 1 || node_of_alias(member.info.cluster_addr).is_none())
+    }
+
+    /// The reason why `member` could not be one of the job's `nodes`. `None` if it could.
+    pub fn obstacle_of_rank(&self, nodes: usize, member: &Member) -> Option<Obstacle> {
+        let out_of_reach = || Obstacle::Unavailable("behind a router or firewall, where other ranks cannot connect");
+        self.obstacle(member).or_else(|| (!self.fits_rank(nodes, member)).then(out_of_reach))
+    }
+
     /// The reason why `member` could not run the job even if nothing else ran there. `None` if it could.
     pub fn obstacle(&self, member: &Member) -> Option<Obstacle> {
         let info = &member.info;
@@ -130,12 +142,19 @@ impl Shape {
     ///
     /// Example: "no live node can run this job: 2 of 3 have no label gpu=yes, 1 of 3 is draining".
     pub fn no_fitting_node(&self, view: &ClusterView) -> Option<String> {
+        self.too_few_nodes(None, view)
+    }
+
+    /// Like [`no_fitting_node`](Self::no_fitting_node), for a job with this value of the field `nodes`.
+    pub fn too_few_nodes(&self, nodes: Option<u32>, view: &ClusterView) -> Option<String> {
         let live = || view.values().filter(|member| member.is_live());
-        if live().any(|member| self.fits(member)) {
+        let wanted = nodes.unwrap_or(1) as usize;
+        let fitting = live().filter(|member| self.fits_rank(wanted, member)).take(wanted).count();
+        if fitting == wanted {
             return None;
         }
         let mut nodes_by_obstacle: BTreeMap<Obstacle, usize> = BTreeMap::new();
-        for obstacle in live().filter_map(|member| self.obstacle(member)) {
+        for obstacle in live().filter_map(|member| self.obstacle_of_rank(wanted, member)) {
             *nodes_by_obstacle.entry(obstacle).or_default() += 1;
         }
         let mut obstacles: Vec<(Obstacle, usize)> = nodes_by_obstacle.into_iter().collect();
@@ -145,7 +164,11 @@ impl Shape {
             .iter()
             .map(|(obstacle, nodes)| format!("{nodes} of {all} {}", obstacle.of_nodes(*nodes)))
             .collect();
-        Some(format!("no live node can run this job: {}", parts.join(", ")))
+        Some(match fitting {
+            0 => format!("no live node can run this job: {}", parts.join(", ")),
+            _ if parts.is_empty() => format!("the job needs {wanted} nodes, but the cluster has {all}"),
+            count => format!("the job needs {wanted} nodes, but only {count} can run it: {}", parts.join(", ")),
+        })
     }
 }
 

@@ -65,6 +65,7 @@ const FEATURES: &[Feature] = &[
     Feature { level: 2, name: "preemptible", is_used: |spec| spec.preemptible, leave_out: None },
     Feature { level: 2, name: "stop_grace", is_used: |spec| spec.stop_grace.is_some(), leave_out: None },
     Feature { level: 2, name: "lost_after", is_used: |spec| spec.lost_after.is_some(), leave_out: None },
+    Feature { level: 2, name: "nodes", is_used: |spec| spec.nodes.is_some(), leave_out: None },
     Feature { level: HOOKS_LEVEL, name: "on_end", is_used: |spec| spec.on_end.is_some(), leave_out: None },
     Feature { level: HOOKS_LEVEL, name: "on_failure", is_used: |spec| spec.on_failure.is_some(), leave_out: None },
     Feature { level: 1, name: "queue", is_used: |spec| spec.queue.is_some(), leave_out: None },

@@ -180,6 +180,18 @@ impl Tree {
         Ok(())
     }
 
+    /// Returns the same entries below the directory `name`, without result and outputs.
+    pub fn moved_below(&self, name: &str) -> Self {
+        fn moved<T: Clone>(all: &BTreeMap<String, T>, name: &str) -> BTreeMap<String, T> {
+            let below = |path: &str| if path == TOP { name.to_owned() } else { format!("{name}/{path}") };
+            all.iter().filter(|(path, _)| !path.starts_with('/')).map(|(path, it)| (below(path), it.clone())).collect()
+        }
+        let Attributes { directories, links, modes } = &self.attributes;
+        let attributes =
+            Attributes { directories: moved(directories, name), links: moved(links, name), modes: moved(modes, name) };
+        Self { files: moved(&self.files, name), attributes }
+    }
+
     /// The number of files, links and listed directories.
     pub fn entries(&self) -> usize {
         self.files.len() + self.attributes.links.len() + self.attributes.directories.len()

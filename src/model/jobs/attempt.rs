@@ -11,6 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::report::{LogTails, Progress, ResultRef};
+use super::round::Round;
 use crate::model::blob::BlobRef;
 use crate::model::file::FileRef;
 use crate::model::id::{Actor, Clock, Dot, Fence};
@@ -215,6 +216,9 @@ pub struct Attempt {
     /// refutation, 4 the next provisional mark, and so on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub mark: u32,
+    /// The ranks, if the attempt runs on several nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub round: Option<Box<Round>>,
     /// Fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
@@ -337,6 +341,7 @@ impl Attempt {
         self.cut_off |= other.cut_off;
         self.failed_cut_off |= other.failed_cut_off;
         self.mark = self.mark.max(other.mark);
+        Round::merge_into(&mut self.round, other.round.as_deref());
         self.unknown.merge(&other.unknown);
     }
 
@@ -345,18 +350,28 @@ impl Attempt {
         self.result.map(|result| result.blob()).into_iter().chain(self.tails.blobs())
     }
 
-    /// Whether `seen` includes the write in which the executor itself reported the end of the attempt.
+    /// Whether `seen` includes the writes in which the executor and all ranks reported their own ends.
     pub(super) fn outcome_was_known_to(&self, seen: &Clock) -> bool {
-        !self.is_live()
-            && self.outcome.reported_by_executor
-            && seen.get(&self.outcome.dot.actor) >= self.outcome.dot.counter
+        self.is_reported() && self.reports().all(|report| seen.get(&report.actor) >= report.counter)
+    }
+
+    /// Whether the executor and all ranks have reported their own ends.
+    pub(super) fn is_reported(&self) -> bool {
+        !self.is_live() && self.outcome.reported_by_executor && self.unreported_followers().next().is_none()
+    }
+
+    /// The writes of the outcome, and of the reports of the ranks.
+    pub(super) fn reports(&self) -> impl Iterator<Item = Dot> + '_ {
+        [self.outcome.dot].into_iter().chain(self.followers().iter().filter_map(|rank| rank.reported))
     }
 
     /// Whether the attempt may have run: its pod started, or its executor never reported that it did not.
     ///
     /// A restarted node does not know what its earlier start did after its last write to the disk.
     pub fn may_have_run(&self) -> bool {
-        self.started_at.is_some() || self.outcome.phase == Phase::Lost
+        self.started_at.is_some()
+            || self.outcome.phase == Phase::Lost
+            || self.round.as_ref().is_some_and(|round| round.are_all_ready())
     }
 
     /// Whether the attempt certainly ran until its reported end.

@@ -18,6 +18,7 @@ mod dependencies;
 mod files;
 mod flows;
 mod reuse;
+mod rounds;
 mod schedules;
 mod status;
 mod validation;

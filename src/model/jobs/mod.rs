@@ -16,6 +16,7 @@ pub mod packed;
 pub mod queue;
 pub mod report;
 mod rivals;
+pub mod round;
 pub mod schedule;
 pub mod service;
 pub mod spec;

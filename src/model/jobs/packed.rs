@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use super::attempt::{AttemptOutcome, Exit, Phase, Usage};
+use super::attempt::{Attempt, AttemptOutcome, Exit, Phase, Usage};
 use super::job::{Job, JobState, Seal, StopKind, StopRequest, Submission, Version};
 use super::spec::{Driver, Spec};
 use crate::model::encoding::memory_for;
@@ -305,7 +305,7 @@ impl Packer {
         let packed = &mut self.compressed;
         packed.clear();
         packed.extend(name_hint(record.spec().name.as_deref()).to_le_bytes());
-        packed.extend(node_hint(node_of(record)).to_le_bytes());
+        packed.extend(nodes_hint(record).to_le_bytes());
         packed.extend(written_size(self.encoded.len() as u64, &mut [0; 10]));
         packed.extend(written_size(weight_of(&self.encoded) as u64, &mut [0; 10]));
         Submitter::write(Submitter::of(record), packed);
@@ -379,7 +379,7 @@ impl Packed {
     pub fn may_match(&self, filter: &JobFilter) -> bool {
         let hint = |at: usize| u16::from_le_bytes([self.0[at], self.0[at + 1]]);
         filter.exact_name().is_none_or(|name| hint(0) == name_hint(Some(name)))
-            && filter.node.is_none_or(|node| hint(2) == node_hint(Some(node)))
+            && filter.node.is_none_or(|node| [node_hint(node), ANY_NODE].contains(&hint(2)))
     }
 
     /// The size of the encoded record before compression, in bytes.
@@ -418,16 +418,20 @@ impl std::fmt::Debug for Packed {
     }
 }
 
-fn node_of(record: &Job) -> Option<NodeId> {
-    record.representative_attempt().map(|attempt| attempt.claim.executor.node)
+/// The hint of an attempt that runs on several nodes.
+const ANY_NODE: u16 = u16::MAX;
+
+fn nodes_hint(record: &Job) -> u16 {
+    let of = |attempt: &Attempt| attempt.round.as_ref().map_or(node_hint(attempt.claim.executor.node), |_| ANY_NODE);
+    record.representative_attempt().map_or(0, of)
 }
 
 fn name_hint(name: Option<&str>) -> u16 {
     name.map_or(0, |name| crc32fast::hash(name.as_bytes()) as u16)
 }
 
-fn node_hint(node: Option<NodeId>) -> u16 {
-    node.map_or(0, |node| (node.0 ^ (node.0 >> 16)) as u16)
+fn node_hint(node: NodeId) -> u16 {
+    (node.0 ^ (node.0 >> 16)) as u16
 }
 
 /// Writes a size as a LEB128 number: seven bits in each byte, the lowest first.

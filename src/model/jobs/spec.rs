@@ -4,6 +4,7 @@
 //! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
 
 mod backoff;
+mod nodes;
 mod stdin;
 mod validation;
 
@@ -30,6 +31,8 @@ use crate::model::time::{Timestamp, duration};
 use crate::model::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::backoff::Backoff;
+#[doc(hidden)]
+pub use self::nodes::is_mpi_launcher;
 pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
 pub use super::driver::{Driver, Pull};
 pub use crate::model::invalid_field::InvalidField;
@@ -305,12 +308,21 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(example = "all")]
     pub keep_output: Option<String>,
+    /// With `nodes`. `true`: the command runs only on the first node, and starts its processes on the others itself, as `mpirun`
+    /// does.
+    #[serde(skip_serializing_if = "is_default")]
+    pub launcher: bool,
     /// How long the node of an attempt may be silent before the attempt counts as lost. The default is a tenth of the
     /// time since the attempt's start or last checkpoint, and at most 10 minutes. With `0s`, the newest attempt always
     /// replaces the older ones.
     #[serde(skip_serializing_if = "Option::is_none", with = "duration::option")]
     #[schema(value_type = Option<String>, example = "30m")]
     pub lost_after: Option<Duration>,
+    /// The number of nodes on which the command runs at once, at most 256. Resources are for each node. If the command fails or
+    /// is lost on one node, it is stopped on all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = 2)]
+    pub nodes: Option<u32>,
     /// Like `on_failure`, but the command runs after any end, and after each run of a schedule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_end: Option<String>,
@@ -433,7 +445,9 @@ impl Default for Spec {
             preemptible: false,
             stop_grace: None,
             keep_output: None,
+            launcher: false,
             lost_after: None,
+            nodes: None,
             on_end: None,
             on_failure: None,
             parallel: None,

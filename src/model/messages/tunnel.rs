@@ -1,5 +1,7 @@
 //! Defines the request for a *tunnel*: a byte stream from a client into a running attempt.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::model::id::AttemptKey;
@@ -17,6 +19,8 @@ pub struct TunnelRequest {
 pub enum Target {
     /// A further process of the attempt.
     Command { command: Vec<String>, terminal: Option<Terminal> },
+    /// A further process that rank 0 starts in another rank. `env` is added to the variables of that rank.
+    Task { command: Vec<String>, env: BTreeMap<String, String> },
     /// The terminal of a job that waits for its client.
     Terminal(Terminal),
     /// A TCP port on which the attempt listens.

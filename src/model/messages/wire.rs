@@ -448,6 +448,15 @@ pub enum Message {
         #[serde(deserialize_with = "at_most::<_, _, MAX_HEADS>")]
         heads: Vec<Head>,
     },
+    /// Asks the receiver to keep the capacity that becomes free for one rank of a job. The owner repeats this every second.
+    KeepCapacity {
+        /// The id of the job.
+        job: ObjectId,
+        /// The resources that the rank needs.
+        need: Resources,
+        /// The place of the job. A job with a lower rank takes over the kept capacity.
+        ticket: Ticket,
+    },
     /// Asks the receiver to stop preemptible jobs, so that a waiting job fits. The owner repeats this every second.
     Preempt {
         /// The id of the waiting job.

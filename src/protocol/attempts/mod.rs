@@ -2,5 +2,6 @@
 
 pub mod pods;
 pub mod previous_run;
+pub mod ranks;
 pub mod reported_outcomes;
 pub mod reservations;

@@ -51,6 +51,8 @@ pub struct Pod {
     pub is_returned: bool,
     /// The time limit, once it has differed from that of the spec.
     pub changed_timeout: Option<Option<Duration>>,
+    /// The number of the pod's rank, or 0 if its attempt is no round.
+    pub rank: usize,
 }
 
 impl Pods {
@@ -70,6 +72,7 @@ impl Pods {
             saved_at: now,
             is_returned: false,
             changed_timeout: None,
+            rank: 0,
         };
         self.pods.insert(key.claim, pod);
     }

@@ -64,8 +64,11 @@ impl ReportedOutcomes {
     /// Remembers the outcomes of a job if node `me` has reported one of them. A sealed record needs none of this, because
     /// it replaces every older copy.
     pub fn remember(&mut self, record: &Job, me: NodeId) {
-        let ended = || record.attempts.iter().filter(|(_, attempt)| !attempt.is_live());
-        if ended().any(|(_, attempt)| attempt.claim.executor.node == me && attempt.outcome.reported_by_executor) {
+        let has_own_rank =
+            |it: &Attempt| it.followers().iter().any(|it| it.executor.node == me && it.reported.is_some());
+        let ended = || record.attempts.iter().filter(|(_, attempt)| !attempt.is_live() || has_own_rank(attempt));
+        let is_own = |it: &Attempt| it.claim.executor.node == me && it.outcome.reported_by_executor || has_own_rank(it);
+        if ended().any(|(_, attempt)| is_own(attempt)) {
             ended().for_each(|(claim, attempt)| self.add(record, *claim, attempt));
         }
     }

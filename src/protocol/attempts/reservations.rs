@@ -41,6 +41,8 @@ struct Growing {
     job: ObjectId,
     need: Resources,
     until: Moment,
+    /// The place of the job among the waiting ones, if it runs on several nodes.
+    rank: Option<i64>,
 }
 
 impl Reservations {
@@ -78,8 +80,21 @@ impl Reservations {
     /// reservation.
     pub fn grow(&mut self, now: Moment, job: ObjectId, need: Resources) {
         if self.growing.is_none() || self.has_growing(job) {
-            self.growing = Some(Growing { job, need, until: now + GROWING_TIMEOUT });
+            self.growing = Some(Growing { job, need, until: now + GROWING_TIMEOUT, rank: None });
         }
+    }
+
+    /// Like [`grow`](Self::grow), for a job that runs on several nodes. It takes over from another such job with a higher `rank`.
+    pub fn grow_for_round(&mut self, now: Moment, job: ObjectId, need: Resources, rank: i64) {
+        let yields = |other: &Growing| other.job == job || other.rank.is_some_and(|it| (it, other.job) > (rank, job));
+        if self.growing.as_ref().is_none_or(yields) {
+            self.growing = Some(Growing { job, need, until: now + GROWING_TIMEOUT, rank: Some(rank) });
+        }
+    }
+
+    /// Whether the growing reservation belongs to a job that runs on several nodes.
+    pub fn grows_for_round(&self) -> bool {
+        self.growing.as_ref().is_some_and(|growing| growing.rank.is_some())
     }
 
     /// Reserves capacity for an offered job. Returns false if there is too little. A second call for the same job
@@ -91,7 +106,8 @@ impl Reservations {
             return false;
         }
         let chosen = free.choose(need);
-        self.growing.take_if(|growing| growing.job == job);
+        // Another node of a round may decline, and its owner then cancels this offer.
+        self.growing.take_if(|growing| growing.job == job && growing.rank.is_none());
         self.used = self.used.plus(&chosen);
         self.reserved.insert(job, (chosen, now + RESERVATION_TIMEOUT));
         true

@@ -60,7 +60,10 @@ impl Absence {
         // An exclusive attempt has ended on a node that is cut off, and a service is of no use there.
         let is_worth_waiting = !is_exclusive && spec.serve.is_empty();
         let by_stake = || (work_at_stake(record, claim, attempt, self.since.wall) / STAKE_DIVISOR).min(MAX_WAIT);
-        let until = since + spec.lost_after.or_else(|| is_worth_waiting.then(by_stake)).unwrap_or_default();
+        let wait = spec.lost_after.or_else(|| is_worth_waiting.then(by_stake));
+        // The other ranks of a broken round have stopped, so its work is lost already.
+        let until =
+            since + wait.filter(|_| attempt.round.as_ref().is_none_or(|it| !it.is_broken())).unwrap_or_default();
         match self.evidence {
             _ if record.stop.is_some() => Some((since, LostMark::Firm)),
             Evidence::Refused => Some((since, LostMark::Firm)),

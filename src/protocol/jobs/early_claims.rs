@@ -62,6 +62,7 @@ pub fn group_of_eligible(task: &Job) -> Option<ObjectId> {
     let spec = task.spec();
     let is_eligible = spec.queue.is_none()
         && !task.is_hook()
+        && spec.nodes.is_none()
         && spec.on_partition == OnPartition::Run
         && spec.lost_limit > 0
         && !spec.has_input_files()

@@ -7,6 +7,7 @@ pub mod cancel_order;
 pub mod dependencies;
 pub mod early_claims;
 pub mod flows;
+pub mod gathering;
 pub(crate) mod hooks;
 pub mod lifecycle;
 pub mod order;

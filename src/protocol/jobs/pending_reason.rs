@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::model::attempt::Phase;
+use crate::model::attempt::{Attempt, Phase};
 use crate::model::id::NodeId;
 use crate::model::job::{Job, JobState};
 use crate::model::member::{ClusterView, Member, majority_in_reach};
@@ -81,7 +81,7 @@ pub fn pending_reason(
         return because(WaitingFor::FittingNode, sentence);
     }
     if let Some(task) = record.submission.task_of.filter(|_| record.is_uncreated()) {
-        return match Shape::of_job(record).no_fitting_node(view) {
+        return match Shape::of_job(record).too_few_nodes(record.spec().nodes, view) {
             Some(sentence) => because(WaitingFor::FittingNode, sentence),
             None => because(WaitingFor::Resources, format!("waits for its turn in array {}", task.array)),
         };
@@ -104,7 +104,7 @@ pub fn pending_reason(
         return because(WaitingFor::Majority, sentence.to_owned());
     }
     let shape = Shape::of_job(record);
-    if let Some(sentence) = shape.no_fitting_node(view) {
+    if let Some(sentence) = shape.too_few_nodes(record.spec().nodes, view) {
         return because(WaitingFor::FittingNode, sentence);
     }
     if must_wait_for_majority(record, view) {
@@ -121,8 +121,10 @@ pub fn pending_reason(
     }
     let need = record.need();
     let is_free = |member: &Member| shape.fits(member) && member.info.free().fits(&need);
+    let (free_nodes, nodes) =
+        (view.values().filter(|it| is_free(it)).count(), record.spec().nodes.unwrap_or(1) as usize);
     if let Some(queue) = &record.spec().queue
-        && view.values().any(is_free)
+        && free_nodes >= nodes
     {
         let (name, limit) = (&queue.name, queue.limit);
         let sentence = match limit {
@@ -130,6 +132,10 @@ pub fn pending_reason(
             _ => format!("waits for its turn in queue {name}, which runs {limit} jobs at once"),
         };
         return because(WaitingFor::Queue, sentence);
+    }
+    if nodes > 1 {
+        let sentence = format!("waits for free resources on {nodes} nodes at once; {free_nodes} have them now");
+        return because(WaitingFor::Resources, sentence);
     }
     let unsuitable = record.unsuitable_nodes();
     let has_other_node = view.values().any(|member| shape.fits(member) && !unsuitable.contains(&member.info.node));
@@ -147,8 +153,14 @@ pub fn pending_reason(
 /// down, and `Some(None)` if the owner waits until it reaches a majority.
 pub fn time_until_lost(record: &Job, now: Now, down: &BTreeMap<NodeId, Absence>) -> Option<Option<Duration>> {
     let (claim, attempt) = record.current_attempt().filter(|_| record.state() == JobState::Running)?;
-    let loss = down.get(&attempt.claim.executor.node)?.loss_of(record, claim, attempt);
+    let loss = down.get(&silent_node(attempt, down)?)?.loss_of(record, claim, attempt);
     Some(loss.map(|(at, _)| Duration::from_secs(at.since(now.moment).as_millis().div_ceil(1_000).max(1) as u64)))
+}
+
+/// Returns a node that is down, and whose part of a live attempt has not ended.
+fn silent_node(attempt: &Attempt, down: &BTreeMap<NodeId, Absence>) -> Option<NodeId> {
+    let followers = attempt.followers().iter().filter(|rank| rank.end.is_none()).map(|rank| rank.executor.node);
+    [attempt.claim.executor.node].into_iter().chain(followers).find(|node| down.contains_key(node))
 }
 
 /// Returns why the job waits for an absent node: the node runs its attempt, or may have a newer copy of its record.
@@ -172,7 +184,7 @@ pub fn wait_for_nodes(
         None => "when a majority of the members is in reach".to_owned(),
     };
     let (_, attempt) = record.current_attempt()?;
-    let (number, name) = (attempt.claim.number, &view.get(&attempt.claim.executor.node)?.info.name);
+    let (number, name) = (attempt.claim.number, &view.get(&silent_node(attempt, down)?)?.info.name);
     Some(format!("attempt {number} may still run on {name}, which does not answer; it counts as lost {end}"))
 }
 
@@ -202,7 +214,7 @@ pub fn obstacle_of_tasks(record: &Job, view: &ClusterView) -> Option<String> {
         return Some("paused: no further task starts until it is resumed".to_owned());
     }
     let is_idle = record.tasks.as_ref().is_none_or(|progress| progress.tasks.running == 0);
-    is_idle.then(|| Shape::of_job(record).no_fitting_node(view)).flatten()
+    is_idle.then(|| Shape::of_job(record).too_few_nodes(record.spec().nodes, view)).flatten()
 }
 
 /// Returns when the next attempt may start, by the clocks of the nodes that wrote the record.

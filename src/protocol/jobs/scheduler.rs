@@ -36,7 +36,7 @@ use crate::protocol::sabotage::{Bug, Sabotage};
 /// ε: how far above the mean load a node may be after it accepts another offer, in percent.
 const EPSILON_PERCENT: u64 = 25;
 /// How long an offer may go unanswered.
-const OFFER_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub(super) const OFFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a node that declined an offer gets no other one.
 const DECLINED_DELAY: Duration = Duration::from_millis(300);
 /// How many classes one pass tries. The next pass continues behind them.
@@ -47,14 +47,14 @@ const MAX_JOBS_PER_REQUEST: usize = 256;
 /// failed before. Lower values make other jobs wait more often.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 /// How often an owner repeats its request for a growing reservation, and so learns whether the job fits.
-const RESERVATION_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RESERVATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long one growing reservation may last, and how long its owner then waits before it asks for another. This bounds
 /// the resources that stay idle beside a long job.
-const MAX_RESERVATION: Duration = Duration::from_secs(600);
+pub(super) const MAX_RESERVATION: Duration = Duration::from_secs(600);
 
 /// By how much each step of priority moves a job ahead, as if it had waited for so much longer. So a low priority
 /// delays a job, but never starves it.
-const PRIORITY_STEP: Duration = Duration::from_secs(60);
+pub(super) const PRIORITY_STEP: Duration = Duration::from_secs(60);
 
 /// The position of a job among all waiting jobs. A job that has waited longer comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -42,7 +42,7 @@ pub(crate) fn of(record: &Job, pending: Option<&PendingReason>, view: &ClusterVi
         JobState::Pending => of_pending(record, representative, pending, names),
         JobState::Running => running(record, representative, names),
         JobState::Succeeded => representative.map_or_else(String::new, |attempt| {
-            let (number, node) = (attempt.claim.number, names.of(attempt.claim.executor.node));
+            let (number, node) = (attempt.claim.number, nodes_of(attempt, names));
             let what = match record.representative_reuse() {
                 Some(reuse) => format!("reused from {}, which succeeded on {node}", reuse.shown_origin()),
                 None => format!("attempt {number} succeeded on {node}"),
@@ -96,9 +96,19 @@ fn of_pending(
     }
 }
 
+/// Names the node of an attempt, or the first nodes of a round.
+fn nodes_of(attempt: &Attempt, names: Names<'_>) -> String {
+    const MAX_NAMES: usize = 4;
+    let named: Vec<String> = attempt.nodes().take(MAX_NAMES).map(|node| names.of(node)).collect();
+    match attempt.nodes().skip(MAX_NAMES).count() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
 fn running(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> String {
     let Some(attempt) = representative else { return String::new() };
-    let (number, node) = (attempt.claim.number, names.of(attempt.claim.executor.node));
+    let (number, node) = (attempt.claim.number, nodes_of(attempt, names));
     match (&record.stop, attempt.outcome.phase) {
         (Some(stop), _) => {
             let why = match stop.kind {
@@ -140,7 +150,7 @@ fn failed(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> S
 }
 
 fn end_of(attempt: &Attempt, names: Names<'_>) -> String {
-    let (number, node, outcome) = (attempt.claim.number, names.of(attempt.claim.executor.node), &attempt.outcome);
+    let (number, node, outcome) = (attempt.claim.number, names.of(attempt.node_of_outcome()), &attempt.outcome);
     let what = match (outcome.phase, outcome.exit) {
         (Phase::Lost, _) => format!("attempt {number} was lost with {node}"),
         (Phase::Returned, _) => format!("attempt {number} was returned by {node}"),

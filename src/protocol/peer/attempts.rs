@@ -30,17 +30,19 @@ use super::Peer;
 /// majority again. In this time it learns the recent decisions of other nodes. The owner repeats its request to start.
 const VIEW_UPDATE_GOSSIP_INTERVALS: u32 = 4;
 /// Reason of an attempt that is returned because its reservation expired and the capacity is in use.
-const NO_FREE_CAPACITY: &str = "the node has no free capacity for it any more";
+pub(super) const NO_FREE_CAPACITY: &str = "the node has no free capacity for it any more";
+/// Reason of an attempt that is returned because its node drains or is closed to jobs.
+pub(super) const NO_NEW_WORK: &str = "the node takes no new work";
 /// Reason of an attempt that is returned because the guard ended its pod while the node was frozen.
 const NODE_WAS_FROZEN: &str = "the node was frozen for so long that its guard ended the pod";
 
 /// How a pod of this node ended, and when.
 #[derive(Debug)]
 pub(super) struct EndedPod {
-    at: Timestamp,
-    end: PodEnd,
+    pub(super) at: Timestamp,
+    pub(super) end: PodEnd,
     /// Why the pod was told to end; empty if it was not.
-    because: &'static str,
+    pub(super) because: &'static str,
 }
 
 impl EndedPod {
@@ -63,6 +65,14 @@ impl Peer {
         let Some(record) = self.records.get(job).filter(concerns).map(|held| held.record()) else {
             return;
         };
+        self.reconcile_as_executor(now, &record);
+        for (claim, _) in record.attempts.iter().filter(|(_, attempt)| attempt.round.is_some()) {
+            self.reconcile_rank(now, job, *claim);
+        }
+    }
+
+    fn reconcile_as_executor(&mut self, now: Now, record: &Job) {
+        let job = record.id;
         for (claim, attempt) in &record.attempts {
             if attempt.claim.executor.node != self.me.node {
                 continue;
@@ -74,16 +84,16 @@ impl Peer {
                 }
             }
             let state = self.pods.state(*claim);
-            self.update_pod_timeout(&record, *claim);
+            self.update_pod_timeout(record, *claim);
             let is_cut_off = self.absences.is_cut_off() && !self.sabotage.has(Bug::TrustMinority);
             if state == PodState::Running && is_cut_off && !attempt.was_cut_off() {
                 self.write(now, job, |record, dot| record.note_cut_off(dot, *claim));
             }
-            match executor_decides(&record, *claim, attempt, self.me, state, self.membership.view()) {
+            match executor_decides(record, *claim, attempt, self.me, state, self.membership.view()) {
                 ExecutorAction::Wait => {
                     if attempt.is_live()
                         && attempt.claim.executor == self.me
-                        && !self.take_or_await_capacity(now, &record, *claim)
+                        && !self.take_or_await_capacity(now, record, *claim)
                         && self.may_decide(job)
                     {
                         self.return_attempt(now, job, *claim, NO_FREE_CAPACITY);
@@ -143,7 +153,9 @@ impl Peer {
 
     /// Starts the pod of a claim that enough nodes have stored. Does nothing if the pod was started already.
     pub(super) fn start_pod(&mut self, now: Now, job: ObjectId, claim: Dot) {
-        if let Some(start) = self.prepare_pod(now, job, claim) {
+        if self.follower_number(AttemptKey { job, claim }).is_some() {
+            self.reconcile_rank(now, job, claim);
+        } else if let Some(start) = self.prepare_pod(now, job, claim) {
             self.send_start(start);
         }
     }
@@ -171,7 +183,7 @@ impl Peer {
         }
         if !self.takes_jobs() {
             self.reservations.release(claim);
-            self.return_attempt(now, job, claim, "the node takes no new work");
+            self.return_attempt(now, job, claim, NO_NEW_WORK);
             return None;
         }
         if !self.take_or_await_capacity(now, &record, claim) {
@@ -181,8 +193,14 @@ impl Peer {
         if self.early_claims.confirm(claim) {
             return None;
         }
+        self.prepare_reserved_pod(now, &record, claim)
+    }
+
+    /// Counts a pod that has its capacity as running. Returns `None` while it waits for its checkpoint or for other ranks.
+    pub(super) fn prepare_reserved_pod(&mut self, now: Now, record: &Job, claim: Dot) -> Option<PodStart> {
+        let (job, attempt) = (record.id, record.attempts.get(&claim)?);
         let key = AttemptKey { job, claim };
-        if self.waits_for_checkpoint(now, &record, key) {
+        if self.waits_for_checkpoint(now, record, key) {
             return None;
         }
         let saved = record.checkpoint();
@@ -191,10 +209,11 @@ impl Peer {
         self.pods.start(now.moment, key, saved, has_content);
         if let Some(pod) = self.pods.get_mut(claim) {
             pod.is_preemptible = record.spec().preemptible;
+            pod.rank = record.round(claim).and_then(|round| round.rank_on(self.me.node)).unwrap_or(0);
         }
-        self.update_pod_timeout(&record, claim);
+        self.update_pod_timeout(record, claim);
         self.count_use(now, job, record.spec().submitted_by.as_deref().unwrap_or_default(), &record.need());
-        Some(PodStart {
+        let start = PodStart {
             key,
             number: attempt.claim.number,
             fence: attempt.claim.queue_fence.map_or_else(|| attempt.fence(), Fence::of_queue),
@@ -202,7 +221,11 @@ impl Peer {
             checkpoint: saved.filter(|_| has_content).map(|checkpoint| checkpoint.blob),
             stored_checkpoint: saved.and_then(|checkpoint| checkpoint.stored),
             gpus: self.gpus_of(claim),
-        })
+            rank: None,
+        };
+        let Some(round) = record.round(claim) else { return Some(start) };
+        self.hold_rank(now, round, start, saved.filter(|_| has_content));
+        None
     }
 
     /// Returns the GPUs that an attempt may use, or `None` if this node does not assign GPUs.
@@ -223,8 +246,9 @@ impl Peer {
     pub(super) fn return_pod(&mut self, now: Now, key: AttemptKey, reason: &'static str) {
         let Some(pod) = self.pods.get_mut(key.claim) else { return };
         pod.is_returned = true;
+        let is_executor = pod.rank == 0;
         self.end_pod(key.claim, reason);
-        let record = self.records.get(key.job).map(|held| held.record());
+        let record = self.records.get(key.job).filter(|_| is_executor).map(|held| held.record());
         // Users see why the job still runs, if it asks for time to end.
         if let Some(record) = record.filter(|record| record.spec().stop_grace.is_some())
             && let Some(attempt) =
@@ -238,9 +262,10 @@ impl Peer {
     }
 
     /// Tells a pod its time limit, if that has changed.
-    fn update_pod_timeout(&mut self, record: &Job, claim: Dot) {
+    pub(super) fn update_pod_timeout(&mut self, record: &Job, claim: Dot) {
         let timeout = record.timeout();
         if let Some(pod) = self.pods.get_mut(claim)
+            && (pod.rank == 0 || !record.spec().launcher)
             && pod.changed_timeout.unwrap_or(record.spec().timeout) != timeout
         {
             pod.changed_timeout = Some(timeout);
@@ -291,12 +316,15 @@ impl Peer {
             PodEvent::Started { key, at } => {
                 self.counters.started += 1;
                 self.release_start_checkpoint(key);
-                let remark = self.pods.start_note(key.claim);
-                self.write(now, key.job, |record, dot| record.start_with_note(dot, key.claim, at, remark));
+                if self.follower_number(key).is_none() {
+                    let remark = self.pods.start_note(key.claim);
+                    self.write(now, key.job, |record, dot| record.start_with_note(dot, key.claim, at, remark));
+                }
             }
             PodEvent::Reported { key, report } => self.handle_report(now, key, report),
             PodEvent::Ended { key, at, end, left } => {
                 self.release_start_checkpoint(key);
+                let follower = self.follower_number(key);
                 let pod = self.pods.remove(key.claim);
                 self.shares.end(now.moment, key.job);
                 let because = pod.as_ref().map_or("", |pod| pod.ended_because);
@@ -307,7 +335,10 @@ impl Peer {
                 {
                     return;
                 }
-                self.handle_end(now, key, EndedPod { at, end, because }, *left);
+                match follower {
+                    Some(number) => self.handle_end_of_follower(now, key, number, EndedPod { at, end, because }, *left),
+                    None => self.handle_end(now, key, EndedPod { at, end, because }, *left),
+                }
                 self.note_end_of_task(now, key);
                 self.jobs_to_reconcile.insert(key.job);
             }

@@ -24,6 +24,7 @@
 //! | [`UnlistedHolders`] | which nodes hold records, although gossip does not say so yet |
 //! | [`Handoff`] | which nodes have the same records as this node, while it leaves |
 //! | [`Scheduler`], [`Reservations`] | which jobs wait, and which node has free capacity for them |
+//! | [`Gathering`] | which jobs wait for several nodes at once |
 //! | [`OtherOwners`], [`Shares`] | which jobs wait on other nodes, and how much each person has used |
 //! | [`PreemptionRequests`], [`Promises`] | for which waiting jobs preemptible ones are stopped |
 //! | [`TaskRates`], [`EarlyClaims`] | how many short tasks are claimed early, and which wait for a slot of this node |
@@ -42,6 +43,7 @@ mod drain;
 mod early_claims;
 mod events;
 mod full_disk;
+mod gathering;
 mod imports;
 mod kinds;
 mod losses;
@@ -51,6 +53,7 @@ mod node_impact;
 mod placing;
 mod pod_reports;
 mod preempting;
+mod ranks;
 mod reconcile;
 mod ring_changes;
 mod serve;
@@ -80,6 +83,7 @@ use self::full_disk::{FullDisk, FullDiskStep};
 use self::kinds::files::KeptFiles;
 use self::kinds::needed_jobs::NeededJobs;
 use self::newer_checkpoints::NewerCheckpoint;
+use self::ranks::OwnRanks;
 use self::sharing::SharingReport;
 use super::absences::Absences;
 use super::agreement::Agreement;
@@ -95,6 +99,7 @@ use super::effect::Effect;
 use super::event_follower::EventFollower;
 use super::event_log::EventLog;
 use super::flows::Flows;
+use super::gathering::Gathering;
 use super::handoff::Handoff;
 use super::heavy_requests::HeavyRequests;
 use super::hooks::FailureSearches;
@@ -172,6 +177,7 @@ pub struct Peer {
     replication: Replication<CopyWaiter>,
     comparison: Comparison,
     scheduler: Scheduler,
+    gathering: Gathering,
     reservations: Reservations,
     other_owners: OtherOwners,
     /// Whether this node has kept capacity for a job of another owner, and must ask for it.
@@ -202,6 +208,7 @@ pub struct Peer {
     /// When the next routine comparison with a random member begins.
     next_comparison: Moment,
     pods: Pods,
+    own_ranks: OwnRanks,
     /// How the pods of this node's earlier runs ended.
     previous_run: PreviousRunOutcomes,
     reported_outcomes: ReportedOutcomes,
@@ -332,6 +339,7 @@ impl Peer {
             replication: Replication::new(me.generation, timing.resend_after),
             comparison: Comparison::new(me.generation, timing.resend_after * 4),
             scheduler: Scheduler::default(),
+            gathering: Gathering::default(),
             other_owners: OtherOwners::default(),
             has_kept_capacity: false,
             shares,
@@ -357,6 +365,7 @@ impl Peer {
             convergence: ConvergenceTimer::new(now),
             next_comparison: moment + timing.compare_interval,
             pods: Pods::default(),
+            own_ranks: OwnRanks::default(),
             previous_run,
             reported_outcomes: ReportedOutcomes::default(),
             newer_checkpoints: BTreeMap::new(),
@@ -492,7 +501,8 @@ impl Peer {
             Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
             Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
             Message::Offer { job, need, grow, ticket } => {
-                self.handle_offer(now, from, job, need, grow, ticket.as_ref());
+                let accepted = self.reserve_for_offer(now, from, job, need, grow, ticket.as_ref());
+                self.send(from, Message::OfferAnswer { job, accepted, load: self.load() });
             }
             Message::OfferAnswer { job, accepted, load } => self.handle_offer_answer(now, from, job, accepted, load),
             Message::CancelOffer { job } => {
@@ -510,6 +520,7 @@ impl Peer {
             Message::Heads { has_offered, revision, heads } => {
                 self.handle_heads(now, from, has_offered, revision, &heads);
             }
+            Message::KeepCapacity { job, need, ticket } => self.keep_capacity(now, from, job, need, &ticket),
             Message::Preempt { job, need } => {
                 if !self.make_room(now, job, need) {
                     self.send(from, Message::CannotPreempt { job });
@@ -605,6 +616,8 @@ impl Peer {
             self.replication.poll_timeout(),
             self.comparison.poll_timeout(),
             self.scheduler.poll_timeout(),
+            self.gathering.poll_timeout(),
+            self.own_ranks.poll_timeout(),
             self.other_owners.poll_timeout(),
             self.reservations.poll_timeout(),
             self.early_claims.poll_timeout(),
@@ -640,6 +653,10 @@ impl Peer {
             self.send(node, Message::CancelOffer { job });
             self.jobs_to_reconcile.insert(job);
         }
+        if let Some((job, nodes)) = self.gathering.handle_timeout(moment) {
+            self.cancel_offers(job, &nodes);
+        }
+        self.review_ranks(moment);
         self.scheduler.is_due |= self.reservations.handle_timeout(moment);
         self.scheduler.is_due |= self.other_owners.handle_timeout(moment);
         self.return_overdue_early_claims(now);
@@ -731,6 +748,8 @@ impl Peer {
         }
         progress |= self.run_changed_arrays(now);
         progress |= self.look_up_equal_jobs(now);
+        self.gathering.is_due |= self.scheduler.is_due;
+        progress |= self.gather(now);
         if self.scheduler.wants_pass() || self.has_kept_capacity && self.other_owners.awaited().is_none() {
             progress |= self.start_early_claims(now);
             progress |= self.place_hooks(now);

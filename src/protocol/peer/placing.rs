@@ -12,6 +12,7 @@ use crate::model::job::Job;
 use crate::model::member::Load;
 use crate::model::queue::Queue;
 use crate::model::resources::Resources;
+use crate::model::round::Rank;
 use crate::model::sharing::Ticket;
 use crate::model::time::Now;
 use crate::model::wire::Message;
@@ -101,8 +102,9 @@ impl Peer {
         self.send(to, Message::Offer { job, need, grow, ticket });
     }
 
-    /// Reserves capacity for an offered job, unless a better job is known that fits. An owner of version 0.2.0 sends no ticket.
-    pub(super) fn handle_offer(
+    /// Reserves capacity for an offered job, unless a better job is known that fits. Returns whether it did. An owner of version
+    /// 0.2.0 sends no ticket.
+    pub(super) fn reserve_for_offer(
         &mut self,
         now: Now,
         from: NodeId,
@@ -110,7 +112,7 @@ impl Peer {
         need: Resources,
         grow: bool,
         ticket: Option<&Ticket>,
-    ) {
+    ) -> bool {
         let free = self.reservations.free_for(job);
         let must_yield = ticket
             .filter(|_| free.fits(&need) && !self.reservations.has_growing(job))
@@ -128,13 +130,13 @@ impl Peer {
             }
             Some(_) | None => {}
         }
-        let load = self.load();
-        self.send(from, Message::OfferAnswer { job, accepted, load });
+        accepted
     }
 
     /// Requests a growing reservation for a job that has waited for long. Also checks full queues again: the place of a
     /// lost exclusive job becomes free after a time, and so does the next start that a rate allows.
     pub(super) fn help_starved_jobs(&mut self, now: Now) {
+        self.keep_capacity_for_starved_round(now);
         self.scheduler.is_due |= self.scheduler.next_hooks().next().is_some();
         let with_place = self.scheduler.full_queues().filter(|queue| self.free_places(now, queue) > 0);
         for name in with_place.map(|queue| queue.name.clone()).collect::<Vec<_>>() {
@@ -157,6 +159,11 @@ impl Peer {
 
     /// Writes the claim of the job's next attempt. Returns the ID of the claim.
     pub(super) fn write_claim(&mut self, now: Now, job: ObjectId, executor: Actor) -> Dot {
+        self.write_claim_of_ranks(now, job, executor, Vec::new())
+    }
+
+    /// Like [`write_claim`](Self::write_claim). The attempt is a round unless `ranks` is empty.
+    pub(super) fn write_claim_of_ranks(&mut self, now: Now, job: ObjectId, executor: Actor, ranks: Vec<Rank>) -> Dot {
         let record = self.records.get(job).map(|held| held.record());
         let majority = record.as_ref().and_then(|record| self.majority_for_claim(record));
         let queue = record.as_ref().and_then(|record| record.spec().queue.as_ref());
@@ -166,6 +173,9 @@ impl Peer {
         let is_cut_off = self.is_from_before_cut(job) && !self.sabotage.has(Bug::TrustMinority);
         self.write(now, job, |record, dot| {
             record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
+            if !ranks.is_empty() {
+                record.set_ranks(dot, ranks);
+            }
             if is_cut_off {
                 record.note_cut_off(dot, dot);
             }
@@ -190,19 +200,28 @@ impl Peer {
         if let Some(node) = self.scheduler.remove(job) {
             self.send(node, Message::CancelOffer { job });
         }
+        let nodes = self.gathering.remove(job);
+        self.cancel_offers(job, &nodes);
+    }
+
+    /// Whether this node would still look for an executor of a job that it has offered.
+    pub(super) fn is_still_due(&self, now: Now, job: ObjectId) -> bool {
+        self.ownership.is_caught_up(self.records.partition_of(job))
+            && self.records.get(job).is_some_and(|held| {
+                owner_decides(now.moment, &held.record(), &self.owner_context(now.moment, &held)) == OwnerAction::Place
+            })
     }
 
     pub(super) fn handle_offer_answer(&mut self, now: Now, from: NodeId, job: ObjectId, accepted: bool, load: Load) {
         let sharing = self.membership.view().get(&from).and_then(|member| member.info.load.sharing.clone());
         self.membership.update_load(from, Load { sharing, ..load });
+        if self.handle_rank_answer(now, from, job, accepted) {
+            return;
+        }
         let is_answer = self.scheduler.handle_answer(now.moment, job, from, accepted);
         let member = self.membership.view().get(&from).filter(|member| member.takes_work());
         let executor = member.map(|member| Actor { node: from, generation: member.info.generation });
-        let still_due = self.ownership.is_caught_up(self.records.partition_of(job))
-            && self.records.get(job).is_some_and(|held| {
-                owner_decides(now.moment, &held.record(), &self.owner_context(now.moment, &held)) == OwnerAction::Place
-            });
-        if let Some(executor) = executor.filter(|_| is_answer && accepted && still_due) {
+        if let Some(executor) = executor.filter(|_| is_answer && accepted && self.is_still_due(now, job)) {
             return self.claim(now, job, executor);
         }
         if accepted {

@@ -18,6 +18,7 @@ use crate::model::time::{Now, Timestamp};
 use super::super::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
 use super::super::lifecycle::PodState;
 use super::attempts::{EndedPod, attempt_outcome};
+use super::ranks::conclude_attempt;
 use super::{CopyWaiter, Peer};
 
 /// Factor by which the wait for copies of a report exceeds `acknowledge_within`, because a checkpoint can be large.
@@ -33,7 +34,18 @@ struct SavedWork {
 
 impl Peer {
     pub(super) fn handle_report(&mut self, now: Now, key: AttemptKey, report: PodReport) {
+        let is_follower = self.pods.get(key.claim).is_some_and(|pod| pod.rank > 0);
         match report {
+            PodReport::Checkpoint { answer, .. }
+            | PodReport::StoredCheckpoint { answer, .. }
+            | PodReport::Result { answer, .. }
+                if is_follower =>
+            {
+                self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::OtherRank) });
+            }
+            // The job shows the progress and the log of rank 0, which has the output of all ranks.
+            PodReport::Progress(_) | PodReport::Output { .. } if is_follower => {}
+            PodReport::Exited(end) => self.handle_exit_of_first_rank(now, key, end),
             PodReport::Checkpoint { answer, blob, .. } | PodReport::Result { answer, blob, .. }
                 if !self.may_store_blob(key.job, blob.size()) =>
             {
@@ -191,6 +203,7 @@ impl Peer {
                 record.save_files(dot, key.claim, files);
             }
             let outcome = attempt_outcome(record, key.claim, dot, ending, remark);
+            let outcome = conclude_attempt(record, key.claim, outcome);
             record.advance(key.claim, outcome);
             if is_cut_off {
                 record.note_failure_while_cut_off(dot, key.claim);

@@ -346,7 +346,12 @@ impl Peer {
                 } else if let Some(due_since) =
                     self.records.get(job).map(|held| due_at(&record, &self.owner_context(now.moment, &held)))
                 {
-                    self.scheduler.enqueue(&record, self.waiting_since(now, &record), due_since);
+                    let waiting_since = self.waiting_since(now, &record);
+                    if record.spec().nodes.is_some() {
+                        self.gathering.enqueue(&record, waiting_since, due_since);
+                    } else {
+                        self.scheduler.enqueue(&record, waiting_since, due_since);
+                    }
                 }
                 let spec = record.spec();
                 let limits = [record.total_timeout(), spec.queue_timeout].into_iter().flatten();

@@ -542,7 +542,9 @@ impl Peer {
         let view = self.membership.view();
         let shape = Shape::of_job(&record);
         let obstacle = |member: &Member| {
-            let obstacle = shape.obstacle(member).map(|obstacle| obstacle.to_string());
+            let obstacle = shape
+                .obstacle_of_rank(record.spec().nodes.unwrap_or(1) as usize, member)
+                .map(|obstacle| obstacle.to_string());
             obstacle.or_else(|| self.reason_unreachable(member.info.node))
         };
         let live = view.values().filter(|member| member.is_live());
@@ -555,6 +557,7 @@ impl Peer {
             reason: [self.reason_for_state(now, &held, due_at)]
                 .into_iter()
                 .chain(self.explain_order(now, &record))
+                .chain(self.explain_keeping(job))
                 .collect::<Vec<_>>()
                 .join("; "),
             owner: self.me.node,
@@ -594,7 +597,7 @@ impl Peer {
             OwnerAction::AwaitJobs(_) => "waits for other jobs".into(),
             OwnerAction::Wait(_) | OwnerAction::Confirm(_) => match record.current_attempt() {
                 Some((_, attempt)) => {
-                    let node = name(attempt.claim.executor.node);
+                    let node = attempt.nodes().map(name).collect::<Vec<_>>().join(", ");
                     let verb = if attempt.started_at.is_some() { "runs on" } else { "is about to start on" };
                     let stopping = if record.stop.is_some() { ", and is being stopped" } else { "" };
                     format!("attempt {} {verb} {node}{stopping}", attempt.claim.number)

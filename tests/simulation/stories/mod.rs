@@ -18,6 +18,7 @@ mod outages;
 mod part_time;
 mod partitions;
 mod queues;
+mod rounds;
 mod schedules;
 mod seals;
 mod sharing;

@@ -28,7 +28,7 @@ function Attempts({ job }) {
       const end = attempt.ended_at ? Date.parse(attempt.ended_at) : until;
       const waitedFrom = at === 0 ? from : Date.parse(job.attempts[at - 1].ended_at ?? attempt.claimed_at);
       return html`<li key=${`${attempt.number}${attempt.node}${attempt.claimed_at}`}>
-        <p><b>${attempt.number}</b> on ${attempt.node_name} <${Badge} state=${attempt.phase} />
+        <p><b>${attempt.number}</b> on ${(attempt.ranks ?? [attempt]).map((rank) => rank.node_name).join(", ")} <${Badge} state=${attempt.phase} />
           <span class="quiet">${clock(start)}${attempt.ended_at && ` to ${clock(end)}`}, ${span(end - start)}${attempt.usage?.cpu_ms !== undefined && attempt.usage?.cpu_ms !== null && `, ${span(attempt.usage.cpu_ms)} of processor time`}${attempt.usage?.peak_memory_bytes && `, ${size(attempt.usage.peak_memory_bytes)} of memory`}</span></p>
         <svg width=${width} height="14" aria-hidden="true">
           <rect class="waited" x=${x(waitedFrom) + 0.5} y="3.5" width=${Math.max(x(Math.min(start, claimed)) - x(waitedFrom), 0)} height="7" rx="2" />

@@ -2,15 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use flockwork::model::round::MAX_RANKS;
+
 use super::options::JobFlags;
+use super::step_nodes::{per_node_text, spread};
 use crate::cli::output::error::Failure;
 
-/// The resources that a job reserves on its node.
+/// The resources that a job reserves on each of its nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Allocation {
-    /// The number of tasks, if an option states it.
+    pub(super) nodes: u32,
+    /// The number of tasks on all nodes together, if an option states it.
     pub(super) tasks: Option<u32>,
-    /// The number of tasks for which the job has room.
+    /// The number of tasks for which the job has room on one node.
     task_room: u32,
     pub(super) cpus: u32,
     /// Whether an option asks for processors. Otherwise the job takes only a slot.
@@ -24,27 +28,26 @@ pub(super) struct Allocation {
 
 impl Allocation {
     pub(super) fn of(flags: &JobFlags) -> Result<Self, Failure> {
-        let mut allocation = Self { tasks: flags.ntasks.or(flags.ntasks_per_node), ..Self::default() };
+        let nodes = nodes_of(flags)?;
+        let tasks = flags.ntasks.or(flags.ntasks_per_node.map(|each| each.saturating_mul(nodes)));
+        let mut allocation = Self { nodes, tasks, ..Self::default() };
         allocation.add_named("--gres", flags.gres.as_deref().filter(|list| !list.eq_ignore_ascii_case("none")))?;
         allocation.add_named("--licenses", flags.licenses.as_deref())?;
         if let Some(gpus) = &flags.gpus {
-            (allocation.gpus, allocation.gpu_model) = gpus_of("--gpus", gpus)?;
+            let (all, model) = gpus_of("--gpus", gpus)?;
+            (allocation.gpus, allocation.gpu_model) = (all.div_ceil(nodes), model);
+        } else if let Some(gpus) = &flags.gpus_per_node {
+            (allocation.gpus, allocation.gpu_model) = gpus_of("--gpus-per-node", gpus)?;
         } else if let Some(gpus) = &flags.gpus_per_task {
             let (each, model) = gpus_of("--gpus-per-task", gpus)?;
-            (allocation.gpus, allocation.gpu_model) = (each.saturating_mul(allocation.tasks.unwrap_or(1)), model);
+            (allocation.gpus, allocation.gpu_model) = (each.saturating_mul(tasks.unwrap_or(1).div_ceil(nodes)), model);
         }
         match (flags.ntasks_per_gpu, allocation.tasks, allocation.gpus) {
-            (Some(each), Some(tasks), 0) => allocation.gpus = tasks.div_ceil(each),
-            (Some(each), None, gpus @ 1..) => allocation.tasks = Some(gpus.saturating_mul(each)),
+            (Some(each), Some(tasks), 0) => allocation.gpus = tasks.div_ceil(nodes).div_ceil(each),
+            (Some(each), None, gpus @ 1..) => allocation.tasks = Some(gpus.saturating_mul(each).saturating_mul(nodes)),
             _ => {}
         }
-        if let (Some(tasks), Some(most)) = (flags.ntasks, flags.ntasks_per_node)
-            && tasks > most
-        {
-            let message = format!("--ntasks={tasks} with --ntasks-per-node={most}: flockwork runs a job on one node");
-            return Err(Failure::usage(message));
-        }
-        let tasks = flags.ntasks_per_node.or(allocation.tasks);
+        let tasks = flags.ntasks_per_node.or(allocation.tasks.map(|tasks| tasks.div_ceil(nodes)));
         let per_task = flags.cpus_per_task.unwrap_or(1);
         let for_tasks = per_task.saturating_mul(tasks.filter(|_| !flags.overcommit).unwrap_or(1));
         let for_gpus = flags.cpus_per_gpu.map(|each| each.saturating_mul(allocation.gpus));
@@ -59,6 +62,12 @@ impl Allocation {
         let bytes = amounts.into_iter().find_map(|(each, count)| Some(each?.bytes.saturating_mul(count.into())));
         allocation.memory_bytes = bytes.unwrap_or(0);
         Ok(allocation)
+    }
+
+    /// The number of tasks on each node. A job on one node has as many as it has room for.
+    pub(super) fn tasks_on_nodes(&self) -> Vec<u32> {
+        let all = self.tasks.filter(|_| self.nodes > 1);
+        spread(all.unwrap_or(self.task_room.saturating_mul(self.nodes)), self.nodes)
     }
 
     /// Adds a list such as `gpu:a100:2,scratch:1`.
@@ -94,24 +103,41 @@ impl Allocation {
             ("NPROCS", number(self.tasks)),
             ("NTASKS_PER_NODE", number(flags.ntasks_per_node)),
             ("NTASKS_PER_GPU", number(flags.ntasks_per_gpu)),
-            ("TASKS_PER_NODE", number(Some(self.task_room))),
+            ("TASKS_PER_NODE", Some(per_node_text(&self.tasks_on_nodes()))),
             // Slurm sets this variable only with its option. Scripts for release 0.2.0 rely on the default.
             ("CPUS_PER_TASK", number(flags.cpus_per_task.or(Some(1)))),
             ("CPUS_PER_GPU", number(flags.cpus_per_gpu)),
             ("CPUS_ON_NODE", number(Some(self.cpus))),
-            ("JOB_CPUS_PER_NODE", number(Some(self.cpus))),
+            ("JOB_CPUS_PER_NODE", Some(per_node_text(&vec![self.cpus; self.nodes as usize]))),
             ("OVERCOMMIT", number(flags.overcommit.then_some(1))),
             ("MEM_PER_NODE", mebibytes(flags.memory.mem)),
             ("MEM_PER_CPU", mebibytes(flags.memory.mem_per_cpu)),
             ("MEM_PER_GPU", mebibytes(flags.memory.mem_per_gpu)),
-            ("GPUS", flags.gpus.clone()),
-            ("GPUS_PER_NODE", flags.gpus.clone()),
+            ("GPUS", flags.gpus.clone().or_else(|| flags.gpus_per_node.clone().filter(|_| self.nodes == 1))),
+            ("GPUS_PER_NODE", flags.gpus_per_node.clone().or_else(|| flags.gpus.clone().filter(|_| self.nodes == 1))),
             ("GPUS_PER_TASK", flags.gpus_per_task.clone()),
             ("GPUS_ON_NODE", number(Some(self.gpus).filter(|gpus| *gpus > 0))),
             ("JOB_LICENSES", flags.licenses.clone()),
         ];
         variables.into_iter().filter_map(|(name, value)| Some((format!("SLURM_{name}"), value?))).collect()
     }
+}
+
+/// Returns the least number of nodes that the options allow.
+fn nodes_of(flags: &JobFlags) -> Result<u32, Failure> {
+    let (least, most) = flags.node_range()?.unwrap_or((1, u32::MAX));
+    let for_tasks = flags.ntasks.zip(flags.ntasks_per_node).map_or(1, |(tasks, each)| tasks.div_ceil(each));
+    if for_tasks > most {
+        return Err(Failure::usage(format!(
+            "--ntasks with --ntasks-per-node needs {for_tasks} nodes, and --nodes allows {most}"
+        )));
+    }
+    // As in Slurm, a node without a task is left out.
+    let nodes = least.max(for_tasks).min(flags.ntasks.unwrap_or(u32::MAX));
+    if nodes as usize > MAX_RANKS {
+        return Err(Failure::usage(format!("--nodes={nodes}: a job has at most {MAX_RANKS} nodes")));
+    }
+    Ok(nodes)
 }
 
 /// Reads `N`, `MODEL` or `MODEL:N`.
@@ -151,8 +177,23 @@ mod tests {
             let read = allocation(text).unwrap();
             assert_eq!((read.gpus, read.gpu_model.as_deref()), (number, model), "{text}");
         }
-        for wrong in ["-G a100:many", "-G a:1,b:1", "--gres=gpu:a:1,gpu:b:1", "-L x:y", "-n 4 --ntasks-per-node=2"] {
+        for wrong in ["-G a100:many", "-G a:1,b:1", "--gres=gpu:a:1,gpu:b:1", "-L x:y", "-N 1 -n 4 --ntasks-per-node=2"]
+        {
             assert!(allocation(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn amounts_are_divided_among_the_nodes() {
+        for (text, nodes, tasks, cpus, gpus) in [
+            ("-N 2", 2, None, 1, 0),
+            ("-N 2 -n 5 -c 2 -G 8", 2, Some(5), 6, 4),
+            ("-N 2-4 --ntasks-per-node=4 --gpus-per-task=1", 2, Some(8), 4, 4),
+            ("-n 5 --ntasks-per-node=2 --gpus-per-node=2", 3, Some(5), 2, 2),
+            ("-N 4 -n 2", 2, Some(2), 1, 0),
+        ] {
+            let read = allocation(text).unwrap();
+            assert_eq!((read.nodes, read.tasks, read.cpus, read.gpus), (nodes, tasks, cpus, gpus), "{text}");
         }
     }
 

@@ -23,6 +23,7 @@ use super::file_names::FileNameValues;
 use super::links::install_links;
 use super::numbers::JobNumber;
 use super::signals::{Receivers, relay};
+use super::step_nodes::JobNodes;
 use super::values::EarlySignal;
 use crate::cli::output::error::{Failure, Outcome};
 
@@ -39,17 +40,17 @@ const PIPE_READERS_TIMEOUT: Duration = Duration::from_secs(10);
 const PIPE_READERS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Catches signals, so that they do not end this process. Child processes do not inherit this.
-pub(super) struct CaughtSignals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct CaughtSignals(Vec<(Signal, unix::Signal)>);
 
 impl CaughtSignals {
-    pub(super) fn new() -> Result<Self, Failure> {
+    pub(crate) fn new() -> Result<Self, Failure> {
         let catch = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         let caught: std::io::Result<_> = HANDLED_SIGNALS.into_iter().map(catch).collect();
         caught.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
     }
 
     /// Waits for a signal.
-    pub(super) async fn next(&mut self) -> Signal {
+    pub(crate) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             let arrived =
                 self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
@@ -84,7 +85,7 @@ pub(super) struct JobIdentity {
     pub(super) number: JobNumber,
     /// The number of the task in its array.
     task: Option<String>,
-    node: String,
+    pub(super) node: String,
     attempt: u32,
     /// A directory that is emptied after the attempt.
     dir: PathBuf,
@@ -131,6 +132,7 @@ impl JobIdentity {
             task: self.task.clone().unwrap_or_else(|| (u32::MAX - 1).to_string()),
             job_name: variable("FLOCKWORK_JOB_NAME"),
             node: self.node.clone(),
+            node_number: 0,
             process: 0,
             user: variable("SLURM_JOB_USER"),
         }
@@ -138,21 +140,21 @@ impl JobIdentity {
 
     /// Returns the variables that describe the job and its place.
     fn variables(&self) -> BTreeMap<&'static str, String> {
-        let one = || "1".to_owned();
         let zero = || "0".to_owned();
         // Programs connect to the names in the list of nodes.
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let own_host = || vec![rustix::system::uname().nodename().to_string_lossy().into_owned()];
+        let hosts = JobNodes::of_this_job().map_or_else(own_host, |nodes| nodes.addresses);
         let mut variables = BTreeMap::from([
             ("SLURM_JOB_ID", self.job_id()),
             ("SLURM_JOBID", self.job_id()),
             ("SLURM_JOB_UID", rustix::process::getuid().as_raw().to_string()),
             ("SLURM_JOB_GID", rustix::process::getgid().as_raw().to_string()),
-            ("SLURM_JOB_NODELIST", host.clone()),
-            ("SLURM_NODELIST", host),
+            ("SLURM_JOB_NODELIST", hosts.join(",")),
+            ("SLURM_NODELIST", hosts.join(",")),
             ("SLURM_GTIDS", zero()),
             ("SLURMD_NODENAME", self.node.clone()),
-            ("SLURM_JOB_NUM_NODES", one()),
-            ("SLURM_NNODES", one()),
+            ("SLURM_JOB_NUM_NODES", hosts.len().to_string()),
+            ("SLURM_NNODES", hosts.len().to_string()),
             ("SLURM_NODEID", zero()),
             ("SLURM_PROCID", zero()),
             ("SLURM_LOCALID", zero()),
@@ -202,6 +204,11 @@ pub(super) async fn run() -> Outcome {
     let path = path.map_err(|error| Failure::internal(format!("PATH cannot be extended: {error}")))?;
 
     let mut command = Command::new(program);
+    if let Some(nodes) = JobNodes::of_this_job() {
+        let hosts = own_dir.join("hosts");
+        std::fs::write(&hosts, nodes.host_file(&job.tasks_on_nodes))?;
+        command.env("OMPI_MCA_orte_default_hostfile", hosts);
+    }
     command.args(arguments).envs(&job.environment).envs(identity.variables()).env("PATH", &path);
     if job.has_terminal {
         // The command replaces this program, because only the leader of a session learns that its terminal has hung up.
@@ -271,7 +278,7 @@ async fn await_pipe_readers(earlier: &[u32]) {
 }
 
 /// Returns the path of this program, as the node knew it at its start. A later upgrade may have replaced the file.
-fn program() -> Result<PathBuf, Failure> {
+pub(super) fn program() -> Result<PathBuf, Failure> {
     match std::env::var_os("FLOCKWORK_PROGRAM") {
         Some(program) => Ok(program.into()),
         None => {

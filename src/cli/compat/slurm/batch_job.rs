@@ -44,6 +44,9 @@ pub(super) struct BatchJob {
     /// Whether the command gets the terminal of the job.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_terminal: bool,
+    /// The number of tasks on each node, if the job has several nodes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) tasks_on_nodes: Vec<u32>,
     /// Whether the files keep their earlier content.
     pub(super) appends: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -57,7 +60,7 @@ pub(super) struct BatchJob {
 const OWN_VARIABLES: [&str; 8] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "OLDPWD", "_"];
 
 /// Variables that name the GPUs of a process. The values of the submitter describe another machine.
-pub(super) const DEVICE_VARIABLES: [&str; 6] = [
+pub(crate) const DEVICE_VARIABLES: [&str; 6] = [
     "CUDA_VISIBLE_DEVICES",
     "CUDA_DEVICE_ORDER",
     "GPU_DEVICE_ORDINAL",
@@ -111,12 +114,16 @@ pub(super) fn exported(
     let export = Export::read(export);
     let mut environment: BTreeMap<String, String> = variables.collect();
     let is_in_job = environment.contains_key("SLURM_JOB_ID");
+    let is_in_round = environment.contains_key("FLOCKWORK_RANK");
+    let describes_round =
+        |name: &str| ["MASTER_", "PET_", "GLOO_SOCKET_", "OMPI_MCA_"].iter().any(|it| name.starts_with(it));
     let belongs_to_submitter = |name: &str| {
         OWN_VARIABLES.contains(&name)
             || DEVICE_VARIABLES.contains(&name)
             || name == "PATH"
             || name.starts_with("FLOCKWORK_")
             || name.starts_with("SLURM_") && is_in_job
+            || is_in_round && describes_round(name)
     };
     environment.retain(|name, _| export.names(name) || export.all && !belongs_to_submitter(name));
     environment.extend(export.values().map(|(name, value)| (name.to_owned(), value.to_owned())));

@@ -15,6 +15,8 @@ pub(super) struct FileNameValues {
     pub(super) job_name: String,
     /// `%N`
     pub(super) node: String,
+    /// `%n`: the number of the node among those of the step.
+    pub(super) node_number: usize,
     /// `%t`: the number of the process among those of one `srun`.
     pub(super) process: u32,
     /// `%u`
@@ -39,7 +41,7 @@ impl FileNameValues {
             filled.push_str(&rest[..at]);
             rest = &rest[at + 1..];
             let width_end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-            let process = self.process.to_string();
+            let (process, node_number) = (self.process.to_string(), self.node_number.to_string());
             let value = match rest[width_end..].chars().next() {
                 Some('%') => "%",
                 Some('j') => &self.job,
@@ -50,8 +52,7 @@ impl FileNameValues {
                 Some('a') => &self.task,
                 Some('x') => &self.job_name,
                 Some('N') => &self.node,
-                // The number of the node among those of the job, which has only one.
-                Some('n') => "0",
+                Some('n') => &node_number,
                 Some('t') => &process,
                 Some('u') => &self.user,
                 Some(_) | None => {
@@ -82,6 +83,7 @@ mod tests {
             task: "3".into(),
             job_name: "train".into(),
             node: "node-1".into(),
+            node_number: 0,
             process: 2,
             user: "ana".into(),
         };

@@ -18,7 +18,7 @@ pub(super) fn arguments(script: &str) -> Result<Vec<String>, Failure> {
         let wrong = |why: &str| Failure::usage(format!("line {number}: {line}: {why}"));
         let words = words(rest).ok_or_else(|| wrong("a quotation mark is missing"))?;
         if words.first().is_some_and(|word| ["hetjob", "packjob"].contains(&word.to_ascii_lowercase().as_str())) {
-            return Err(wrong("a job has one part, on one node"));
+            return Err(wrong("a job has one part, whose nodes all have the same resources"));
         }
         arguments.extend(words);
     }

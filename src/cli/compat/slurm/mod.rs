@@ -21,8 +21,10 @@ mod options;
 mod other_options;
 mod placement;
 mod queries;
+mod remote_tasks;
 mod signals;
 mod step;
+mod step_nodes;
 mod step_shares;
 mod step_streams;
 mod submit;
@@ -33,6 +35,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 
+pub(crate) use self::batch::CaughtSignals;
+pub(crate) use self::batch_job::DEVICE_VARIABLES;
 use self::links::{SlurmProgram, install_links};
 use self::queries::accounting;
 use self::queries::control;
@@ -54,6 +58,19 @@ pub(crate) enum SlurmCommand {
     /// Run a script on the node of its job; only `sbatch` submits this command
     #[command(hide = true)]
     Batch,
+    /// Stand in for a task on another node; only `srun` starts this command
+    #[command(hide = true)]
+    StandIn {
+        rank: usize,
+        #[arg(last = true)]
+        command: Vec<String>,
+    },
+    /// Run a task for `srun` on another node; only its stand-in starts this command
+    #[command(hide = true)]
+    Task {
+        #[arg(last = true)]
+        command: Vec<String>,
+    },
     /// Behave like a command of Slurm; only the links start this command
     #[command(hide = true)]
     Call {
@@ -84,6 +101,8 @@ pub(crate) async fn slurm(command: SlurmCommand, session: impl FnOnce() -> Resul
             Ok(exit::SUCCESS)
         }
         SlurmCommand::Batch => batch::run().await,
+        SlurmCommand::StandIn { rank, command } => remote_tasks::stand_in(rank, command).await,
+        SlurmCommand::Task { command } => remote_tasks::run(&command),
         SlurmCommand::Call { program, arguments } => {
             let failure = match call(program, arguments, session).await {
                 Ok(code) => return Ok(code),

@@ -73,8 +73,10 @@ pub(super) struct JobFlags {
     pub(super) constraint: Option<String>,
     #[arg(short = 'w', long)]
     pub(super) nodelist: Option<String>,
-    #[arg(short = 'G', long, alias = "gpus-per-node", alias = "gpus-per-socket")]
+    #[arg(short = 'G', long, overrides_with = "gpus_per_node")]
     pub(super) gpus: Option<String>,
+    #[arg(long, alias = "gpus-per-socket")]
+    pub(super) gpus_per_node: Option<String>,
     #[arg(long)]
     pub(super) gpus_per_task: Option<String>,
     #[arg(long)]
@@ -113,14 +115,17 @@ impl JobFlags {
         self.open_mode.as_ref().is_some_and(|mode| mode.starts_with('a'))
     }
 
-    /// Refuses several nodes, and options that exclude each other.
+    /// Returns the least and the most nodes that `--nodes` allows, such as `2` or `1-8`.
+    pub(super) fn node_range(&self) -> Result<Option<(u32, u32)>, Failure> {
+        let Some(text) = self.nodes.as_deref() else { return Ok(None) };
+        let (least, most) = text.split_once('-').unwrap_or((text, text));
+        let range = least.parse().ok().zip(most.parse().ok()).filter(|(least, most)| (1..=*most).contains(least));
+        range.map(Some).ok_or_else(|| Failure::usage(format!("--nodes={text}: write N or MIN-MAX, from 1 on")))
+    }
+
+    /// Refuses options that exclude each other.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let nodes = self.nodes.as_deref().unwrap_or("1");
-        // `1-8` allows any number of nodes from 1 to 8.
-        if nodes.split('-').next() != Some("1") {
-            let message = format!("--nodes={nodes}: flockwork runs a job on one node");
-            return Err(Failure::usage(message).with_hint("--array starts many jobs, which run on all nodes"));
-        }
+        self.node_range()?;
         let MemoryFlags { mem, mem_per_cpu, mem_per_gpu } = self.memory;
         if [mem, mem_per_cpu, mem_per_gpu].iter().flatten().count() > 1 {
             return Err(Failure::usage("--mem, --mem-per-cpu and --mem-per-gpu exclude each other"));
@@ -376,7 +381,7 @@ mod tests {
         assert_eq!((args.flags.cpus_per_task, args.script), (Some(2), vec!["job.sh".to_owned()]));
         assert!(args.flags.ignored.contains(&("account", Some("team".to_owned()))) && args.flags.ignored.len() == 6);
         assert!(sbatch(words("-H job.sh")).is_ok_and(|args| args.flags.hold));
-        assert!(message(sbatch(words("-F nodes job.sh"))).contains("--nodefile is not possible: flockwork runs"));
+        assert!(message(sbatch(words("-F nodes job.sh"))).contains("--nodefile is not possible: flockwork chooses"));
         let step = srun(words("-K1 grep -K0")).unwrap();
         assert_eq!((step.kill_on_bad_exit, step.command), (Some(1), words("grep -K0")));
         assert!(message(sbatch(words("--time=soon job.sh"))).contains("soon"));
@@ -385,9 +390,11 @@ mod tests {
     }
 
     #[test]
-    fn requests_for_several_nodes_are_refused() {
+    fn number_of_nodes_is_a_range() {
         let check = |text: &str| sbatch(words(text)).unwrap().flags.check();
         assert!(check("-N 1").is_ok() && check("--nodes=1-8").is_ok());
-        assert!(check("-N 2").unwrap_err().message.contains("flockwork runs a job on one node"));
+        for wrong in ["-N 0", "-N 3-2", "-N many"] {
+            assert!(check(wrong).unwrap_err().message.contains("write N or MIN-MAX"), "{wrong}");
+        }
     }
 }

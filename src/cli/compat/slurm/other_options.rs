@@ -31,7 +31,7 @@ pub(super) const SHARED: &[OptionGroup] = &[
          ntasks-per-socket= S,core-spec= thread-spec= mem-bind= gpu-bind= tres-bind= gres-flags= cpu-freq= \
          gpu-freq= power= reboot delay-boot= resv-ports? propagate? get-user-env? v,verbose",
     ),
-    refused("F,nodefile=", "flockwork runs a job on one node; --nodelist names it"),
+    refused("F,nodefile=", "flockwork chooses the nodes; --constraint limits its choice"),
     refused("bb= bbf=", "flockwork has no burst buffers"),
     refused("container= container-id= runtime=", "a script runs as a process; `flockwork submit --image` uses one"),
     refused("uid= gid=", "a script runs as the user of its token or node; see `flockwork submit --user`"),
@@ -53,7 +53,7 @@ pub(super) const OF_SRUN: &[OptionGroup] = &[
     refused("I,immediate?", "a job waits for its resources; `flockwork run --queue-timeout` limits the wait"),
     refused("bcast?", "all nodes need the same directories; `flockwork run --in` copies files"),
     refused("prolog= epilog= task-prolog= task-epilog=", "call that program from the command"),
-    refused("het-group= Z,no-allocate", "a job has one part, on one node"),
+    refused("het-group= Z,no-allocate", "all nodes of a job have the same resources"),
     refused("test-only", "only sbatch can test a request"),
 ];
 

@@ -90,8 +90,9 @@ impl Placement {
         }
         let mut fixed = Labels::new();
         if let Some(node) = &flags.nodelist {
-            if node.contains([',', '[', '/']) {
-                return Err(Failure::usage(format!("--nodelist={node}: flockwork runs a job on one node; name it")));
+            if node.contains([',', '[', '/']) || need.nodes > 1 {
+                return Err(Failure::usage(format!("--nodelist={node}: only a job on one node can name its node"))
+                    .with_hint("give the nodes a label NAME=yes, and ask with --constraint=NAME"));
             }
             fixed.insert("node".to_owned(), node.clone());
         }
@@ -107,7 +108,7 @@ impl Placement {
                 choice.labels.extend(fixed.clone());
                 let fitting = || nodes.iter().filter(|node| node.fits(&choice.labels, need));
                 let free: u32 = fitting().map(|node| node.slots.total.saturating_sub(node.slots.used)).sum();
-                let rank = (fitting().next().is_some(), choice.unknown.is_empty(), is_literal, free);
+                let rank = (fitting().count() >= need.nodes as usize, choice.unknown.is_empty(), is_literal, free);
                 choices.push((std::cmp::Reverse(rank), choice));
             }
         }

@@ -18,14 +18,15 @@ use tokio::time::Instant;
 use super::allocation::{Allocation, gpus_of};
 use super::batch::{CaughtSignals, JobIdentity, exit_code, signal_descendants};
 use super::batch_job::{DEVICE_VARIABLES, Export};
-use super::options::{SrunArgs, TimeLimit};
+use super::options::{JobFlags, SrunArgs, TimeLimit};
+use super::step_nodes::{JobNodes, per_node_text, spread};
 use super::step_shares::{Need, Reservation, Share, Steps};
 use super::step_streams::Streams;
-use super::{multi_prog, say};
+use super::{multi_prog, remote_tasks, say};
 use crate::cli::output::error::{Failure, Outcome, exit};
 use crate::cli::settings::text;
 
-/// The most tasks of one step. Slurm has the same limit for each node by default.
+/// The most tasks of one step on one node. Slurm has the same limit by default.
 const MAX_TASKS: u32 = 512;
 
 /// How long tasks may take to end after `SIGTERM`, as with the default `KillWait` of Slurm.
@@ -41,7 +42,8 @@ fn number(name: &str) -> Option<u32> {
 
 /// Returns all that the job has reserved. A job that reserved no memory sets no limit for its steps.
 fn share_of_job() -> Share {
-    let cpus = number("SLURM_JOB_CPUS_PER_NODE").or_else(|| number("SLURM_CPUS_ON_NODE")).unwrap_or(1);
+    let of_each_node = variable("SLURM_JOB_CPUS_PER_NODE").and_then(|text| text.split('(').next()?.parse().ok());
+    let cpus = of_each_node.or_else(|| number("SLURM_CPUS_ON_NODE")).unwrap_or(1);
     let gpus: Vec<String> =
         variable("SLURM_JOB_GPUS").map(|list| list.split(',').map(str::to_owned).collect()).unwrap_or_default();
     let amounts = [("NODE", 1), ("CPU", u64::from(cpus)), ("GPU", gpus.len() as u64)];
@@ -51,17 +53,45 @@ fn share_of_job() -> Share {
     Share { cpus, memory_bytes: mebibytes.map_or(u64::MAX, |total| total.saturating_mul(1 << 20)), gpus }
 }
 
-/// Fills the options that the command line lacks from the variables of the job.
-fn inherit(args: &mut SrunArgs, job: &Share) {
+/// Returns the ranks on which the step may run, and sets its numbers of nodes and tasks.
+fn choose_nodes(flags: &mut JobFlags, job: Option<&JobNodes>) -> Result<Vec<usize>, Failure> {
+    let mut ranks: Vec<usize> = (0..job.map_or(1, |job| job.addresses.len())).collect();
+    if let Some(job) = job {
+        let ignored = |option: &str| flags.ignored.iter().find(|(name, _)| *name == option)?.1.as_deref();
+        if let Some(list) = &flags.nodelist {
+            ranks = job.ranks_of("--nodelist", list)?;
+        }
+        let excluded = ignored("exclude").map(|list| job.ranks_of("--exclude", list)).transpose()?.unwrap_or_default();
+        let first =
+            ignored("relative").map(|text| text.parse().map_err(|_| Failure::usage("--relative needs a number")));
+        let first: usize = first.transpose()?.unwrap_or(0);
+        ranks.retain(|rank| *rank >= first && !excluded.contains(rank));
+    }
+    let (least, most) = flags.node_range()?.unwrap_or((1, u32::MAX));
+    if least as usize > ranks.len() {
+        return Err(Failure::usage(format!("the step asks for {least} nodes, and its job has {} for it", ranks.len())));
+    }
+    let nodes = most.min(ranks.len() as u32);
+    let per_node = flags.ntasks_per_node.or_else(|| number("SLURM_NTASKS_PER_NODE").filter(|_| job.is_some()));
+    let is_whole_job = flags.ntasks_per_node.is_none() && job.is_none_or(|job| job.addresses.len() == nodes as usize);
+    let of_job = || number("SLURM_NTASKS").filter(|_| is_whole_job || per_node.is_none());
+    let tasks = flags.ntasks.or_else(of_job).unwrap_or(per_node.unwrap_or(1).saturating_mul(nodes)).max(1);
+    let needed = flags.ntasks_per_node.map_or(tasks, |each| tasks.div_ceil(each).max(least));
+    (flags.ntasks, flags.ntasks_per_node) = (Some(tasks), None);
+    flags.nodes = Some(nodes.min(needed).min(tasks).to_string());
+    Ok(ranks)
+}
+
+/// Fills the other options that the command line lacks from the variables of the job.
+fn inherit(args: &mut SrunArgs, job: &Share) -> Result<(), Failure> {
     let is_on = |name: &str| variable(name).is_some_and(|value| value != "0");
     let flags = &mut args.flags;
-    let tasks = flags.ntasks.or(flags.ntasks_per_node).or_else(|| number("SLURM_NTASKS")).unwrap_or(1);
-    (flags.ntasks, flags.ntasks_per_node) = (Some(tasks.max(1)), None);
+    let tasks = flags.ntasks.unwrap_or(1).div_ceil(flags.node_range()?.map_or(1, |(nodes, _)| nodes));
     // More tasks than the job has divide its processors anew.
-    let inherited = || number("SLURM_CPUS_PER_TASK").map(|cpus| cpus.min(job.cpus / tasks.max(1)));
+    let inherited = || number("SLURM_CPUS_PER_TASK").map(|cpus| cpus.min(job.cpus / tasks));
     flags.cpus_per_task =
         flags.cpus_per_task.or_else(|| number("SRUN_CPUS_PER_TASK").or_else(inherited).map(|cpus| cpus.max(1)));
-    if flags.gpus.is_none() && flags.gres.is_none() {
+    if flags.gpus.is_none() && flags.gpus_per_node.is_none() && flags.gres.is_none() {
         flags.gpus_per_task = flags.gpus_per_task.take().or_else(|| variable("SLURM_GPUS_PER_TASK"));
     }
     flags.export = flags.export.take().or_else(|| variable("SRUN_EXPORT_ENV").or_else(|| variable("SLURM_EXPORT_ENV")));
@@ -72,6 +102,7 @@ fn inherit(args: &mut SrunArgs, job: &Share) {
     // A step within a step would wait for the resources of its parent.
     args.overlap |= is_on("SLURM_OVERLAP") || variable("SLURM_STEP_ID").is_some();
     args.kill_on_bad_exit = args.kill_on_bad_exit.or_else(|| number("SLURM_KILL_BAD_EXIT"));
+    Ok(())
 }
 
 /// Runs the tasks of a step, and returns their highest exit code.
@@ -79,43 +110,65 @@ pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
     if args.pty {
         return Err(Failure::usage("--pty is not possible within a job").with_hint("run the command without srun"));
     }
-    let job = share_of_job();
-    inherit(&mut args, &job);
+    let (job, job_nodes) = (share_of_job(), JobNodes::of_this_job());
+    let ranks = choose_nodes(&mut args.flags, job_nodes.as_ref())?;
+    inherit(&mut args, &job)?;
     let asked = Allocation::of(&args.flags)?;
     let tasks = asked.tasks.unwrap_or(1);
     args.check(tasks)?;
-    if tasks > MAX_TASKS {
-        return Err(Failure::usage(format!("--ntasks={tasks}: a step has at most {MAX_TASKS} tasks")));
+    if tasks.div_ceil(asked.nodes) > MAX_TASKS {
+        return Err(Failure::usage(format!("--ntasks={tasks}: a step has at most {MAX_TASKS} tasks on a node")));
     }
     let commands = commands_of(&args, tasks)?;
     let need = Need { cpus: asked.cpus, memory_bytes: asked.memory_bytes, gpus: asked.gpus as usize };
     let part = job.part(need).ok_or_else(|| too_large(need, &job))?;
-    let steps = Steps::open(&identity.own_dir(), job)?;
+    let (steps, nodes) = (Steps::open(&identity.own_dir(), job.clone())?, asked.nodes as usize);
     let step = match args.overlap {
-        true => steps.reserve(Need::default()).await?.with_share(part),
-        false => steps.reserve(need).await?,
+        true => steps.reserve(Need::default(), nodes, &ranks).await?.with_share(&part),
+        false => steps.reserve(need, nodes, &ranks).await?,
     };
-    let environment = environment_of(&args, tasks, &step);
+    let tasks_on_nodes = spread(tasks, asked.nodes);
+    let environment = environment_of(&args, &tasks_on_nodes, &step, job_nodes.as_ref());
     let gpus_per_task = args.flags.gpus_per_task.as_ref().map(|text| gpus_of("--gpus-per-task", text)).transpose()?;
-    let mut gpus_of_tasks = gpus_per_task.map(|(each, _)| step.share.gpus.chunks(each.max(1) as usize));
+    let hides_gpus = args.flags.gres.as_ref().is_some_and(|list| list.eq_ignore_ascii_case("none"));
+    let places =
+        tasks_on_nodes.iter().enumerate().flat_map(|(node, count)| (0..*count).map(move |local| (node, local)));
 
     let signals = CaughtSignals::new()?;
     let mut streams = Streams::new(&args, tasks);
     let mut children = Vec::new();
     let mut names = identity.file_name_values();
     names.step = Some(step.number);
-    for (task, words) in (0..).zip(&commands) {
+    for ((task, words), (node, local)) in (0u32..).zip(&commands).zip(places) {
         let Some((program, arguments)) = words.split_first() else { continue };
-        let mut command = Command::new(find_program(program, args.flags.chdir.as_deref()));
-        command.arg0(program).args(arguments).kill_on_drop(true).env_clear().envs(&environment);
-        command.envs(["SLURM_PROCID", "SLURM_LOCALID"].map(|name| (name, u32::to_string(&task))));
-        if let Some(gpus) = gpus_of_tasks.as_mut().and_then(Iterator::next) {
-            command.env("CUDA_VISIBLE_DEVICES", gpus.join(","));
+        let (rank, share) = &step.shares[node];
+        let mut command = if *rank == 0 {
+            let mut command = Command::new(find_program(program, args.flags.chdir.as_deref()));
+            command.arg0(program).args(arguments);
+            command
+        } else {
+            remote_tasks::stand_in_command(*rank, words)?
+        };
+        command.kill_on_drop(true).env_clear().envs(&environment);
+        let on_node: Vec<String> =
+            (task - local..).take(tasks_on_nodes[node] as usize).map(|it| it.to_string()).collect();
+        command.env("SLURM_PROCID", task.to_string()).env("SLURM_LOCALID", local.to_string());
+        command.env("SLURM_NODEID", node.to_string()).env("SLURM_GTIDS", on_node.join(","));
+        if !share.gpus.is_empty() || hides_gpus {
+            let of_task = gpus_per_task
+                .as_ref()
+                .and_then(|(each, _)| share.gpus.chunks((*each).max(1) as usize).nth(local as usize));
+            let gpus = of_task.unwrap_or(&share.gpus);
+            let positions = gpus.iter().filter_map(|gpu| Some(job.gpus.iter().position(|it| it == gpu)?.to_string()));
+            command.env("CUDA_VISIBLE_DEVICES", gpus.join(",")).env("SLURM_STEP_GPUS", share.gpus.join(","));
+            command.env("SLURM_GPUS_ON_NODE", share.gpus.len().to_string());
+            command.envs((*rank > 0).then(|| (remote_tasks::GPU_POSITIONS, positions.collect::<Vec<_>>().join(","))));
         }
         if let Some(dir) = &args.flags.chdir {
             command.current_dir(dir);
         }
-        names.process = task;
+        (names.process, names.node_number) = (task, node);
+        job_nodes.iter().filter_map(|nodes| nodes.names.get(*rank)).for_each(|name| names.node.clone_from(name));
         match streams.spawn(command, &names)? {
             Ok(child) => children.push(child),
             Err(error) => {
@@ -155,7 +208,7 @@ fn commands_of(args: &SrunArgs, tasks: u32) -> Result<Vec<Vec<String>>, Failure>
 }
 
 /// Searches a program in the `PATH` of `srun`, which its tasks may lack, and then in the working directory.
-fn find_program(program: &str, chdir: Option<&str>) -> PathBuf {
+pub(super) fn find_program(program: &str, chdir: Option<&str>) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain([Path::new(chdir.unwrap_or(".")).to_owned()]);
     let is_program =
@@ -165,7 +218,12 @@ fn find_program(program: &str, chdir: Option<&str>) -> PathBuf {
 }
 
 /// Returns the variables that all tasks get.
-fn environment_of(args: &SrunArgs, tasks: u32, step: &Reservation) -> BTreeMap<OsString, OsString> {
+fn environment_of(
+    args: &SrunArgs,
+    tasks_on_nodes: &[u32],
+    step: &Reservation,
+    job_nodes: Option<&JobNodes>,
+) -> BTreeMap<OsString, OsString> {
     let export = Export::read(args.flags.export.as_deref());
     let describes_job =
         |name: &str| name.starts_with("SLURM") || name.starts_with("FLOCKWORK_") || DEVICE_VARIABLES.contains(&name);
@@ -176,22 +234,25 @@ fn environment_of(args: &SrunArgs, tasks: u32, step: &Reservation) -> BTreeMap<O
     // This is the id of the script's process.
     environment.remove(std::ffi::OsStr::new("SLURM_TASK_PID"));
     let mut set = |name: &str, value: String| environment.insert(name.into(), value.into());
-    for name in ["NTASKS", "NPROCS", "TASKS_PER_NODE", "STEP_NUM_TASKS", "STEP_TASKS_PER_NODE"] {
-        set(&format!("SLURM_{name}"), tasks.to_string());
+    for name in ["NTASKS", "NPROCS", "STEP_NUM_TASKS"] {
+        set(&format!("SLURM_{name}"), tasks_on_nodes.iter().sum::<u32>().to_string());
+    }
+    for name in ["TASKS_PER_NODE", "STEP_TASKS_PER_NODE"] {
+        set(&format!("SLURM_{name}"), per_node_text(tasks_on_nodes));
+    }
+    for name in ["NNODES", "STEP_NUM_NODES"] {
+        set(&format!("SLURM_{name}"), step.shares.len().to_string());
     }
     set("SLURM_STEP_ID", step.number.to_string());
     set("SLURM_STEPID", step.number.to_string());
-    set("SLURM_STEP_NUM_NODES", "1".to_owned());
-    set("SLURM_STEP_NODELIST", variable("SLURM_JOB_NODELIST").unwrap_or_default());
-    set("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1".to_owned());
-    set("SLURM_GTIDS", (0..tasks).map(|task| task.to_string()).collect::<Vec<_>>().join(","));
-    set("SLURM_CPUS_ON_NODE", step.share.cpus.to_string());
+    let hosts = job_nodes.map(|nodes| step.shares.iter().map(|(rank, _)| &*nodes.addresses[*rank]).collect::<Vec<_>>());
+    set(
+        "SLURM_STEP_NODELIST",
+        hosts.map(|hosts| hosts.join(",")).or_else(|| variable("SLURM_JOB_NODELIST")).unwrap_or_default(),
+    );
+    set("SLURM_LAUNCH_NODE_IPADDR", job_nodes.map_or("127.0.0.1", |nodes| &nodes.addresses[0]).to_owned());
+    set("SLURM_CPUS_ON_NODE", step.shares.first().map_or(0, |(_, share)| share.cpus).to_string());
     set("SLURM_CPUS_PER_TASK", args.flags.cpus_per_task.unwrap_or(1).to_string());
-    if !step.share.gpus.is_empty() || args.flags.gres.as_ref().is_some_and(|list| list.eq_ignore_ascii_case("none")) {
-        set("CUDA_VISIBLE_DEVICES", step.share.gpus.join(","));
-        set("SLURM_STEP_GPUS", step.share.gpus.join(","));
-        set("SLURM_GPUS_ON_NODE", step.share.gpus.len().to_string());
-    }
     environment
 }
 

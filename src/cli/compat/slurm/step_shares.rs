@@ -2,6 +2,7 @@
 //!
 //! - Each running `srun` holds the lock of a file that states its share. So a killed `srun` frees its share, too.
 //! - A step looks at these files only while it holds the lock of the counter.
+//! - These files are on rank 0, for all nodes of the job. Each node has the same share, with the names of rank 0 for its GPUs.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -49,14 +50,15 @@ impl Share {
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) number: u32,
-    pub(super) share: Share,
+    /// The ranks on which the step runs, with its share of each.
+    pub(super) shares: Vec<(usize, Share)>,
     _lock: File,
 }
 
 impl Reservation {
-    /// Lets the step use `share` without keeping other steps from it.
-    pub(super) fn with_share(self, share: Share) -> Self {
-        Self { share, ..self }
+    /// Lets the step use `share` on each of its nodes without keeping other steps from it.
+    pub(super) fn with_share(self, share: &Share) -> Self {
+        Self { shares: self.shares.iter().map(|(rank, _)| (*rank, share.clone())).collect(), ..self }
     }
 }
 
@@ -75,11 +77,11 @@ impl Steps {
         Ok(Self { counter: dir.join("next-step"), running, job })
     }
 
-    /// Waits until the other steps leave enough for `need`.
-    pub(super) async fn reserve(&self, need: Need) -> io::Result<Reservation> {
+    /// Waits until the other steps leave enough for `need` on as many `nodes` of `ranks`.
+    pub(super) async fn reserve(&self, need: Need, nodes: usize, ranks: &[usize]) -> io::Result<Reservation> {
         let [mut interval, longest] = RETRY_INTERVALS;
         loop {
-            if let Some(reservation) = self.try_reserve(need)? {
+            if let Some(reservation) = self.try_reserve(need, nodes, ranks)? {
                 return Ok(reservation);
             }
             tokio::time::sleep(interval).await;
@@ -87,19 +89,27 @@ impl Steps {
         }
     }
 
-    fn try_reserve(&self, need: Need) -> io::Result<Option<Reservation>> {
+    fn try_reserve(&self, need: Need, nodes: usize, ranks: &[usize]) -> io::Result<Option<Reservation>> {
         let mut counter = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&self.counter)?;
         counter.lock()?;
-        let mut free = self.job.clone();
+        let mut used: Vec<(usize, Share)> = Vec::new();
         for entry in std::fs::read_dir(&self.running)? {
             let path = entry?.path();
             match File::open(&path)?.try_lock_shared() {
                 Ok(()) => std::fs::remove_file(path)?,
-                Err(TryLockError::WouldBlock) => free.subtract(&serde_json::from_slice(&std::fs::read(path)?)?),
+                Err(TryLockError::WouldBlock) => used.append(&mut serde_json::from_slice(&std::fs::read(path)?)?),
                 Err(TryLockError::Error(error)) => return Err(error),
             }
         }
-        let Some(share) = free.part(need) else { return Ok(None) };
+        let part_of = |rank: &usize| {
+            let mut free = self.job.clone();
+            used.iter().filter(|(on, _)| on == rank).for_each(|(_, share)| free.subtract(share));
+            Some((*rank, free.part(need)?))
+        };
+        let shares: Vec<(usize, Share)> = ranks.iter().filter_map(part_of).take(nodes).collect();
+        if shares.len() < nodes {
+            return Ok(None);
+        }
         let mut text = String::new();
         counter.read_to_string(&mut text)?;
         let number: u32 = text.parse().unwrap_or(0);
@@ -107,8 +117,8 @@ impl Steps {
         counter.write_all((number + 1).to_string().as_bytes())?;
         let mut lock = File::create(self.running.join(number.to_string()))?;
         lock.lock()?;
-        lock.write_all(&serde_json::to_vec(&share)?)?;
-        Ok(Some(Reservation { number, share, _lock: lock }))
+        lock.write_all(&serde_json::to_vec(&shares)?)?;
+        Ok(Some(Reservation { number, shares, _lock: lock }))
     }
 }
 
@@ -122,13 +132,16 @@ mod tests {
         let job = Share { cpus: 4, memory_bytes: 10, gpus: vec!["2".into(), "5".into()] };
         let steps = Steps::open(dir.path(), job).unwrap();
         let need = Need { cpus: 1, memory_bytes: 4, gpus: 1 };
-        let (first, second) = (steps.reserve(need).await.unwrap(), steps.reserve(need).await.unwrap());
-        assert_eq!((first.number, second.number, &second.share.gpus[..]), (0, 1, &["5".to_owned()][..]));
+        let (first, second) =
+            (steps.reserve(need, 1, &[0]).await.unwrap(), steps.reserve(need, 1, &[0]).await.unwrap());
+        assert_eq!((first.number, second.number, &second.shares[0].1.gpus[..]), (0, 1, &["5".to_owned()][..]));
         for too_much in [need, Need { cpus: 3, ..Need::default() }, Need { memory_bytes: 3, ..Need::default() }] {
-            assert!(steps.try_reserve(too_much).unwrap().is_none(), "{too_much:?}");
+            assert!(steps.try_reserve(too_much, 1, &[0]).unwrap().is_none(), "{too_much:?}");
         }
         drop(first);
-        let third = steps.reserve(need).await.unwrap();
-        assert_eq!((third.number, third.share.gpus), (2, vec!["2".to_owned()]));
+        let third = steps.reserve(need, 1, &[0]).await.unwrap();
+        assert_eq!((third.number, &third.shares[0].1.gpus[..]), (2, &["2".to_owned()][..]));
+        assert!(steps.try_reserve(need, 2, &[0, 1]).unwrap().is_none());
+        assert_eq!(steps.try_reserve(need, 1, &[0, 1]).unwrap().unwrap().shares[0].0, 1, "another node is free");
     }
 }

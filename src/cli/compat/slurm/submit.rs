@@ -89,9 +89,13 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     let client = session.client()?.persistent();
     if args.test_only {
         let need = Allocation::of(&args.flags)?;
-        let node = candidates(&client).await?.into_iter().find(|node| node.fits(&spec.require, &need));
-        let node = node.ok_or_else(|| Failure::usage("no node has the labels and the capacity for this job"))?;
-        say("sbatch", &format!("the job can run on node {}; it was not submitted", node.name));
+        let fitting = candidates(&client).await?.into_iter().filter(|node| node.fits(&spec.require, &need));
+        let names: Vec<String> = fitting.take(need.nodes as usize).map(|node| node.name).collect();
+        if names.len() < need.nodes as usize {
+            let too_few = if names.is_empty() { "no node has" } else { "too few nodes have" };
+            return Err(Failure::usage(format!("{too_few} the labels and the capacity for this job")).into());
+        }
+        say("sbatch", &format!("the job can run on node {}; it was not submitted", names.join(",")));
         return Ok(exit::SUCCESS);
     }
     let outcomes =
@@ -121,7 +125,8 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
 
 /// Runs a command as a job, and shows its output.
 pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
-    let tasks = Allocation::of(&args.flags)?.tasks.unwrap_or(1);
+    let Allocation { tasks, nodes, .. } = Allocation::of(&args.flags)?;
+    let tasks = tasks.unwrap_or(nodes);
     args.check(tasks)?;
     note_ignored("srun", &args.flags);
     let name = args.command.first().and_then(|program| Path::new(program).file_name()?.to_str()).unwrap_or("srun");
@@ -247,7 +252,11 @@ async fn spec_of(
     environment.extend(submit_variables(flags, &name, &placement.partition));
     (job.environment, job.appends) = (environment, flags.appends());
     (job.signal, job.time_limit_seconds) = (flags.signal, timeout.map(|limit| limit.as_secs()));
+    let nodes = (need.nodes > 1).then_some(need.nodes);
+    job.tasks_on_nodes = nodes.map(|_| need.tasks_on_nodes()).unwrap_or_default();
     Ok(Spec {
+        nodes,
+        launcher: nodes.is_some(),
         command: COMMAND.map(str::to_owned).to_vec(),
         name: Some(name),
         env,

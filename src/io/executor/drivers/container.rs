@@ -58,6 +58,7 @@ use crate::io::executor::launch::pod_access;
 use crate::io::executor::launch::{AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, job_variables};
 use crate::io::executor::output::log::AttemptLog;
 use crate::io::executor::pod::Pod;
+use crate::io::executor::ranks;
 use crate::io::executor::reaping::pod_marker::{self, PodMarker};
 use crate::io::executor::sandbox::isolation::Isolation;
 use crate::io::executor::sandbox::seccomp;
@@ -484,6 +485,8 @@ fn prepare_directories(
         let written = fs::write(&checkpoint_file, saved.bytes()).and_then(|()| open_up(&checkpoint_file, 0o644));
         written.map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
     }
+    ranks::variables::write_host_file(start, &dirs[1].0)
+        .map_err(|error| node_cannot_start(&format!("the file with the hosts cannot be written: {error}")))?;
     let account = account?;
     // If the image decides about the user, the node needs no rights of its own either.
     pod.sandbox.set_container_user(account.as_ref().map_or(Identity::NOBODY, |account| account.rights.identity));
@@ -541,7 +544,8 @@ fn container_request<'a>(
     let unbuffered = [UNBUFFERED].into_iter().map(|(name, value)| format!("{name}={value}"));
     let gpus = GpuVariables::of_container(start);
     let text = |(name, value): (&str, String)| format!("{name}={value}");
-    let env = unbuffered.chain(gpus.defaults.into_iter().map(text));
+    let of_rank = ranks::variables::defaults(start, &std::path::Path::new(MOUNT_DIR).join("exchange"));
+    let env = unbuffered.chain(gpus.defaults.into_iter().chain(of_rank).map(text));
     let env = env.chain(spec.env.iter().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
     let has_files = spec.has_input_files() || !spec.files_out.is_empty();
@@ -647,7 +651,7 @@ fn exit_of(code: i64) -> Exit {
 
 /// Stores the container's output in the log until the output ends.
 fn store_output(output: Pieces, pod: &Pod) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-    Box::pin(store_pieces(output, Arc::clone(&pod.log)))
+    Box::pin(store_pieces(output, Arc::clone(pod.own_output())))
 }
 
 async fn store_pieces(output: Pieces, log: Arc<AttemptLog>) {

@@ -234,7 +234,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let input = spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0);
     let (stdin, stdout, stderr) = (spawned.stdin, spawned.stdout, spawned.stderr);
     let mut outputs = std::pin::pin!(async {
-        let log = &pod.log;
+        let log = pod.own_output();
         tokio::join!(store_output(stdout, log, Stream::Stdout), store_output(stderr, log, Stream::Stderr));
     });
     let mut writing_input = std::pin::pin!(write_input(stdin, input));

@@ -37,6 +37,7 @@ use super::launch::account::{Identity, Rights};
 use super::launch::failure::{could_not_start, node_cannot_start};
 use super::output::log::AttemptLog;
 use super::pod::Pod;
+use super::ranks::OtherRanks;
 use super::sandbox::isolation::Isolation;
 use super::sandbox::private_mounts::PrivateMounts;
 use super::supervision::pod_deadlines::Cause;
@@ -278,6 +279,7 @@ pub(super) struct Saved {
 /// of its output. `has_files` is that of the pod.
 pub(super) async fn save(
     store: Option<&Arc<dyn FileStore>>,
+    other_ranks: Option<&dyn OtherRanks>,
     pod: &Pod,
     spec: &Spec,
     end: &PodEnd,
@@ -298,7 +300,8 @@ pub(super) async fn save(
         let found = with_rights_of(user, move || find_outputs(&dir, &view, &patterns, &stop)).await;
         outputs = found.map_err(|error| error.to_string())?;
         // A job that has failed usually lacks its files, and its exit code says more.
-        notes.extend(outputs.note_of_unmatched().filter(|_| *exit == Exit::Code(0)));
+        let may_lack_files = pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
+        notes.extend(outputs.note_of_unmatched().filter(|_| *exit == Exit::Code(0) && !may_lack_files));
         notes.extend(outputs.note_of_left_out());
         left.extend(outputs.files.drain(..).map(|(path, links)| (path, Content::OutputFile(links))));
     }
@@ -352,6 +355,9 @@ pub(super) async fn save(
     files.into_iter().flatten().for_each(|(path, file, mode)| tree.add_file(path, file, mode));
     tree.attributes.links.extend(outputs.links);
     tree.add_directories(outputs.directories);
+    if let Some(rank) = &pod.rank {
+        rank.add_files_to(&mut tree, other_ranks).await?;
+    }
     if tree.entries() == 0 {
         return Ok(Saved { files: None, notes });
     }

@@ -92,6 +92,7 @@ mod tests {
             submission: Arc::new(Submission::new(spec, Timestamp(1), NodeId(1), Vec::new())),
             checkpoint: None,
             stored_checkpoint: None,
+            rank: None,
             gpus: gpus.map(|gpus| gpus.iter().map(|gpu| (*gpu).to_owned()).collect()),
         }
     }

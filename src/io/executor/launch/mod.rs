@@ -48,6 +48,7 @@ use super::files::{data_paths, is_shared};
 use super::output::streams;
 use super::output::streams::ThreadCount;
 use super::pod::Pod;
+use super::ranks;
 use super::reaping::guard::GuardProgram;
 use super::reaping::pod_marker::PodMarker;
 use super::sandbox::data_mounts::DataMounts;
@@ -93,7 +94,7 @@ pub(super) fn spawn(
     let places =
         AttemptPaths { checkpoint: work_dir.checkpoint_file(), result: work_dir.result_file(), tmp: work_dir.own() };
     let (own, mut variables) = (work_dir.own(), job_variables(core, pod, start, places));
-    let account = account_of(core, pod, spec, &work_dir);
+    let (account, exchange) = (account_of(core, pod, spec, &work_dir), work_dir.exchange());
     let (mut owned, checkpoint_file) = (vec![work_dir.own(), work_dir.exchange()], work_dir.checkpoint_file());
     let above = [core.work_dirs.pool_for(spec).dir().to_owned(), work_dir.path().to_owned()];
     pod.keep_work_dir(work_dir);
@@ -105,6 +106,10 @@ pub(super) fn spawn(
             .map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
         owned.push(checkpoint_file);
     }
+    let host_file = ranks::variables::write_host_file(start, &exchange);
+    owned.extend(
+        host_file.map_err(|error| node_cannot_start(&format!("the file with the hosts cannot be written: {error}")))?,
+    );
     let account = account?;
     let access = pod_access::variables(&core.config, &pod.api_token, start.key.job, spec, account.is_some())?;
     let mut mounts = None;
@@ -419,6 +424,10 @@ impl Launch<'_> {
         }
         self.cache.set_tool_variables(command);
         command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(&spec.submitter_env);
+        if self.start.rank.is_some() {
+            let result = self.pod.result_file().unwrap_or_default();
+            command.envs(ranks::variables::defaults(self.start, result.parent().unwrap_or(self.own)));
+        }
         let gpus = GpuVariables::of_process(self.start);
         command.envs(gpus.defaults).envs(&spec.env).envs(gpus.fixed);
         for (name, list) in &self.safe_paths {
@@ -515,6 +524,8 @@ pub(super) fn job_variables(
         let span = Span::of_attempt(trace, task.map(|task| task.number), start.number, core.node_name());
         ("TRACEPARENT", span.to_string().into())
     });
+    let exchange = places.result.parent();
+    let of_rank = start.rank.as_ref().zip(exchange).map(|(rank, exchange)| ranks::variables::fixed(rank, exchange));
     let variables = [
         (mark_name, mark.into()),
         ("FLOCKWORK_JOB_ID", start.key.job.to_string().into()),
@@ -528,7 +539,7 @@ pub(super) fn job_variables(
         ("FLOCKWORK_RESULT_FILE", places.result.into()),
         ("FLOCKWORK_TMPDIR", places.tmp.into()),
     ];
-    variables.into_iter().chain(array).chain(traceparent).collect()
+    variables.into_iter().chain(array).chain(traceparent).chain(of_rank.into_iter().flatten()).collect()
 }
 
 /// Finds the program file for `name` by the rules of `execvp`. A name with a slash is a path relative to the working

@@ -352,9 +352,11 @@ impl AttemptLog {
 
     /// Removes the files if the log tails contain the whole log. Blocks.
     pub(crate) fn remove_if_short(&self) -> io::Result<()> {
-        if !self.fits_into_tails() {
-            return Ok(());
-        }
+        if self.fits_into_tails() { self.remove_files() } else { Ok(()) }
+    }
+
+    /// Removes the files of the log. Blocks.
+    pub(crate) fn remove_files(&self) -> io::Result<()> {
         match fs::remove_dir_all(&self.dir) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}

@@ -21,6 +21,7 @@ use crate::io::executor::files::work_dirs::WorkDirPool;
 use crate::io::executor::launch::{account, hook_output};
 use crate::io::executor::output::log_tail_upload;
 use crate::io::executor::pod::Pod;
+use crate::io::executor::ranks;
 use crate::model::attempt::Exit;
 use crate::model::blob::{Blob, MAX_RESULT_BYTES};
 use crate::model::id::AttemptKey;
@@ -40,10 +41,13 @@ pub(crate) async fn run_pod(
     let key = start.key;
     let spec = &start.submission.spec;
     let driver = spec.driver;
-    let mut end = if begun.is_none() && pod.stop.is_cancelled() {
+    let mut end = if begun.is_none() && pod.stop.is_cancelled() && pod.rank.is_none() {
         Cause::Stopped.before_start()
     } else {
         let running = async {
+            if pod.rank.is_some() && pod.stop.is_cancelled() {
+                return Cause::Stopped.before_start();
+            }
             if spec.terminal
                 && let Err(end) = pod.entrance.await_client(&pod.stop).await
             {
@@ -59,6 +63,12 @@ pub(crate) async fn run_pod(
                 // This future is large, and would be copied for each pod of the other drivers.
                 Driver::Container => Box::pin(container::run(&core, &pod, &start)).await,
                 Driver::Handler => run_handler(&core, &pod, &start).await,
+            }
+        };
+        let running = async {
+            match &pod.rank {
+                Some(rank) => Box::pin(ranks::run(&core, &pod, rank, &start, Box::pin(running))).await,
+                None => running.await,
             }
         };
         let report = |report: PodReport| {
@@ -80,12 +90,15 @@ pub(crate) async fn run_pod(
     }
     let was_stopped = async {
         pod.stop.cancelled().await;
+        if pod.rank.as_ref().is_some_and(|rank| rank.has_done_its_part()) {
+            std::future::pending::<()>().await;
+        }
         tokio::time::sleep(spec.stop_grace.unwrap_or(core.config.stop_grace)).await;
     };
     let has_files = pod.has_files();
     let saved = tokio::select! {
         biased;
-        saved = files::save(core.files.get(), &pod, spec, &end, has_files) => saved,
+        saved = files::save(core.files.get(), core.other_ranks.get().map(|it| &**it), &pod, spec, &end, has_files) => saved,
         // A job can leave files of any size, so a stop also ends their storing.
         () = was_stopped => {
             if let PodEnd::Exited(exit) = end {

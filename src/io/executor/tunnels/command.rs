@@ -1,5 +1,6 @@
 //! Runs a further command in a pod of the driver `process`: with its user, directory, environment, limits and sandbox.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -30,16 +31,27 @@ use crate::model::tunnel::Terminal;
 /// How long a process of another user may take to execute its program.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
+const MAX_QUEUED_SIGNALS: usize = 8;
+
 /// The exit code of a shell for SIGKILL.
 const KILLED: u8 = 137;
+
+/// A command that a client asks for.
+pub(super) struct Task {
+    pub(super) words: Vec<String>,
+    /// Variables beside those of the pod.
+    pub(super) env: BTreeMap<String, String>,
+    pub(super) terminal: Option<Terminal>,
+    /// The signal for the command if its tunnel breaks.
+    pub(super) on_hang_up: Signal,
+}
 
 /// A command beside the first process of a pod.
 struct Visitor {
     core: Arc<Core>,
     pod: Arc<Pod>,
     leader: Pid,
-    words: Vec<String>,
-    terminal: Option<Terminal>,
+    task: Task,
     starting: StartingProcess,
     /// Cancelled when the command or the pod has ended.
     exited: CancellationToken,
@@ -52,20 +64,11 @@ pub(super) async fn start(
     pod: &Arc<Pod>,
     leader: Pid,
     visit: TaskTrackerToken,
-    words: Vec<String>,
-    terminal: Option<Terminal>,
+    task: Task,
 ) -> Result<ProcessIo, String> {
     let (starting, exited) = (StartingProcess::default(), pod.entrance.ended().child_token());
-    let visitor = Visitor {
-        core: Arc::clone(core),
-        pod: Arc::clone(pod),
-        leader,
-        words,
-        terminal,
-        starting,
-        exited,
-        _visit: visit,
-    };
+    let visitor =
+        Visitor { core: Arc::clone(core), pod: Arc::clone(pod), leader, task, starting, exited, _visit: visit };
     let (report, started) = oneshot::channel();
     core.tasks.spawn(Arc::new(visitor).run(report));
     started.await.map_err(|_| "the node is shutting down".to_owned())
@@ -87,8 +90,10 @@ impl Visitor {
         };
         let (hang_up, (report_end, end)) = (CancellationToken::new(), oneshot::channel());
         let end = end.map(Result::unwrap_or_default).boxed();
-        drop(report.send(ProcessIo { end, hang_up: Some(hang_up.clone().drop_guard()), ..process }));
-        drop(report_end.send(self.supervise(group, &hang_up).await));
+        let (to_group, signals) = mpsc::channel(MAX_QUEUED_SIGNALS);
+        let (hang_up_on_drop, to_group) = (Some(hang_up.clone().drop_guard()), Some(to_group));
+        drop(report.send(ProcessIo { end, hang_up: hang_up_on_drop, signals: to_group, ..process }));
+        drop(report_end.send(self.supervise(group, &hang_up, signals).await));
         self.exited.cancel();
     }
 
@@ -96,17 +101,19 @@ impl Visitor {
     fn spawn(&self) -> io::Result<(Pid, ProcessIo)> {
         let (Self { core, pod, .. }, spec) = (self, self.pod.entrance.spec());
         let around = pod.entrance.surroundings.get().ok_or_else(|| io::Error::other("the job has no process"))?;
-        let (program, arguments) = self.words.split_first().ok_or(ErrorKind::InvalidInput)?;
+        let (program, arguments) = self.task.words.split_first().ok_or(ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
         command.args(arguments).env_clear().envs(around.environment.iter().map(|(name, value)| (name, value)));
-        let process = match &self.terminal {
+        command.envs(&self.task.env);
+        let process = match &self.task.terminal {
             Some(terminal) => give_terminal(&mut command, terminal, pod.sandbox.user(), &self.exited)?,
             None => self.give_pipes(&mut command)?,
         };
         let is_apart = pod.sandbox.user().is_some() && pod.sandbox.isolation() >= Isolation::Apart;
         let (join, entry) = around.cgroup.as_ref().map(|group| group.prepare_join(is_apart)).transpose()?.unzip();
         let namespaces = around.has_own_mounts.then(|| Namespaces::of(self.leader)).transpose()?;
-        let kind = Process::Further { starting: &self.starting, namespaces, has_terminal: self.terminal.is_some() };
+        let kind =
+            Process::Further { starting: &self.starting, namespaces, has_terminal: self.task.terminal.is_some() };
         StartSteps::add_to(&mut command, spec, pod, core.sandboxing.shares, join, kind, &around.cwd)?;
         let spawn = || {
             let first = command.spawn().map(|child| Pid::from_child(&child));
@@ -136,7 +143,7 @@ impl Visitor {
     }
 
     fn start_failure(&self, error: &io::Error) -> ProcessIo {
-        let (program, node) = (self.words.first().map_or("", String::as_str), self.core.node_name());
+        let (program, node) = (self.task.words.first().map_or("", String::as_str), self.core.node_name());
         if steps::is_refused_entry(error) {
             return ProcessIo::failed(126, &format!("cannot enter the working directory of the job on node {node}"));
         }
@@ -149,7 +156,12 @@ impl Visitor {
     }
 
     /// Waits for the end of the process, and returns the last messages for its client.
-    async fn supervise(&self, group: Pid, hang_up: &CancellationToken) -> Vec<Message> {
+    async fn supervise(
+        &self,
+        group: Pid,
+        hang_up: &CancellationToken,
+        mut signals: mpsc::Receiver<Signal>,
+    ) -> Vec<Message> {
         let mut exited = std::pin::pin!(wait_for_exit(group));
         let (mut is_hung_up, mut is_killed) = (false, false);
         loop {
@@ -160,10 +172,12 @@ impl Visitor {
                     is_killed = true;
                     kill(group);
                 }
+                // An error means that the group has ended.
+                Some(signal) = signals.recv() => kill_process_group(group, signal).unwrap_or_default(),
                 () = hang_up.cancelled(), if !is_hung_up => {
                     is_hung_up = true;
                     // An error means that the group has ended.
-                    let _ = [Signal::HUP, Signal::CONT].map(|signal| kill_process_group(group, signal));
+                    let _ = [self.task.on_hang_up, Signal::CONT].map(|signal| kill_process_group(group, signal));
                 }
             }
         }

@@ -60,7 +60,14 @@ impl RunningContainer {
             None => None,
         };
         let hang_up = Some(self.on_hang_up(self.clone().hang_up_command(id.clone())));
-        Ok(ProcessIo { input, output: messages_of(output), resize, end: self.clone().end_of(id).boxed(), hang_up })
+        Ok(ProcessIo {
+            input,
+            output: messages_of(output),
+            resize,
+            end: self.clone().end_of(id).boxed(),
+            hang_up,
+            signals: None,
+        })
     }
 
     /// Returns the streams of the container's own terminal.

@@ -10,9 +10,11 @@ mod port;
 pub(super) mod process_io;
 pub(super) mod pty;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -57,7 +59,12 @@ impl Executor {
             RequestError::new(ErrorCode::Unavailable, message)
         };
         let pod = core.registry.get(request.attempt).ok_or_else(not_running)?;
-        let places = [&self.tunnel_places, pod.entrance.places()].map(|free| Arc::clone(free).try_acquire_owned());
+        // The tasks of a launcher are the work of the job, so they take no places from the clients of the node.
+        let free = match pod.rank.as_ref().filter(|_| matches!(request.target, Target::Task { .. })) {
+            Some(rank) => [&rank.task_places; 2],
+            None => [&self.tunnel_places, pod.entrance.places()],
+        };
+        let places = free.map(|free| Arc::clone(free).try_acquire_owned());
         let [Ok(of_node), Ok(of_pod)] = places else {
             let most = entrance::MAX_TUNNELS_OF_POD;
             let message =
@@ -71,8 +78,21 @@ impl Executor {
                 port::connect(core, &pod, request.attempt, &inside, port).await.map(FarEnd::Port)
             }
             Target::Command { command, terminal } => match pod.entrance.enter().ok_or_else(not_running)? {
-                (Inside::Process(leader), visit) => command::start(core, &pod, leader, visit, command, terminal).await,
+                (Inside::Process(leader), visit) => {
+                    let task =
+                        command::Task { words: command, env: BTreeMap::new(), terminal, on_hang_up: Signal::HUP };
+                    command::start(core, &pod, leader, visit, task).await
+                }
                 (Inside::Container(container), _) => container.exec(command, terminal).await,
+            }
+            .map(FarEnd::Command),
+            Target::Task { command, env } => match pod.entrance.enter().ok_or_else(not_running)? {
+                (Inside::Process(leader), visit) => {
+                    // Its stand-in on rank 0 passes all other signals on.
+                    let task = command::Task { words: command, env, terminal: None, on_hang_up: Signal::KILL };
+                    command::start(core, &pod, leader, visit, task).await
+                }
+                (Inside::Container(_), _) => Err("ranks in containers start no commands in each other".to_owned()),
             }
             .map(FarEnd::Command),
         };

@@ -9,8 +9,10 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::unix::pipe::{Receiver, Sender};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -36,6 +38,8 @@ pub(crate) struct ProcessIo {
     pub(super) end: BoxFuture<'static, Vec<Message>>,
     /// Asks the task that supervises the process to send SIGHUP.
     pub(super) hang_up: Option<DropGuard>,
+    /// Asks that task to send other signals.
+    pub(super) signals: Option<mpsc::Sender<Signal>>,
 }
 
 impl std::fmt::Debug for ProcessIo {
@@ -53,18 +57,18 @@ impl ProcessIo {
         resize: Option<Resize>,
     ) -> Self {
         let end = ended.clone().cancelled_owned().map(|()| vec![Message::Exited(0)]).boxed();
-        Self { input, output, resize, end, hang_up: None }
+        Self { input, output, resize, end, hang_up: None, signals: None }
     }
 
     /// Stands for a command that could not start.
     pub(super) fn failed(code: u8, reason: &str) -> Self {
         let (input, end) = (Box::pin(tokio::io::sink()), ready(failure(code, reason)).boxed());
-        Self { input, output: stream::empty().boxed(), resize: None, end, hang_up: None }
+        Self { input, output: stream::empty().boxed(), resize: None, end, hang_up: None, signals: None }
     }
 
     /// Returns when the process has ended and its output was sent, or when the client has left.
     pub(super) async fn serve(self, Tunnel { sender, mut receiver }: Tunnel) {
-        let Self { mut input, output, resize, end, hang_up: _hang_up } = self;
+        let Self { mut input, output, resize, end, hang_up: _hang_up, signals } = self;
         let feeding = async {
             while let Some(message) = receiver.next().await {
                 // If the process has closed its input, the rest is dropped.
@@ -76,6 +80,12 @@ impl ProcessIo {
                         drop(std::mem::replace(&mut input, Box::pin(tokio::io::sink())).shutdown().await);
                     }
                     (Message::Resize(size), Some(resize)) => resize(size).await,
+                    (Message::Signal(number), _) => {
+                        if let Some((signals, signal)) = signals.as_ref().zip(Signal::from_named_raw(number.into())) {
+                            // An error means that the process has ended.
+                            let _ = signals.send(signal).await;
+                        }
+                    }
                     (Message::Resize(_) | Message::Stderr(_) | Message::Started | Message::Exited(_), _) => {}
                 }
             }

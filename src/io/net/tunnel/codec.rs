@@ -28,6 +28,8 @@ pub enum Message {
     Started,
     /// The process has ended with this exit code, in the form of a shell. This is the last message.
     Exited(u8),
+    /// The process group of a command gets the signal with this number.
+    Signal(u8),
 }
 
 impl Message {
@@ -60,6 +62,7 @@ impl Encoder<Packet> for PacketCodec {
             Packet::Message(Message::Resize(size)) => (4, &[size.rows, size.columns].map(u16::to_be_bytes).concat()),
             Packet::Message(Message::Started) => (5, &[]),
             Packet::Message(Message::Exited(code)) => (6, &[*code]),
+            Packet::Message(Message::Signal(number)) => (7, &[*number]),
         };
         buffer.put_u8(kind);
         buffer.put_u32(content.len() as u32);
@@ -94,6 +97,7 @@ impl Decoder for PacketCodec {
             }
             (5, 0) => Packet::Message(Message::Started),
             (6, 1) => Packet::Message(Message::Exited(content.get_u8())),
+            (7, 1) => Packet::Message(Message::Signal(content.get_u8())),
             _ => return Err(invalid()),
         };
         buffer.advance(HEADER_BYTES + length);

@@ -45,6 +45,7 @@ impl ExportedJob {
         for attempt in record.attempts.values_mut() {
             let fence = Some(attempt.fence());
             attempt.result.take_if(|_| fence != result);
+            attempt.round.iter_mut().flat_map(|round| &mut round.ranks).for_each(|rank| rank.files = None);
             if fence != shown {
                 (attempt.files, attempt.tails) = (None, LogTails::default());
             }
@@ -119,7 +120,11 @@ impl ExportedJob {
         }
         let mut writes: Vec<Dot> = record.stop.iter().map(|stop| stop.dot).collect();
         for (claim, attempt) in &mut record.attempts {
-            writes.extend([*claim, attempt.outcome.dot]);
+            let outcome = attempt.outcome.dot;
+            for rank in attempt.round.iter_mut().flat_map(|round| round.ranks.iter_mut().skip(1)) {
+                rank.reported = Some(outcome);
+            }
+            writes.extend([*claim, outcome]);
             if !has_ended && (attempt.is_live() || !attempt.outcome.reported_by_executor) {
                 let outcome = &mut *attempt.outcome;
                 (outcome.phase, outcome.reported_by_executor) = (Phase::Returned, true);

@@ -60,6 +60,7 @@ impl Job {
             failed_cut_off: false,
             files: None,
             mark: 0,
+            round: None,
             unknown: UnknownFields::default(),
         };
         self.attempts.insert(dot, Box::new(attempt));
@@ -91,7 +92,7 @@ impl Job {
             return;
         }
         self.clock.apply(claim.into());
-        self.clock.apply(attempt.outcome.dot.into());
+        attempt.reports().for_each(|report| self.clock.apply(report.into()));
         match self.attempts.entry(claim) {
             Entry::Occupied(mut known) => known.get_mut().merge(&attempt),
             Entry::Vacant(unknown) => {

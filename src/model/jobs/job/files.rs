@@ -19,10 +19,13 @@ impl Job {
         let inputs = specs.flat_map(|spec| spec.files_in.values().copied());
         // No attempt follows a final record, and a checkpoint can be very large.
         let checkpoint = self.checkpoint().filter(|_| !self.is_final()).and_then(|checkpoint| checkpoint.stored);
+        let unmerged =
+            self.attempts.values().filter(|attempt| attempt.is_live()).flat_map(|attempt| attempt.followers());
         parts
             .chain(inputs)
             .chain(checkpoint.map(|stored| stored.content))
             .chain(self.attempts.values().filter_map(|attempt| attempt.files))
+            .chain(unmerged.filter_map(|rank| rank.files))
     }
 
     /// The blobs to which the record refers. Each node that has the record keeps them too.

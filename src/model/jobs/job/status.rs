@@ -7,7 +7,7 @@ use crdts::CmRDT;
 use super::{Job, JobState, StopKind};
 use crate::model::attempt::{Attempt, Overlap, Phase};
 use crate::model::headline::representative_attempt;
-use crate::model::id::{Clock, Dot, NodeId};
+use crate::model::id::{Actor, Clock, Dot, NodeId};
 use crate::model::kind::Kind;
 use crate::model::report::ResultRef;
 use crate::model::time::Timestamp;
@@ -51,7 +51,7 @@ impl Job {
     pub fn unsuitable_nodes(&self) -> BTreeSet<NodeId> {
         let mut faults: BTreeMap<NodeId, u32> = BTreeMap::new();
         for attempt in self.attempts.values() {
-            *faults.entry(attempt.claim.executor.node).or_default() += match attempt.outcome.phase {
+            *faults.entry(attempt.node_of_outcome()).or_default() += match attempt.outcome.phase {
                 Phase::Failed => 2,
                 Phase::Returned if attempt.started_at.is_none() => 1,
                 Phase::Claimed | Phase::Running | Phase::Lost | Phase::Returned | Phase::Stopped | Phase::Succeeded => {
@@ -84,10 +84,27 @@ impl Job {
         last.map(|(_, attempt, result)| (attempt, result))
     }
 
-    /// The attempts whose own executor has not reported how they ended.
+    /// The attempts whose own executor, or one of whose ranks, has not reported how it ended.
     pub fn unreported_attempts(&self) -> impl Iterator<Item = &Attempt> {
         let attempts = self.attempts.values().map(|attempt| &**attempt);
-        attempts.filter(|attempt| attempt.is_live() || !attempt.outcome.reported_by_executor)
+        attempts.filter(|attempt| !attempt.is_reported())
+    }
+
+    /// The nodes that have yet to report how an attempt or a rank ended.
+    pub fn unreported_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.unreported_attempts().flat_map(|attempt| {
+            let is_awaited = attempt.is_live() || !attempt.outcome.reported_by_executor;
+            let executor = is_awaited.then_some(attempt.claim.executor);
+            executor.into_iter().chain(attempt.unreported_followers()).map(|executor| executor.node)
+        })
+    }
+
+    /// The executors of the live attempts, and the nodes of the ranks that have not reported their ends.
+    pub fn live_executors(&self) -> impl Iterator<Item = Actor> + '_ {
+        self.attempts.values().flat_map(|attempt| {
+            let followers = attempt.unreported_followers().filter(|_| !self.is_final());
+            attempt.is_live().then_some(attempt.claim.executor).into_iter().chain(followers)
+        })
     }
 
     /// The time at which the last attempt ended, by the clock of the node that reported it.
@@ -133,8 +150,8 @@ impl Job {
                 }
                 overlaps.extend(ran[..at].iter().filter_map(|earlier| overlap(*earlier, (*dot, attempt))));
             }
-            all_ended &= !attempt.is_live() && attempt.outcome.reported_by_executor;
-            ends.apply(attempt.outcome.dot.into());
+            all_ended &= attempt.is_reported();
+            attempt.reports().for_each(|report| ends.apply(report.into()));
         }
         overlaps.sort_unstable();
         overlaps
@@ -144,7 +161,7 @@ impl Job {
 /// Returns the overlap of two attempts, or `None` if one followed the other.
 fn overlap((one_claim, one): (Dot, &Attempt), (other_claim, other): (Dot, &Attempt)) -> Option<Overlap> {
     let (here, there) = (one.claim.executor, other.claim.executor);
-    let in_turn = (here.node == there.node && here.generation != there.generation)
+    let in_turn = (here.node == there.node && here.generation != there.generation && one.round.is_none())
         || one.outcome_was_known_to(&other.claim.known_writes)
         || other.outcome_was_known_to(&one.claim.known_writes);
     let (first, second) = (one_claim.min(other_claim), one_claim.max(other_claim));

@@ -1,5 +1,7 @@
 //! Checks a record that another node or the disk supplied.
 
+use std::net::IpAddr;
+
 use super::{Changes, Job, MAX_ATTEMPT_NUMBER, MAX_REASON_BYTES};
 use crate::model::array::MAX_TASKS;
 use crate::model::blob::{MAX_RESULT_BYTES, MAX_TAIL_BYTES};
@@ -9,6 +11,7 @@ use crate::model::invalid_field::InvalidField;
 use crate::model::jobs::rivals::MAX_ATTEMPTS;
 use crate::model::kind::Kind;
 use crate::model::report::LogTail;
+use crate::model::round::Rank;
 
 impl Job {
     /// Checks a record that another node or the disk supplied. Callers do this before they merge the record.
@@ -64,6 +67,16 @@ impl Job {
             }
             if attempt.outcome.reason.len() > MAX_REASON_BYTES {
                 return Err(InvalidField::new("attempts", format!("the reason of attempt {dot} is too long")));
+            }
+            if let Some(round) = &attempt.round {
+                let is_led = round.ranks.first().is_some_and(|first| first.executor == attempt.claim.executor);
+                let is_valid = |rank: &Rank| {
+                    rank.address.parse::<IpAddr>().is_ok()
+                        && rank.end.as_ref().is_none_or(|end| end.reason.len() <= MAX_REASON_BYTES)
+                };
+                if !is_led || !round.ranks.iter().all(is_valid) {
+                    return Err(InvalidField::new("attempts", format!("the ranks of attempt {dot} are invalid")));
+                }
             }
             if let Some(progress) = &attempt.progress {
                 progress.validate()?;

@@ -184,6 +184,7 @@ impl Spec {
         }
         self.validate_sharing()?;
         self.validate_terminal()?;
+        self.validate_nodes()?;
         self.validate_resources()?;
         self.validate_files()?;
         if self.after.len() > MAX_DEPENDENCIES {

@@ -89,7 +89,7 @@ impl Peer {
             let candidates = |job: ObjectId| -> BTreeSet<NodeId> {
                 let record = records.get(job).map(|held| held.record());
                 let attempts = record.iter().flat_map(|record| record.attempts.values());
-                let executors = attempts.map(|attempt| attempt.claim.executor.node);
+                let executors = attempts.flat_map(|attempt| attempt.nodes());
                 let source = record.as_ref().and_then(|record| Some(record.reused.as_ref()?.source));
                 let reported = record.as_ref().and_then(|record| Some(record.submission.hook_of.as_ref()?.source));
                 let jobs = [job].into_iter().chain(source).chain(reported);

@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::attempt::Attempt;
 use crate::model::id::{NodeId, ObjectId};
 use crate::model::job::Job;
 use crate::model::member::Status;
@@ -122,11 +121,10 @@ impl Peer {
     /// sender keeps its copy and soon sees in the ring which node should have it.
     fn refuses_new_copies(&self, record: &Job) -> bool {
         let active = self.ring.active_replicas(self.records.partition_of(record.id));
-        let runs_it = |attempt: &Attempt| attempt.is_live() && attempt.claim.executor.node == self.me.node;
         self.status() == Status::Draining
             && self.records.get(record.id).is_none()
             && !active.is_empty()
             && !active.contains(&self.me.node)
-            && !record.attempts.values().any(|attempt| runs_it(attempt))
+            && !record.live_executors().any(|executor| executor.node == self.me.node)
     }
 }

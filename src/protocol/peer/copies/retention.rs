@@ -85,9 +85,11 @@ impl Peer {
                 false if lookups.ended_arrays.get(&job.without_task_number()) == Some(&false) => None,
                 false => self.nodes_that_must_agree(&held.record(), &mut lookups),
             };
+            let unreported = held.summary.has_unreported_attempts().then(|| held.record());
             if others.is_some_and(|others| self.agreement.ask(job, held.version, &others)) {
                 ready.push(job);
             }
+            unreported.iter().for_each(|record| self.remind_ranks(record));
         }
         for (node, question) in self.agreement.take_questions(now.moment + self.config.timing.resend_after * 4) {
             self.send(node, question);
@@ -105,10 +107,7 @@ impl Peer {
         let waived = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
         let may_report = |node: NodeId| !waived(node) && !self.is_away(node);
         let is_unknown = record.submission.first_unknown().is_some();
-        if is_unknown
-            || record.owes_hooks()
-            || record.unreported_attempts().any(|attempt| may_report(attempt.claim.executor.node))
-        {
+        if is_unknown || record.owes_hooks() || record.unreported_nodes().any(may_report) {
             return None;
         }
         // The tasks of an array expire after it has ended, because its owner would create them again.
@@ -125,7 +124,7 @@ impl Peer {
         }
         let partition = self.records.partition_of(record.id);
         let holders = lookups.holders.entry(partition).or_insert_with(|| self.membership.holders(partition).collect());
-        let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
+        let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
         let listed = record.submission.preference_list.iter().chain(holders.iter()).copied();
         let mut others: BTreeSet<NodeId> = self
             .ring
@@ -247,7 +246,7 @@ impl Peer {
             Some(member) if self.is_away(node) => self.may_have_unfinished_copy(member, &held),
             member => member.is_none_or(|member| member.state == MemberState::Left),
         };
-        let executors = record.attempts.values().map(|attempt| attempt.claim.executor.node);
+        let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
         let submission = &record.submission;
         let was_stopped_with_it = |member: &Member| {
             member.state == MemberState::Left
@@ -265,7 +264,7 @@ impl Peer {
     /// Returns whether an absent part-time member may have a copy in which the job has yet to end.
     fn may_have_unfinished_copy(&self, member: &Member, held: &Held<'_>) -> bool {
         let (node, record) = (member.info.node, held.record());
-        if record.unreported_attempts().any(|attempt| attempt.claim.executor.node == node) {
+        if record.unreported_nodes().any(|other| other == node) {
             return true;
         }
         // All tasks of an array share a partition, so a busy node holds it long after it has finished most of them.

@@ -145,13 +145,12 @@ impl Held<'_> {
         }
     }
 
-    /// Returns the executors of the live attempts. Unpacks the record only if it may have live attempts.
+    /// Returns [`Job::live_executors`]. Unpacks the record only if it may have any.
     pub fn live_executors(&self) -> Vec<Actor> {
         if !self.summary.has_unreported_attempts() {
             return Vec::new();
         }
-        let record = self.record();
-        record.attempts.values().filter(|attempt| attempt.is_live()).map(|attempt| attempt.claim.executor).collect()
+        self.record().live_executors().collect()
     }
 
     /// Whether the filter may accept the record, as far as this is known without unpacking it.

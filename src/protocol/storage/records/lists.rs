@@ -190,9 +190,9 @@ fn page_of<'a>(
 /// the filter.
 fn matches(record: &Job, filter: &JobFilter, pattern: Option<&NamePattern>) -> bool {
     let (name, queue) = (record.spec().name.as_deref(), record.spec().queue.as_ref());
-    let node = || record.representative_attempt().map(|attempt| attempt.claim.executor.node);
+    let runs_on = |node| record.representative_attempt().is_some_and(|attempt| attempt.nodes().any(|it| it == node));
     pattern.is_none_or(|pattern| name.is_some_and(|name| pattern.matches(name)))
         && filter.queue.as_ref().is_none_or(|wanted| queue.is_some_and(|queue| queue.name == *wanted))
-        && filter.node.is_none_or(|wanted| node() == Some(wanted))
+        && filter.node.is_none_or(runs_on)
         && filter.accepts_person_of(record.spec())
 }

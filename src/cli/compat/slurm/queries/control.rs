@@ -162,12 +162,13 @@ fn job_lines(row: &JobRow) -> Vec<String> {
         format!("Partition={}", row.partition),
         format!("NodeList={}", row.nodes),
     ];
-    lines.extend((!row.nodes.is_empty()).then(|| format!("BatchHost={}", row.nodes)));
+    lines.extend((!row.nodes.is_empty()).then(|| format!("BatchHost={}", row.batch_host())));
     lines.extend([
         format!(
-            "NumNodes=1 NumCPUs={} NumTasks={processes} CPUs/Task={}",
-            row.cpus,
-            (row.cpus / u64::from(processes.max(1))).max(1)
+            "NumNodes={} NumCPUs={} NumTasks={processes} CPUs/Task={}",
+            row.node_count,
+            row.all_cpus(),
+            (row.all_cpus() / u64::from(processes.max(1))).max(1)
         ),
         format!("TRES={}", row.resources_text()),
         format!("MinCPUsNode={} MinMemoryNode={}", row.cpus, row.memory_text()),

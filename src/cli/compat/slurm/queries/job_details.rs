@@ -92,7 +92,7 @@ fn output_path(row: &JobRow, pattern: &str) -> String {
         // Slurm uses this number if there is no single task.
         task: row.task().unwrap_or(u32::MAX - 1).to_string(),
         job_name: row.name.clone(),
-        node: if row.nodes.is_empty() { "%N".to_owned() } else { row.nodes.clone() },
+        node: if row.nodes.is_empty() { "%N".to_owned() } else { row.batch_host().to_owned() },
         user: row.user.clone(),
         ..FileNameValues::default()
     };

@@ -52,12 +52,15 @@ pub(crate) struct JobRow {
     pub(crate) user: String,
     pub(crate) is_schedule: bool,
     pub(crate) partition: String,
+    /// The names of the nodes, with commas between them.
     pub(crate) nodes: String,
+    pub(super) node_count: u64,
     /// One word of Slurm, because programs split lines at spaces.
     pub(crate) reason: &'static str,
     /// The reason as a sentence of flockwork.
     pub(super) explanation: String,
     pub(crate) dir: String,
+    /// Processors, GPUs and memory are those of one node.
     pub(crate) cpus: u64,
     pub(crate) gpus: u64,
     pub(crate) memory: Memory,
@@ -102,7 +105,8 @@ impl JobRow {
             user: text(&spec["env"]["SLURM_JOB_USER"]).unwrap_or_default(),
             is_schedule: spec["schedule"].is_object(),
             partition: partition.unwrap_or_else(|| DEFAULT_PARTITION.to_owned()),
-            nodes: attempt.map(|attempt| attempt.node_label().to_owned()).unwrap_or_default(),
+            nodes: attempt.map(|attempt| attempt.node_names().join(",")).unwrap_or_default(),
+            node_count: spec["nodes"].as_u64().unwrap_or(1),
             reason: state.reason(job),
             explanation: job.reason.clone().unwrap_or_default(),
             dir: text(&spec["cwd"]).unwrap_or_default(),
@@ -187,9 +191,20 @@ impl JobRow {
 
     /// Returns the reserved resources, such as `cpu=2,mem=200M,node=1`.
     pub(super) fn resources_text(&self) -> String {
-        let memory = if self.memory.bytes > 0 { format!(",mem={}", self.memory_text()) } else { String::new() };
-        let gpus = if self.gpus > 0 { format!(",gres/gpu={}", self.gpus) } else { String::new() };
-        format!("cpu={0}{memory},node=1,billing={0}{gpus}", self.cpus)
+        let (nodes, bytes) = (self.node_count, self.memory.bytes.saturating_mul(self.node_count));
+        let all = Self { memory: Memory { bytes }, ..self.clone() };
+        let memory = if bytes > 0 { format!(",mem={}", all.memory_text()) } else { String::new() };
+        let gpus = if self.gpus > 0 { format!(",gres/gpu={}", self.gpus * nodes) } else { String::new() };
+        format!("cpu={0}{memory},node={nodes},billing={0}{gpus}", self.all_cpus())
+    }
+
+    pub(super) fn all_cpus(&self) -> u64 {
+        self.cpus * self.node_count
+    }
+
+    /// The node that runs the script. Empty if the job has none.
+    pub(super) fn batch_host(&self) -> &str {
+        self.nodes.split(',').next().unwrap_or_default()
     }
 }
 
@@ -230,7 +245,11 @@ impl Selection {
     }
 
     fn accepts_progress(&self, row: &JobRow) -> bool {
-        (!self.only_open || row.state.is_open()) && self.nodes.as_ref().is_none_or(|nodes| nodes.contains(&row.nodes))
+        (!self.only_open || row.state.is_open())
+            && self
+                .nodes
+                .as_ref()
+                .is_none_or(|nodes| row.nodes.split(',').any(|own| nodes.iter().any(|node| node == own)))
     }
 }
 

@@ -156,9 +156,9 @@ const FIELDS: &[Field<JobRow>] = &[
     field('L', "TimeLeft", "TIME_LEFT", |row| {
         short_clock_text(row.time_limit.map(|limit| limit.saturating_sub(row.elapsed())))
     }),
-    field('D', "NumNodes", "NODES", |_| "1".to_owned()),
+    field('D', "NumNodes", "NODES", |row| row.node_count.to_string()),
     field('N', "NodeList", "NODELIST", |row| row.nodes.clone()),
-    field('B', "BatchHost", "EXEC_HOST", |row| if row.nodes.is_empty() { "n/a" } else { &row.nodes }.to_owned()),
+    field('B', "BatchHost", "EXEC_HOST", |row| if row.nodes.is_empty() { "n/a" } else { row.batch_host() }.to_owned()),
     field('R', "ReasonList", "NODELIST(REASON)", |row| match row.reason {
         "None" => row.nodes.clone(),
         reason => format!("({reason})"),
@@ -167,7 +167,7 @@ const FIELDS: &[Field<JobRow>] = &[
     field(' ', "System_Comment", "SYSTEM_COMMENT", |row| or_null(&row.explanation)),
     field('P', "Partition", "PARTITION", |row| row.partition.clone()),
     field(' ', "Cluster", "CLUSTER", |_| CLUSTER_NAME.to_owned()),
-    field('C', "NumCPUs", "CPUS", |row| row.cpus.to_string()),
+    field('C', "NumCPUs", "CPUS", |row| row.all_cpus().to_string()),
     field('c', "MinCpus", "MIN_CPUS", |row| row.cpus.to_string()),
     field('m', "MinMemory", "MIN_MEMORY", JobRow::memory_text),
     field('b', "tres-per-node", "TRES_PER_NODE", |row| match row.gpus {
