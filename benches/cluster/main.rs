@@ -28,6 +28,7 @@ mod limits;
 mod nodes;
 mod overload;
 mod peers;
+mod rounds;
 mod slots;
 mod submits;
 mod table;
@@ -77,7 +78,7 @@ type Measurement = fn(&Arguments, &mut Table) -> anyhow::Result<()>;
 type Growth = fn(&Arguments) -> anyhow::Result<Chart>;
 
 /// All measurements, by name.
-const MEASUREMENTS: [(&str, Measurement); 16] = [
+const MEASUREMENTS: [(&str, Measurement); 17] = [
     ("throughput", |arguments, table| throughput::processes(arguments.rounds, table)),
     ("arrays", |arguments, table| workloads::arrays(arguments.rounds, table)),
     ("slots", |arguments, table| slots::busy(arguments.rounds, table)),
@@ -87,6 +88,7 @@ const MEASUREMENTS: [(&str, Measurement); 16] = [
     ("handlers", |arguments, table| handlers::throughput(arguments.rounds, table)),
     ("submits", |arguments, table| submits::rates(arguments.rounds, table)),
     ("latency", |arguments, table| latency::idle(arguments.rounds, table)),
+    ("ranks", |arguments, table| rounds::start(arguments.rounds, table)),
     ("logs", |arguments, table| latency::logs(arguments.rounds, table)),
     ("tunnels", |arguments, table| tunnels::speed(arguments.rounds, table)),
     ("failover", |arguments, table| failover::measure(arguments.deaths, table)),

@@ -16,13 +16,13 @@ use crate::{eventually, seconds};
 const HOMES: [usize; 2] = [3, 4];
 
 /// The machines, and the nodes that run on them. The node of `mN` is named `hostN`.
-struct Network {
+pub struct Network {
     nodes: Vec<(usize, Running)>,
-    machines: Machines,
+    pub machines: Machines,
 }
 
 impl Network {
-    fn connect(count: usize) -> Option<Self> {
+    pub fn connect(count: usize) -> Option<Self> {
         if std::process::Command::new("nft").arg("--version").output().is_err() {
             skip("the tests of firewalls need nftables".to_owned());
             return None;
@@ -49,12 +49,12 @@ impl Network {
         self.machines.shell(machine, &format!("nft '{table}'"));
     }
 
-    fn begin(&self, machine: usize, arguments: &[&str]) -> Running {
+    pub fn begin(&self, machine: usize, arguments: &[&str]) -> Running {
         self.machines.begin_at_home(machine, &format!("host{machine}"), arguments)
     }
 
     /// Runs a command. `words` are separated by spaces.
-    async fn run(&self, machine: usize, words: &str) -> CommandResult {
+    pub async fn run(&self, machine: usize, words: &str) -> CommandResult {
         self.begin(machine, &words.split(' ').collect::<Vec<_>>()).finish().await
     }
 
@@ -65,7 +65,7 @@ impl Network {
     }
 
     /// Starts the node of `m0`, and lets the others join it as the manual says.
-    async fn found_with(&mut self, others: &[usize]) {
+    pub async fn found_with(&mut self, others: &[usize]) {
         self.start(0, &["--listen", "10.77.0.1:7071", "--label", "place=0"]).await;
         let invite = self.run(0, "invite -o id").await.success();
         for machine in others {
@@ -74,7 +74,7 @@ impl Network {
         self.agree().await;
     }
 
-    async fn end(&mut self, machine: usize, how: Signal) {
+    pub async fn end(&mut self, machine: usize, how: Signal) {
         let (_, node) = self.nodes.remove(self.nodes.iter().position(|(of, _)| *of == machine).unwrap());
         signal(node.pid(), how);
         node.finish().await;
@@ -128,6 +128,10 @@ async fn machine_that_accepts_no_connection_joins() {
     network.filter(1, "input", "iifname eth0 ct state new drop");
     network.found_with(&[1, 2]).await;
     network.run_job(2, 1).await;
+    let ranks = network.run(2, "run --nodes 2 -- printenv FLOCKWORK_NODE").await.success();
+    assert!(ranks.contains("host0") && ranks.contains("host2"), "{ranks}");
+    let too_many = network.run(2, "submit --nodes 3 -- true").await;
+    assert!(too_many.err.contains("1 of 3 is behind a router or firewall"), "{too_many:?}");
     let node = network.sees(2, 1, |node| node["path"]["kind"] == "tcp").await;
     assert_eq!((&node["path"]["is_indirect"], &node["addresses"]["cluster"]), (&true.into(), &"10.77.0.2:7071".into()));
 }

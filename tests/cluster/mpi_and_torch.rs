@@ -1,0 +1,75 @@
+//! Runs Open MPI and PyTorch on machines with addresses and host names of their own.
+//!
+//! The test of PyTorch is too long for each change. `tests/training/run.sh` installs PyTorch and starts it.
+
+use std::path::Path;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::cluster::{last_attempt, text};
+use crate::docker::find;
+use crate::networks::Network;
+use crate::skip::skip;
+use crate::{eventually, seconds};
+
+/// Starts nodes on `count` machines. The first one has a copy of `tests/training/FILE` in its home directory.
+async fn network_with(count: usize, file: &str) -> Option<Network> {
+    let mut network = Network::connect(count)?;
+    network.found_with(&Vec::from_iter(1..count)).await;
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/training").join(file);
+    std::fs::copy(source, network.machines.home(0).join(file)).unwrap();
+    Some(network)
+}
+
+#[tokio::test]
+async fn mpi_program_sums_over_two_nodes() {
+    let Some(compiler) = find("mpicc") else { return skip("the test of MPI needs libopenmpi-dev".to_owned()) };
+    let Some(network) = network_with(2, "sum.c").await else { return };
+    let home = network.machines.home(0);
+    let compiled = std::process::Command::new(compiler).args(["-o", "sum", "sum.c"]).current_dir(&home).status();
+    assert!(compiled.unwrap().success());
+    let mpirun = "mpirun --allow-run-as-root --bind-to none ./sum";
+
+    let sent = network.run(0, &format!("run --nodes 2 --cpus 2 --in sum -- {mpirun}")).await;
+    assert_eq!(sent.success(), "4 processes on 2 hosts have the sum 10\n");
+
+    let options = "slurm call sbatch -- -W -N2 -n3 -o out --wrap".split(' ');
+    network.begin(0, &options.chain([mpirun]).collect::<Vec<_>>()).finish().await.success();
+    assert_eq!(std::fs::read_to_string(home.join("out")).unwrap(), "3 processes on 2 hosts have the sum 6\n");
+
+    let twice = network.begin(0, &["run", "--nodes=2", "--in=sum", "--", "sh", "-c", mpirun]).finish().await;
+    assert!(twice.code != Some(0) && twice.err.contains("with --launcher"), "{twice:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs PyTorch; tests/training/run.sh installs it"]
+async fn training_continues_on_a_spare_node_with_the_same_loss() {
+    let mut network = network_with(4, "train.py").await.expect("this user can create network namespaces");
+    let torchrun = std::env::var("TORCHRUN").expect("TORCHRUN names the program");
+    let submit = format!("submit --nodes 3 --in train.py -- {torchrun} train.py");
+    let last_line = async |network: &Network, via: usize, id: &str| {
+        let waiting = network.begin(via, &["wait", id]).finish_within(seconds(600)).await;
+        let logs = network.run(via, &format!("logs {id}")).await;
+        assert_eq!(waiting.code, Some(0), "{waiting:?} {logs:?}");
+        let loss = logs.out.lines().find(|line| line.starts_with("[0] loss")).map(str::to_owned);
+        (loss.unwrap_or_else(|| panic!("{logs:?}")), logs.out)
+    };
+    let undisturbed = network.run(0, &submit).await.success();
+    let (expected, _) = last_line(&network, 0, undisturbed.trim()).await;
+
+    let id = network.run(0, &format!("{submit} --stall-at 35")).await.success().trim().to_owned();
+    eventually("the first round stalls", seconds(600), async || {
+        let logs = network.run(0, &format!("logs {id}")).await;
+        if logs.out.contains("[0] stalls") { Ok(()) } else { Err(format!("{logs:?}")) }
+    })
+    .await;
+    let job: Value = serde_json::from_str(&network.run(0, &format!("job {id} -o json")).await.success()).unwrap();
+    let victim: usize = text(&last_attempt(&job)["ranks"][1]["node_name"]).trim_start_matches("host").parse().unwrap();
+    network.end(victim, Signal::KILL).await;
+
+    let (loss, output) = last_line(&network, (victim + 1) % 4, &id).await;
+    assert!((0..3).all(|rank| output.contains(&format!("[{rank}] begins at step 30"))), "{output}");
+    assert_eq!(loss, expected);
+    println!("{output}");
+}
