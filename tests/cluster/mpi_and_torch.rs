@@ -47,7 +47,8 @@ async fn mpi_program_sums_over_two_nodes() {
 async fn training_continues_on_a_spare_node_with_the_same_loss() {
     let mut network = network_with(4, "train.py").await.expect("this user can create network namespaces");
     let torchrun = std::env::var("TORCHRUN").expect("TORCHRUN names the program");
-    let submit = format!("submit --nodes 3 --in train.py -- {torchrun} train.py");
+    // With Python 3.11, torchrun 1.13 cannot parse the defaults of these two options.
+    let submit = format!("submit --nodes 3 --in train.py -- {torchrun} --redirects=2 --tee=2 train.py");
     let last_line = async |network: &Network, via: usize, id: &str| {
         let waiting = network.begin(via, &["wait", id]).finish_within(seconds(600)).await;
         let logs = network.run(via, &format!("logs {id}")).await;
