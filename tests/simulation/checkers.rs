@@ -156,6 +156,12 @@ impl World {
         }
     }
 
+    /// Whether the node lets the job wait for members that may have newer data, after a stop of the cluster.
+    fn holds_back(&self, node: usize, record: &Job) -> bool {
+        let (Some(peer), now) = (self.peer(node), self.local_now(node)) else { return false };
+        peer.snapshot(now).hold_back.is_some_and(|hold| hold.holds(now.moment, record, peer.membership().view()))
+    }
+
     /// Checks that a due job starts soon if a node has free capacity for it, even if other jobs wait. `waited_seconds`
     /// holds for how many seconds each job has waited although a node was free.
     fn check_free_capacity_is_used(&mut self, waited_seconds: &mut BTreeMap<ObjectId, u32>) {
@@ -179,6 +185,7 @@ impl World {
             };
             // An exclusive job also waits for attempts that may still run elsewhere, and a job in a queue for its place.
             let has_to_wait = record.spec().on_partition == OnPartition::Pause
+                || self.up().into_iter().any(|node| self.holds_back(node, &record))
                 || peers().any(|peer| exceeds_parallel(peer, *job))
                 || record.spec().nodes.is_some_and(|nodes| self.nodes_free_for(&shape) < nodes as usize)
                 || record.spec().queue.as_ref().is_some_and(|queue| {

@@ -439,7 +439,10 @@ impl World {
             let on = self.disks_with(job);
             let is_away = |holder: &usize| self.nodes[*holder].has_left || self.has_just_returned(*holder);
             let was_taken_along = !on.is_empty() && on.iter().all(is_away);
-            if self.disturbances.any || was_taken_along {
+            // A node that has not met the others yet acknowledges with its own copy.
+            let view = self.peer(node).map(|peer| peer.membership().view());
+            let is_new = |holder: &usize| view.is_some_and(|view| !view.contains_key(&self.nodes[*holder].id));
+            if self.disturbances.any || was_taken_along || !on.is_empty() && on.iter().all(is_new) {
                 self.record_exception("acknowledged jobs are known", text);
             } else {
                 self.report_violation("acknowledged jobs are known", text);

@@ -685,7 +685,7 @@ impl World {
             Effect::StartSequence(starts) => self.start_sequence(node, starts),
             Effect::StopPod(key) => self.stop_pod(node, key),
             Effect::ReleaseRank { key, .. } => self.release_rank(node, key),
-            Effect::RevokePodAccess(_) | Effect::SetPodTimeout { .. } => {}
+            Effect::KeepRankFiles(_) | Effect::RevokePodAccess(_) | Effect::SetPodTimeout { .. } => {}
             Effect::AnswerPod { answer, result } => self.handle_pod_answer(node, answer, result),
             Effect::FetchBlob { from, blob } => self.fetch_blob(node, from, blob),
             Effect::Reply { request, response } => self.handle_reply(node, request, response),

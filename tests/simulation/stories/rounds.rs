@@ -65,7 +65,7 @@ fn ranks_that_fail_because_a_node_has_died_use_no_retry() {
     world.ledger.failing_nodes.insert(nodes[0]);
     world.run_for(SECOND * 2);
     world.power_off(nodes[1]);
-    world.wait_until("the first round ends", |world| world.ledger.running().next().is_none());
+    world.run_for(SECOND * 3 / 2);
     world.ledger.failing_nodes.clear();
     assert_eq!(phases(&world.wait_for(job, JobState::Succeeded)), [Phase::Lost, Phase::Succeeded]);
     world.assert_recovers();
