@@ -340,6 +340,7 @@ mod peer {
                         | Effect::Gossip { .. }
                         | Effect::ExchangeGossip { .. }
                         | Effect::StopPod(_)
+                        | Effect::KeepRankFiles(_)
                         | Effect::ReleaseRank { .. }
                         | Effect::SetPodTimeout { .. }
                         | Effect::RevokePodAccess(_)

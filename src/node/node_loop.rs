@@ -589,6 +589,7 @@ impl NodeLoop {
                     tracing::debug!(job = %key.job, "stopping a pod");
                     self.services.executor.stop_pod(key);
                 }
+                Effect::KeepRankFiles(key) => self.services.executor.keep_rank_files(key),
                 Effect::ReleaseRank { key, files } => self.services.executor.release_rank(key, files),
                 Effect::SetPodTimeout { key, timeout } => self.services.executor.set_timeout(key, timeout),
                 Effect::RevokePodAccess(key) => self.services.executor.silence(key),

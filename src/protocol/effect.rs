@@ -57,6 +57,8 @@ pub enum Effect {
     StartSequence(Vec<PodStart>),
     /// End a pod: send SIGTERM, and SIGKILL after the grace period.
     StopPod(AttemptKey),
+    /// Let the pod of a rank store its files even if it is stopped, because another rank has failed.
+    KeepRankFiles(AttemptKey),
     /// Let the pod of a rank end: that of rank 0 after [`PodReport::Exited`], or an idle one with exit code 0.
     ReleaseRank {
         key: AttemptKey,

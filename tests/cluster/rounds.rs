@@ -56,6 +56,32 @@ async fn failure_of_one_rank_stops_the_others() {
 }
 
 #[tokio::test]
+async fn failed_round_keeps_the_files_of_all_ranks() {
+    let cluster = Cluster::of(2).await;
+    for failing in [0, 1] {
+        let desk = Desk::at(&cluster);
+        let (ready, sleep) = (desk.path("ready").display().to_string(), long_sleep());
+        let script = format!(
+            "echo $FLOCKWORK_RANK >log; [ $FLOCKWORK_RANK = {failing} ] || {{ touch {ready}; exec sleep {sleep}; }}
+             until [ -e {ready} ]; do sleep 0.1; done; exit 3"
+        );
+        let run = format!("flockwork run --nodes 2 --own-dir --out log -- sh -c '{script}'");
+        let fetched = desk.shell(&format!("{run} || flockwork fetch last >&2; cat log rank-1/log")).await;
+        assert_eq!(fetched.success(), "0\n1\n");
+    }
+}
+
+#[tokio::test]
+async fn file_of_a_rank_replaces_an_old_copy_in_rank_0() {
+    let cluster = Cluster::of(2).await;
+    let script = "mkdir rank-1; echo old >rank-1/a; echo $FLOCKWORK_RANK >a";
+    let run = format!("flockwork run --nodes 2 --own-dir --out '**' -- sh -c '{script}'");
+    let fetched = Desk::at(&cluster).shell(&format!("{run} && flockwork fetch last >&2 && cat a rank-1/a")).await;
+    assert!(fetched.err.contains("replace those of rank 0: `rank-1/a`"), "{fetched:?}");
+    assert_eq!(fetched.success(), "0\n1\n");
+}
+
+#[tokio::test]
 async fn all_ranks_continue_from_the_checkpoint_when_a_node_dies() {
     for victim in [0, 1] {
         let (mut cluster, sleep) = (Cluster::of(3).await, long_sleep());

@@ -31,7 +31,17 @@ pub(super) async fn last_lines(client: &Client, job: &Job) -> Vec<String> {
     };
     // The bytes that have arrived until then are shown.
     let _ = tokio::time::timeout(READ_TIMEOUT, reading).await;
-    lines_of(&String::from_utf8_lossy(&bytes))
+    let output = String::from_utf8_lossy(&bytes);
+    let ranks = job.representative_attempt().into_iter().flat_map(|attempt| attempt.ranks.iter().enumerate());
+    let failed: Vec<usize> = ranks.filter(|(_, rank)| rank.end.as_deref() == Some("failed")).map(|it| it.0).collect();
+    lines_of(&of_ranks(&output, &failed).unwrap_or_else(|| output.into_owned()))
+}
+
+/// Returns the lines that these ranks have written, or `None` if there are none.
+fn of_ranks(output: &str, ranks: &[usize]) -> Option<String> {
+    let labels: Vec<String> = ranks.iter().map(|rank| format!("[{rank}] ")).collect();
+    let lines = output.split_inclusive('\n').filter(|line| labels.iter().any(|label| line.starts_with(label)));
+    Some(lines.collect::<String>()).filter(|text| !text.is_empty())
 }
 
 fn lines_of(output: &str) -> Vec<String> {
@@ -54,5 +64,11 @@ mod tests {
         assert_eq!(lines_of("\x1b[31mred\x1b[0m\r\n10%\r20%\r\na\tb\x07\n\n"), ["red", "20%", "a    b\\u{7}"]);
         assert_eq!(lines_of(&"line\n".repeat(50)).len(), MAX_LINES);
         assert!(lines_of("").is_empty());
+    }
+
+    #[test]
+    fn lines_of_failed_ranks_are_selected() {
+        assert_eq!(of_ranks("[1] error\n[0] stopped\n[10] too\n", &[1]).unwrap(), "[1] error\n");
+        assert_eq!(of_ranks("[0] stopped\n", &[1]), None);
     }
 }

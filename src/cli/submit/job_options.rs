@@ -102,6 +102,7 @@ pub(crate) struct JobOptions {
     keep_output: Option<String>,
     /// Run the command on N nodes at once. Resources are for each node. If it fails on one node, it is stopped on all
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=flockwork::model::round::MAX_RANKS as i64))]
     nodes: Option<u32>,
     /// With --nodes: run the command only on the first node, from which it starts processes on the others [default: only
     /// for mpirun and mpiexec]

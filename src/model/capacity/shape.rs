@@ -160,12 +160,16 @@ impl Shape {
         let mut obstacles: Vec<(Obstacle, usize)> = nodes_by_obstacle.into_iter().collect();
         obstacles.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));
         let all = live().count();
+        let down = view.values().filter(|member| member.state == MemberState::Down).count();
         let parts: Vec<String> = obstacles
             .iter()
             .map(|(obstacle, nodes)| format!("{nodes} of {all} {}", obstacle.of_nodes(*nodes)))
             .collect();
         Some(match fitting {
             0 => format!("no live node can run this job: {}", parts.join(", ")),
+            _ if parts.is_empty() && down > 0 => {
+                format!("the job needs {wanted} nodes, but the cluster has {all} up and {down} down")
+            }
             _ if parts.is_empty() => format!("the job needs {wanted} nodes, but the cluster has {all}"),
             count => format!("the job needs {wanted} nodes, but only {count} can run it: {}", parts.join(", ")),
         })

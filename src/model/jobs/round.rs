@@ -167,6 +167,11 @@ impl Round {
         self.ranks.iter().any(|rank| rank.is_stopping || rank.phase() > Some(RankPhase::Succeeded))
     }
 
+    /// Whether the command of a rank has failed.
+    pub fn has_failure(&self) -> bool {
+        self.ranks.iter().any(|rank| rank.phase() == Some(RankPhase::Failed))
+    }
+
     /// The ranks after the first one.
     pub fn followers(&self) -> &[Rank] {
         self.ranks.get(1..).unwrap_or_default()

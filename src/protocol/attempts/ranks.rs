@@ -25,7 +25,7 @@ use crate::protocol::lifecycle::PodState;
 pub const START_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The reason of a rank that is stopped because of the others.
-pub const ROUND_IS_OVER: &str = "another rank had ended";
+pub const ROUND_IS_OVER: &str = "stopped with the other ranks";
 
 /// The input of a rank besides the record.
 #[derive(Debug, Clone, Copy)]
@@ -84,16 +84,21 @@ pub fn rank_decides(now: Moment, record: &Job, claim: Dot, number: usize, contex
     // A launcher gets the time to end its own processes on the other nodes.
     let must_stop = is_over || (round.is_broken() || record.stop.is_some()) && (!is_idle || first.end.is_some());
     let have_followers_ended = round.followers().iter().all(|rank| rank.end.is_some());
+    let may_start = context.is_held && round.ranks.iter().all(|rank| rank.ready == own.ready);
     match context.pod {
         _ if context.has_exited && (have_followers_ended || record.is_final()) => RankAction::Release,
         PodState::Running if context.has_exited => RankAction::Wait,
         PodState::Ending if context.is_held => RankAction::Stop(ROUND_IS_OVER),
         PodState::Ending if !must_stop && !round.is_broken() => RankAction::AnnounceStop,
         PodState::Ending => RankAction::Wait,
+        // Only the pod of rank 0 can collect the output and the files of a rank that has failed at once.
+        PodState::Running if may_start && number == 0 && round.has_failure() && !is_over && record.stop.is_none() => {
+            RankAction::Start
+        }
         PodState::Running | PodState::None if must_stop => RankAction::Stop(ROUND_IS_OVER),
         PodState::Running if is_idle && first.phase() == Some(RankPhase::Succeeded) => RankAction::Release,
         PodState::Running if !context.is_held => RankAction::Wait,
-        PodState::Running if round.ranks.iter().all(|rank| rank.ready == own.ready) => RankAction::Start,
+        PodState::Running if may_start => RankAction::Start,
         PodState::Running if round.are_all_ready() => RankAction::Stop("the ranks have different checkpoints"),
         PodState::Running | PodState::None if is_late => RankAction::Stop("not all ranks became ready in time"),
         PodState::Running => RankAction::Wait,

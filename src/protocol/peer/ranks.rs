@@ -120,6 +120,10 @@ impl Peer {
 
     fn carry_out(&mut self, now: Now, key: AttemptKey, round: &Round, number: usize, action: RankAction) {
         let AttemptKey { job, claim } = key;
+        let is_stopped = self.records.get(job).is_none_or(|held| held.record().stop.is_some());
+        if matches!(action, RankAction::Stop(_) | RankAction::Release) && round.has_failure() && !is_stopped {
+            self.storage_queue.send(Effect::KeepRankFiles(key));
+        }
         match action {
             RankAction::Wait => {}
             RankAction::Reserve | RankAction::Prepare => {
@@ -135,6 +139,7 @@ impl Peer {
             RankAction::Start => {
                 if let Some(start) = self.own_ranks.entry(now.moment, key).held.take() {
                     self.send_start(start);
+                    self.jobs_to_reconcile.extend(round.is_broken().then_some(job));
                 }
             }
             RankAction::Stop(reason) => {
@@ -159,7 +164,12 @@ impl Peer {
                 if !std::mem::replace(&mut self.own_ranks.entry(now.moment, key).is_released, true) {
                     let left = round.ranks.iter().enumerate().filter(|_| number == 0);
                     let files = left.filter_map(|(other, rank)| Some((other, rank.files?))).collect();
-                    self.storage_queue.send(Effect::ReleaseRank { key, files });
+                    if number == 0 {
+                        self.storage_queue.send(Effect::ReleaseRank { key, files });
+                    } else {
+                        // The start of an idle pod may still wait for the disk.
+                        self.storage_queue.send_when_stored(Effect::ReleaseRank { key, files });
+                    }
                 }
             }
         }

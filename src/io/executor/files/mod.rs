@@ -285,14 +285,17 @@ pub(super) async fn save(
     end: &PodEnd,
     has_files: bool,
 ) -> Result<Saved, String> {
-    let (PodEnd::Exited(exit), Some(store)) = (end, store) else { return Ok(Saved::default()) };
+    let keeps_files =
+        matches!(end, PodEnd::Exited(_)) || pod.rank.as_ref().is_some_and(|rank| rank.keeps_files_at_stop());
+    let Some(store) = store.filter(|_| keeps_files) else { return Ok(Saved::default()) };
     let (mut outputs, mut notes) = (Outputs::default(), Vec::new());
     let mut left: Vec<(String, Content)> = Vec::new();
     let user = pod.sandbox.rights();
     let own_user = pod.sandbox.user().filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
     let view = &View::of(pod);
     let dir = pod.facts.cwd.get().cloned().unwrap_or_default();
-    if !spec.files_out.is_empty() {
+    // A rank that has not started has no directory.
+    if !spec.files_out.is_empty() && (pod.rank.is_none() || pod.facts.cwd.get().is_some()) {
         let (dir, patterns, stop) = (dir.clone(), spec.files_out.clone(), CancellationToken::new());
         let view = view.clone();
         // If nobody waits for the result any more, the search ends, too.
@@ -301,7 +304,7 @@ pub(super) async fn save(
         outputs = found.map_err(|error| error.to_string())?;
         // A job that has failed usually lacks its files, and its exit code says more.
         let may_lack_files = pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
-        notes.extend(outputs.note_of_unmatched().filter(|_| *exit == Exit::Code(0) && !may_lack_files));
+        notes.extend(outputs.note_of_unmatched().filter(|_| *end == PodEnd::Exited(Exit::Code(0)) && !may_lack_files));
         notes.extend(outputs.note_of_left_out());
         left.extend(outputs.files.drain(..).map(|(path, links)| (path, Content::OutputFile(links))));
     }
@@ -356,7 +359,9 @@ pub(super) async fn save(
     tree.attributes.links.extend(outputs.links);
     tree.add_directories(outputs.directories);
     if let Some(rank) = &pod.rank {
-        rank.add_files_to(&mut tree, other_ranks).await?;
+        let replaced = rank.add_files_to(&mut tree, other_ranks).await?;
+        let paths = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
+        notes.extend(paths.map(|paths| format!("files of other ranks replace those of rank 0: {paths}")));
     }
     if tree.entries() == 0 {
         return Ok(Saved { files: None, notes });

@@ -9,6 +9,7 @@ pub(super) mod variables;
 
 use std::fmt::Debug;
 use std::net::{Ipv4Addr, TcpListener};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
@@ -60,6 +61,7 @@ pub(super) struct PodRank {
     pub(super) task_places: Arc<Semaphore>,
     /// The files that the other ranks have left. Set when the node releases the pod.
     files: OnceLock<Vec<(usize, FileRef)>>,
+    has_round_failed: AtomicBool,
 }
 
 impl PodRank {
@@ -72,13 +74,19 @@ impl PodRank {
             released: CancellationToken::new(),
             task_places: Arc::new(Semaphore::new(2 * MAX_TASKS)),
             files: OnceLock::new(),
+            has_round_failed: AtomicBool::new(false),
             start,
         }
     }
 
     /// Whether the pod is idle, and was ended because its launcher has succeeded.
-    pub(super) fn has_done_its_part(&self) -> bool {
+    fn has_done_its_part(&self) -> bool {
         self.is_idle && self.files.get().is_some()
+    }
+
+    /// Whether the pod stores its files although it was stopped.
+    pub(super) fn keeps_files_at_stop(&self) -> bool {
+        self.has_done_its_part() || self.has_round_failed.load(Ordering::Relaxed)
     }
 
     /// Whether another rank may have the files that the job asks for.
@@ -86,16 +94,25 @@ impl PodRank {
         self.start.number > 0 || self.files.get().is_some_and(|files| !files.is_empty())
     }
 
-    /// Adds the files that the other ranks have left to `tree`, each below `rank-N`.
-    pub(super) async fn add_files_to(&self, tree: &mut Tree, others: Option<&dyn OtherRanks>) -> Result<(), String> {
+    /// Adds the files that the other ranks have left to `tree`, each below `rank-N`. Returns the paths at which they
+    /// replace other files of rank 0, such as those of an earlier `fetch`.
+    pub(super) async fn add_files_to(
+        &self,
+        tree: &mut Tree,
+        others: Option<&dyn OtherRanks>,
+    ) -> Result<Vec<String>, String> {
+        let mut replaced = Vec::new();
         for (number, directory) in self.files.get().into_iter().flatten() {
             let failed = |why: &dyn std::fmt::Display| format!("the files of rank {number} cannot be added: {why}");
             let others = others.ok_or_else(|| failed(&"this node reaches no others"))?;
             let left = others.read_tree(*directory).await.map_err(|error| failed(&error))?;
             let moved = left.moved_below(&format!("rank-{number}"));
+            for (path, file) in &moved.files {
+                replaced.extend(tree.files.remove(path).filter(|own| own.id != file.id).map(|_| path.clone()));
+            }
             tree.merge(&moved, &mut Default::default()).map_err(|path| failed(&format!("rank 0 has `{path}` too")))?;
         }
-        Ok(())
+        Ok(replaced)
     }
 }
 
@@ -105,6 +122,13 @@ impl Executor {
         self.core.pod_api.set_other_ranks(Arc::clone(&others));
         // A second call has no effect.
         let _ = self.core.other_ranks.set(others);
+    }
+
+    /// See [`Effect::KeepRankFiles`](crate::protocol::effect::Effect::KeepRankFiles).
+    pub fn keep_rank_files(&self, key: AttemptKey) {
+        if let Some(rank) = self.core.registry.get(key).as_ref().and_then(|pod| pod.rank.as_ref()) {
+            rank.has_round_failed.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Lets the pod of a rank end. See [`Effect::ReleaseRank`](crate::protocol::effect::Effect::ReleaseRank).

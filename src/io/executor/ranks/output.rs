@@ -1,7 +1,7 @@
 //! Copies the output of all ranks into the log of rank 0, with the rank before each line.
 //!
 //! - Whole lines are copied, so that the lines of ranks do not mix.
-//! - A line without its end, such as a progress bar, follows after [`LINE_TIMEOUT`].
+//! - A line without its end follows after [`LINE_TIMEOUT`], and a progress bar after [`BAR_TIMEOUT`].
 //! - Bytes that cannot be read are replaced by a line that says so.
 
 use std::sync::Arc;
@@ -18,7 +18,10 @@ use crate::model::request::{ErrorCode, RequestError};
 use crate::model::wire::{LogChunk, LogRequest, Stream};
 
 /// How long the beginning of a line waits for its end.
-const LINE_TIMEOUT: Duration = Duration::from_millis(300);
+const LINE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The same for a line with a carriage return.
+const BAR_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long one request waits for new output.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,7 +98,7 @@ impl Reader<'_> {
         let failure = loop {
             let was_released = self.first.released.is_cancelled();
             let chunk =
-                match self.read(offsets, if unended_since.is_some() { LINE_TIMEOUT } else { OUTPUT_TIMEOUT }).await {
+                match self.read(offsets, if unended_since.is_some() { BAR_TIMEOUT } else { OUTPUT_TIMEOUT }).await {
                     Ok(chunk) => chunk,
                     // A rank without output has no log after its end.
                     Err(error) if was_released => break Some(error).filter(|error| error.code != ErrorCode::NotFound),
@@ -123,11 +126,13 @@ impl Reader<'_> {
             }
             let length: usize = unended.iter().map(Vec::len).sum();
             let since = *unended_since.get_or_insert_with(Instant::now);
-            if length == 0 || length >= CHUNK_BYTES as usize || since.elapsed() >= LINE_TIMEOUT {
+            let timeout = if unended.iter().any(|line| line.contains(&b'\r')) { BAR_TIMEOUT } else { LINE_TIMEOUT };
+            if length == 0 || length >= CHUNK_BYTES as usize || since.elapsed() >= timeout {
                 self.flush(&mut unended).await;
                 unended_since = None;
             }
         };
+        unended.iter_mut().filter(|line| !line.is_empty()).for_each(|line| line.push(b'\n'));
         self.flush(&mut unended).await;
         if failure.is_some() {
             let name = &self.first.start.hosts[self.rank].name;

@@ -90,7 +90,7 @@ pub(crate) async fn run_pod(
     }
     let was_stopped = async {
         pod.stop.cancelled().await;
-        if pod.rank.as_ref().is_some_and(|rank| rank.has_done_its_part()) {
+        if pod.rank.as_ref().is_some_and(|rank| rank.keeps_files_at_stop()) {
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(spec.stop_grace.unwrap_or(core.config.stop_grace)).await;
