@@ -80,7 +80,7 @@ const CHECKERS: [(&str, f64); 65] = [
     ("stopping a node deletes none of its copies", 0.0),
     ("stored files are not lost", 0.0),
     ("stored versions are correct", 0.0),
-    ("without faults every submit is acknowledged", 8.0),
+    ("without faults every submit is acknowledged", 5.0),
 ];
 
 /// The cases of all checkers, by the names of the checkers.

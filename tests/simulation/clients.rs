@@ -5,7 +5,7 @@
 //!   acknowledged.
 //! - A submit without a key is not repeated, because its client cannot know whether the job exists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork::model::array::Array;
@@ -44,6 +44,8 @@ pub struct Clients {
     pub answers: BTreeMap<RequestId, Response>,
     open: BTreeMap<RequestId, OpenRequest>,
     next_key: u64,
+    /// The keys whose submits were refused. A client repeats such a submit many times, which counts as one case.
+    refused_keys: BTreeSet<String>,
 }
 
 /// The answers that clients received about a job.
@@ -381,10 +383,10 @@ impl World {
                 // moment.
                 let is_excused = self.disturbances.any || !self.another_node_serves(node, STATUS_SPREAD_TIMEOUT);
                 let checker = "without faults every submit is acknowledged";
-                if is_excused {
-                    self.record_exception(checker, refusal.message.clone());
-                } else {
+                if !is_excused {
                     self.report_violation(checker, refusal.message.clone());
+                } else if spec.key.clone().is_none_or(|key| self.clients.refused_keys.insert(key)) {
+                    self.record_exception(checker, refusal.message.clone());
                 }
                 if let Some(key) = spec.key.clone().filter(|_| keyed.as_ref().is_some_and(|keyed| keyed.spec == *spec))
                 {
