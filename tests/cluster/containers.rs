@@ -299,7 +299,8 @@ async fn containers_are_the_ranks_of_a_round() {
     let cluster = cluster_with(&docker, 2).await;
     let script = "echo $FLOCKWORK_RANK of $PET_NNODES at $MASTER_ADDR: $(cat $FLOCKWORK_HOSTFILE)";
     let id = cluster.submit(0, with(container_spec(script), json!({"nodes": 2}))).await;
-    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+    let job = cluster.ended(0, &id).await;
+    assert_eq!(job["state"], "succeeded", "{job}");
     let expected = [0, 1].map(|rank| format!("[{rank}] {rank} of 2 at 127.0.0.1: 127.0.0.1 slots=2"));
     assert_eq!(crate::rounds::sorted(&cluster.output(0, &id).await), expected);
     wait_until_no_containers(&docker).await;

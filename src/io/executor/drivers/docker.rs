@@ -178,9 +178,10 @@ pub(crate) async fn remove_containers_of(dir: &Path, socket: Option<PathBuf>) ->
     !docker.remove_marked(directory, |_| true).await.is_empty()
 }
 
-/// Name of a pod's container.
+/// Name of a pod's container. The ranks of one attempt may run on nodes that share a daemon.
 pub(crate) fn container_name(mark: &PodMarker) -> String {
-    format!("flockwork-{}-{}", mark.key.job, crate::io::executor::reaping::pod_marker::claim_name(mark.key.claim))
+    let claim = crate::io::executor::reaping::pod_marker::claim_name(mark.key.claim);
+    format!("flockwork-{}-{claim}-{:016x}", mark.key.job, mark.origin.directory)
 }
 
 /// Waits for an answer of the daemon, for at most `CALL_TIMEOUT`.
