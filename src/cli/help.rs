@@ -87,7 +87,7 @@ Examples:
   flockwork run --timeout 10m --retries 2 --backoff 5s -- ./flaky.sh
   flockwork run --require disk=ssd -- ./index   # on nodes with --label disk=ssd
   flockwork run --each-node -- uname -r         # once on each node
-  flockwork run --nodes 2 -- torchrun train.py  # one job on two nodes
+  flockwork run --nodes 2 -- hostname           # one job on two nodes at once
   flockwork run --in data.csv --out '*.bin' -- ./train  # without a shared disk
   flockwork run --dry-run -- echo hi            # print the spec, submit nothing
 
