@@ -123,6 +123,7 @@ fn node_info(node: u32, config: &Config) -> NodeInfo {
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
         awaited: None,
+        hides_alias: false,
     }
 }
 

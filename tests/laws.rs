@@ -688,6 +688,7 @@ fn node_info(node: u32, weight: u16) -> NodeInfo {
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
         awaited: None,
+        hides_alias: false,
     }
 }
 

@@ -114,6 +114,7 @@ pub(super) fn add_paths(snapshot: &mut Snapshot, transport: &Transport, datagram
     }
     for info in snapshot.view.values_mut().map(|member| &mut member.info).chain([&mut snapshot.node_info]) {
         if let Some(reach) = transport.reach_of(info.node, info.cluster_addr) {
+            info.hides_alias = !info.can_be_dialled();
             (info.cluster_addr, info.http_addr) = (reach.listens_at, reach.present(info.http_addr));
         }
     }

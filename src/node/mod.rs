@@ -559,6 +559,7 @@ fn initial_node_info(
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
         awaited: None,
+        hides_alias: false,
     }
 }
 

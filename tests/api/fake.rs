@@ -567,6 +567,7 @@ fn node_info(node: NodeId, name: &str, http_port: u16) -> NodeInfo {
         departed: [].into(),
         dismissed: [].into(),
         awaited: None,
+        hides_alias: false,
     }
 }
 

@@ -807,6 +807,7 @@ impl World {
             departed: BTreeMap::new(),
             dismissed: BTreeMap::new(),
             awaited: None,
+            hides_alias: false,
         };
         let records: Vec<_> = place.disk.records.values().map(|record| PackedRecord::from(&**record)).collect();
         let known_at = place.disk.known_at.clone();

@@ -102,6 +102,7 @@ fn member(node: u32) -> NodeInfo {
         departed: BTreeMap::new(),
         dismissed: BTreeMap::new(),
         awaited: None,
+        hides_alias: false,
     }
 }
 

@@ -10,7 +10,6 @@ use super::resources::Resources;
 use crate::model::features::{CHANGES_LEVEL, HOOKS_LEVEL, required_level};
 use crate::model::job::Job;
 use crate::model::member::{ClusterView, Member, MemberState, NodeInfo, Status};
-use crate::model::reach::node_of_alias;
 use crate::model::spec::{Driver, Spec};
 
 /// The requirements of a job on the node that runs it.
@@ -76,7 +75,7 @@ impl Shape {
 
     /// Whether `member` could be one of the job's `nodes`. The ranks must be able to dial each other.
     pub fn fits_rank(&self, nodes: usize, member: &Member) -> bool {
-        self.fits(member) && (nodes == 1 || node_of_alias(member.info.cluster_addr).is_none())
+        self.fits(member) && (nodes == 1 || member.info.can_be_dialled())
     }
 
     /// The reason why `member` could not be one of the job's `nodes`. `None` if it could.

@@ -208,9 +208,17 @@ pub struct NodeInfo {
     /// the node knows that its copies are current. Version 0.2.0 sends none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awaited: Option<BTreeSet<NodeId>>,
+    /// Whether `cluster_addr` is the real address in place of an alias. This is so only in the snapshots of a node.
+    #[serde(skip)]
+    pub hides_alias: bool,
 }
 
 impl NodeInfo {
+    /// Whether other machines can connect to the node. They cannot if it is behind NAT or a firewall.
+    pub fn can_be_dialled(&self) -> bool {
+        !self.hides_alias && crate::model::reach::node_of_alias(self.cluster_addr).is_none()
+    }
+
     /// The resources that no job uses or has reserved.
     pub fn free(&self) -> Resources {
         self.capacity.minus(&self.load.used)
@@ -250,6 +258,7 @@ impl NodeInfo {
             departed: BTreeMap::new(),
             dismissed: BTreeMap::new(),
             awaited: None,
+            hides_alias: false,
         }
     }
 }

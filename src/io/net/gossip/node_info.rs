@@ -331,6 +331,7 @@ pub(super) fn decode(node: NodeId, generation: Generation, keys: &Keys) -> Resul
         departed,
         dismissed,
         awaited: current.awaited,
+        hides_alias: false,
     })
 }
 
@@ -386,6 +387,7 @@ pub(super) mod tests {
             status: Status::Serving,
             revision: 4,
             awaited: Some(BTreeSet::from([NodeId(8)])),
+            hides_alias: false,
             capacity: Resources {
                 cpus: Cpus { millis: 1_500 },
                 memory: Memory { bytes: 7_777 },

@@ -273,6 +273,7 @@ impl World {
             departed: BTreeMap::new(),
             dismissed: BTreeMap::new(),
             awaited: None,
+            hides_alias: false,
         };
         let config =
             Config { cluster: this.settings.clone(), timing, ..Config::new(Profile::Local, Resources::default()) };
