@@ -1,11 +1,11 @@
 """Builds this checkout or an earlier release for the checks, and compiles Rust programs with its library."""
 
+import json
 import os
-import re
-import shlex
 import shutil
 import subprocess
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -30,6 +30,24 @@ class Build:
         return self.dir / "venv"
 
 
+@dataclass(frozen=True)
+class Crate:
+    """A library of the workspace."""
+
+    name: str
+    manifest: Path
+    root_file: Path
+    features: list[str]
+
+
+@dataclass(frozen=True)
+class Compiled:
+    """The libraries of a workspace, and the options with which rustc finds them and their dependencies."""
+
+    crates: list[Crate]
+    options: list[str]
+
+
 def versions() -> list[str]:
     """Returns all recorded releases, the oldest first."""
     names = [path.parent.name for path in HERE.glob("*/commit")]
@@ -47,36 +65,55 @@ def checkout() -> Build:
     """Builds this checkout. The program is copied, because other builds may replace it."""
     build = Build(ROOT, TARGET / "releases/checkout")
     build.dir.mkdir(parents=True, exist_ok=True)
-    cargo(build, "build", "--bin", "flockwork", "--example", "embedded").check_returncode()
+    compiled(build)
     build.program.unlink(missing_ok=True)
     shutil.copy(TARGET / "debug/flockwork", build.program)
     subprocess.run([HERE / "venv.sh", build.venv, ROOT, build.program], check=True, timeout=BUILD_TIMEOUT_SECONDS)
     return build
 
 
-def cargo(build: Build, command: str, *arguments: str, is_quiet: bool = False) -> subprocess.CompletedProcess[str]:
-    """Runs cargo for a source tree. All trees share their dependencies, as in `build.sh`."""
+def cargo(build: Build, command: str, *arguments: str) -> str:
+    """Runs cargo for a source tree, and returns its output. All trees share their dependencies, as in `build.sh`."""
     variables = {"CARGO_BUILD_BUILD_DIR": str(TARGET), "CARGO_TARGET_DIR": str(build.dir / "target")}
-    return subprocess.run(
-        ["cargo", command, "--locked", "--color=never", "--manifest-path", build.source / "Cargo.toml", *arguments],
+    return subprocess.check_output(
+        ["cargo", command, "--locked", "--manifest-path", build.source / "Cargo.toml", *arguments],
         env=os.environ if build.source == ROOT else os.environ | variables,
         cwd=ROOT,
         text=True,
         timeout=BUILD_TIMEOUT_SECONDS,
-        check=False,
-        capture_output=is_quiet,
     )
 
 
-def library_options(build: Build) -> list[str]:
-    """Returns the options with which rustc finds the library and its dependencies.
+@cache
+def compiled(build: Build) -> Compiled:
+    """Builds the program and the libraries. After `cargo test`, nothing is left to build.
 
-    Cargo prints them when it calls the compiler for an example. `--version` ends that call at once.
+    With an example among the targets and no `--package`, cargo selects the same features as for the tests.
     """
-    log = cargo(build, "rustc", "--verbose", "--example", "embedded", "--", "--version", is_quiet=True).stderr
-    call = re.search(r"Running `(.* --crate-name embedded .*)`", log)
-    if call is None:
-        raise SystemExit(f"error: cargo did not call the compiler for the example `embedded`:\n{log}")
-    words = shlex.split(call[1])
-    pairs = [(word, value) for word, value in zip(words, words[1:], strict=False) if word in ("--extern", "-L")]
-    return ["--edition=2024", *(word for pair in pairs for word in pair)]
+    log = cargo(build, "build", "--bin=flockwork", "--example=embedded", "--message-format=json-render-diagnostics")
+    artifacts = [line for line in map(json.loads, log.splitlines()) if line["reason"] == "compiler-artifact"]
+    libraries = [artifact for artifact in artifacts if {"lib", "rlib", "proc-macro"} & {*artifact["target"]["kind"]}]
+    host = subprocess.check_output(["rustc", "--print=host-tuple"], text=True).strip()
+    metadata = json.loads(cargo(build, "metadata", "--format-version=1", f"--filter-platform={host}"))
+    members = metadata["workspace_members"]
+    nodes = [node for node in metadata["resolve"]["nodes"] if node["id"] in members]
+    packages = {dependency["name"]: dependency["pkg"] for node in nodes for dependency in node["deps"]}
+
+    root = next(Path(library["filenames"][0]) for library in libraries if library["target"]["name"] == "flockwork")
+    root_bytes = root.read_bytes()
+    files = {"flockwork": root}
+    for name, package in packages.items():
+        copies = [Path(library["filenames"][0]) for library in libraries if library["package_id"] == package]
+        # Build scripts may have their own copy. A library contains the hash from the file name of each dependency.
+        if len(copies) > 1:
+            copies.sort(key=lambda copy: copy.stem.rpartition("-")[2].encode() not in root_bytes)
+        if copies:
+            files[name] = copies[0]
+    dirs = sorted({Path(library["filenames"][0]).parent for library in libraries})
+    options = [f"--extern={name}={file}" for name, file in files.items()] + [f"-Ldependency={dir}" for dir in dirs]
+    crates = [
+        Crate(own["target"]["name"], Path(own["manifest_path"]), Path(own["target"]["src_path"]), own["features"])
+        for own in libraries
+        if own["package_id"] in members
+    ]
+    return Compiled(crates, ["--edition=2024", *options])

@@ -1,32 +1,26 @@
 #!/usr/bin/env python3
 """Checks that this checkout breaks no program and no stored data of a release: `tests/releases/check.py [PART...]`.
 
-The parts are `interfaces`, `rust`, `examples` and `data`. An addition passes. A removal fails with its name, unless
-`VERSION/removed.txt` lists it. docs/internals/versions.md explains the files.
+The parts are `interfaces`, `rust`, `examples` and `data`. A removal, or a new field or variant of a released Rust type,
+fails with its name, unless `VERSION/removed.txt` lists it. docs/internals/versions.md explains the files.
 """
 
+import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 
 import builds
 import interfaces
 import rust_items
 import stored_data
 from builds import HERE, Build
+from interfaces import removed
 
 import examples
 
 # Some fields appear only in some states of a cluster. So a line counts as removed if this many runs all lack it.
 RUNS = 3
-
-library_options = cache(builds.library_options)
-
-
-def removed(version: str) -> set[str]:
-    """Returns what a release had and a later release has taken away."""
-    return interfaces.read_lines(HERE / version / "removed.txt")
 
 
 def check_interfaces(build: Build) -> Iterator[str]:
@@ -45,17 +39,20 @@ def check_interfaces(build: Build) -> Iterator[str]:
 
 
 def check_rust(build: Build) -> Iterator[str]:
+    command = [sys.executable, "-m", "unittest", "test_rust_items"]
+    proof = subprocess.run(command, cwd=HERE, capture_output=True, text=True, check=False)
+    if proof.returncode != 0:
+        yield f"the tests of rust_items.py fail:\n{proof.stderr}"
     for version in builds.versions():
-        broken = rust_items.broken((HERE / version / "items.rs").read_text(), library_options(build))
+        broken = rust_items.broken((HERE / version / "items.rs").read_text(), builds.compiled(build).options)
         for name in sorted(broken.keys() - removed(version)):
             yield f"{version} had: {name}\n    {broken[name]}"
 
 
 def check_examples(build: Build) -> Iterator[str]:
-    for version in builds.versions():
-        source = builds.release(version, "--source").source
-        for name, error in examples.broken(source, build, library_options(build), removed(version)).items():
-            yield f"{version} had: {name}\n    {error}"
+    sources = {version: builds.release(version, "--source").source for version in builds.versions()}
+    for (version, name), error in examples.broken(sources, build, builds.compiled(build).options).items():
+        yield f"{version} had: {name}\n    {error}"
 
 
 def check_data(build: Build) -> Iterator[str]:
@@ -74,7 +71,6 @@ def main(names: list[str]) -> int:
         print(f"error: unknown part in {' '.join(names)}: allowed are {', '.join(PARTS)}", file=sys.stderr)
         return 2
     build = builds.checkout()
-    library_options(build)
     # The interfaces mostly wait for nodes, so a second thread does the other parts meanwhile.
     with ThreadPoolExecutor(2) as threads:
         results = list(threads.map(lambda name: (name, list(PARTS[name](build))), names or PARTS))

@@ -48,6 +48,11 @@ def with_own_nodes(build: Build) -> set[str]:
         return scenario.describe_local_clusters(cluster)
 
 
+def removed(version: str) -> set[str]:
+    """Returns what a release had and a later release has taken away."""
+    return read_lines(HERE / version / "removed.txt")
+
+
 def read_lines(path: Path) -> set[str]:
     """Returns the lines of a description, without comments. A missing file has none."""
     lines = path.read_text().splitlines() if path.exists() else []

@@ -31,6 +31,8 @@ class LocalCluster:
     def __init__(self, program: Path, home: Path, stack: ExitStack) -> None:
         self.program = program
         self.home = home
+        # The directory in which `run` starts commands.
+        self.cwd = home
         self.nodes: list[dict[str, Any]] = []
         self.processes: list[subprocess.Popen[str]] = []
         self._stack = stack
@@ -83,7 +85,7 @@ class LocalCluster:
         return subprocess.run(
             [self.program, *arguments],
             env=self.environment(**variables),
-            cwd=self.home,
+            cwd=self.cwd,
             input=stdin,
             capture_output=True,
             text=True,

@@ -16,20 +16,25 @@ from builds import HERE, ROOT, Build
 
 # Only lines that appear in each of this many runs are recorded. The others depend on the moment.
 RUNS = 3
+# The clock of an ended job has entries only until the job is final, so a slower machine sees none.
+CLOCK_ENTRY = ".clock.*"
 
 
 def describe_interfaces(build: Build) -> str:
     """Returns the description. A line that gives a type makes the line without the type unnecessary."""
     lines = set.intersection(*(interfaces.describe(build) for _ in range(RUNS)))
     implied = {line.rpartition(": ")[0] for line in lines}
-    return "".join(f"{line}\n" for line in sorted(lines - implied))
+    return "".join(f"{line}\n" for line in sorted(lines - implied) if CLOCK_ENTRY not in line)
 
 
 def describe_rust(build: Build) -> str:
     """Returns the uses of all public items, which must compile with the release itself."""
-    options = builds.library_options(build)
-    text = rust_items.write(build, options)
-    if broken := rust_items.broken(text, options):
+    compiled = builds.compiled(build)
+    earlier: set[str] = set()
+    for file in HERE.glob("*/items.rs"):
+        earlier |= {*map(rust_items.item_of, file.read_text().splitlines())} - interfaces.removed(file.parent.name)
+    text = rust_items.write(compiled, earlier)
+    if broken := rust_items.broken(text, compiled.options):
         listed = "".join(f"\n{name}: {message}" for name, message in broken.items())
         raise SystemExit(f"error: rust_items.py writes wrong code for these items:{listed}")
     return text

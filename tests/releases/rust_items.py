@@ -1,8 +1,10 @@
 """Writes a Rust file that uses each public item of the library, and finds the lines that no longer compile.
 
 - Each line uses one item with its types, and ends with a comment that names it.
-- The lines match structs and enums only in part. So a new field or variant breaks none of them.
-- An item has lines for each of its public paths. Items with `#[doc(hidden)]` have none.
+- The line "the shape of" a type has a full literal or an exhaustive `match`, so a new field or variant breaks it.
+  The files of 0.1.0 and 0.2.0 have no such lines.
+- An item has lines for each of its public paths in the crate `flockwork`. Items with `#[doc(hidden)]` have none.
+- A hidden type that an earlier release documented still has the line for its shape.
 - Only `write` reads the JSON of rustdoc, whose format is unstable. The check needs nothing but the compiler.
 """
 
@@ -13,10 +15,11 @@ import subprocess
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from builds import BUILD_TIMEOUT_SECONDS, Build
+from builds import BUILD_TIMEOUT_SECONDS, Compiled, Crate
 
 Json = dict[str, Any]
 
@@ -33,6 +36,7 @@ OTHER_PATHS = {
     "futures_core": {"BoxFuture": "futures_util::future::BoxFuture", "Stream": "futures_util::Stream"},
     "jiff": {"TimeZone": "jiff::tz::TimeZone"},
     "rand_core": {"Rng": "rand::Rng"},
+    "serde_json": {"RawValue": "serde_json::value::RawValue"},
     "tokio_rustls": {"TlsStream": "tokio_rustls::server::TlsStream"},
 }
 
@@ -48,9 +52,14 @@ def broken(text: str, options: list[str]) -> dict[str, str]:
     # Some errors hide others, so the broken lines are removed until the rest compiles.
     while errors := compile_errors("\n".join(lines), options):
         for number, message in errors.items():
-            found[lines[number].rpartition(" // ")[2]] = message
+            found[item_of(lines[number])] = message
             lines[number] = ""
     return found
+
+
+def item_of(line: str) -> str:
+    """Returns the name of the item that a line uses."""
+    return line.rpartition(" // ")[2]
 
 
 def compile_errors(text: str, options: list[str]) -> dict[int, str]:
@@ -71,25 +80,54 @@ def compile_errors(text: str, options: list[str]) -> dict[int, str]:
     return errors
 
 
-def write(build: Build, options: list[str]) -> str:
-    """Returns the Rust file for a build. `options` are those of `builds.library_options`."""
-    with tempfile.TemporaryDirectory() as dir:
-        command = ["rustdoc", str(build.source / "src/lib.rs"), "--crate-name=flockwork", '--cfg=feature="node"']
-        command += ["-Zunstable-options", "--output-format=json", "--cap-lints=allow", "--out-dir", dir, *options]
-        variables = {"RUSTC_BOOTSTRAP": "1", "CARGO_PKG_VERSION": "0", "CARGO_MANIFEST_DIR": str(build.source)}
-        subprocess.run(command, env=os.environ | variables, check=True, timeout=BUILD_TIMEOUT_SECONDS)
-        library = Library(json.loads(Path(dir, "flockwork.json").read_text()))
-    uses = sorted(set(library.uses()))
+def write(compiled: Compiled, earlier_paths: set[str]) -> str:
+    """Returns the Rust file for a build. `earlier_paths` are the items that earlier releases documented."""
+
+    def library(*flags: str) -> Library:
+        return Library({crate.name: document(crate, [*compiled.options, *flags]) for crate in compiled.crates})
+
+    documented = library()
+    hidden_paths = earlier_paths - {path for path, _ in documented.exports}
+    uses = sorted({*documented.uses(), *library("--document-hidden-items").shapes(hidden_paths)})
     return "".join(f"{code.replace('fn _', f'fn _{at}', 1)} // {name}\n" for at, (name, code) in enumerate(uses))
 
 
-class Library:
-    """The description of the library by rustdoc."""
+def document(crate: Crate, options: list[str]) -> Json:
+    """Returns the description of a crate by rustdoc. Items that it re-exports from other crates have only a path."""
+    with tempfile.TemporaryDirectory() as dir:
+        command = ["rustdoc", str(crate.root_file), f"--crate-name={crate.name}"]
+        command += [f'--cfg=feature="{feature}"' for feature in crate.features]
+        command += ["-Zunstable-options", "--output-format=json", "--cap-lints=allow", "--out-dir", dir, *options]
+        variables = {"RUSTC_BOOTSTRAP": "1", "CARGO_PKG_VERSION": "0", "CARGO_MANIFEST_DIR": str(crate.manifest.parent)}
+        subprocess.run(command, env=os.environ | variables, check=True, timeout=BUILD_TIMEOUT_SECONDS)
+        return dict(json.loads(Path(dir, f"{crate.name}.json").read_text()))
 
-    def __init__(self, document: Json) -> None:
-        self.index: dict[int, Json] = {int(id): item for id, item in document["index"].items()}
-        self.definitions: dict[int, Json] = {int(id): item for id, item in document["paths"].items()}
-        self.exports = sorted(self.walk(document["root"], "flockwork"))
+
+def with_global_ids(value: Any, crate: str, paths: Json) -> Any:
+    """Replaces rustdoc's numbers of items by ids that are equal in all crates, such as `struct a::b::C`."""
+    if isinstance(value, dict):
+        return {key: with_global_ids(inner, crate, paths) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [with_global_ids(inner, crate, paths) for inner in value]
+    if type(value) is int:
+        definition = paths.get(str(value))
+        return f"{definition['kind']} {'::'.join(definition['path'])}" if definition else f"{crate} {value}"
+    return value
+
+
+class Library:
+    """The public items of the crate `flockwork`, from the descriptions of all crates of its workspace."""
+
+    def __init__(self, documents: dict[str, Json]) -> None:
+        self.crates = set(documents)
+        self.index: dict[str, Json] = {}
+        self.definitions: dict[str, Json] = {}
+        for crate, described in documents.items():
+            convert = partial(with_global_ids, crate=crate, paths=described["paths"])
+            self.definitions |= {convert(int(id)): definition for id, definition in described["paths"].items()}
+            for item in described["index"].values():
+                self.index[convert(item["id"])] = item | {"inner": convert(item["inner"])}
+        self.exports = sorted(self.walk("module flockwork", "flockwork"))
         paths = {id: path for path, id in self.exports if self.kind(id) in TYPE_KINDS}
         counts = Counter(path.rpartition("::")[2] for path in paths.values())
         # A type with a unique name is imported. That keeps the lines short.
@@ -98,21 +136,28 @@ class Library:
         self.names = {id: short[id] if path in self.imports else path for id, path in paths.items()}
         self.self_type = ""
 
-    def kind(self, id: int) -> str:
+    def kind(self, id: str) -> str:
         return str(next(iter(self.index[id]["inner"])))
 
-    def walk(self, module: int, prefix: str) -> Iterator[tuple[str, int]]:
+    def walk(self, module: str, prefix: str) -> Iterator[tuple[str, str]]:
         """Returns all public paths below a module."""
+        for (name, _), id in self.children(module).items():
+            yield f"{prefix}::{name}", id
+            if self.kind(id) == "module":
+                yield from self.walk(id, f"{prefix}::{name}")
+
+    def children(self, module: str) -> dict[tuple[str, bool], str]:
+        """Returns the items of a module by name and namespace. A named item shadows an item of `use other::*`."""
+        named, globbed = {}, {}
         for id in self.index[module]["inner"]["module"]["items"]:
             item = self.index[id]
             use = item["inner"].get("use")
             name, target = (use["name"], use["id"]) if use else (item["name"], id)
             if use and use["is_glob"]:
-                yield from self.walk(target, prefix)
+                globbed |= self.children(target)
             elif target in self.index:
-                yield f"{prefix}::{name}", target
-                if self.kind(target) == "module":
-                    yield from self.walk(target, f"{prefix}::{name}")
+                named[name, self.kind(target) in ("module", *TYPE_KINDS)] = target
+        return globbed | named
 
     def uses(self) -> Iterator[tuple[str, str]]:
         """Returns the name of each item, and code that uses it."""
@@ -127,16 +172,23 @@ class Library:
                 yield path, f"use {path};" if path in self.imports else f"use {path} as _;"
             if kind in ("struct", "enum"):
                 yield from self.contents(path, id, inner)
+                yield from self.shape(path, id, inner)
                 yield from self.implementations(path, inner)
             elif kind == "trait":
                 self.self_type = "Implementor"
                 bound = {"name": "Implementor", "kind": {"type": {"bounds": [{"outlives": path}]}}}
                 yield from self.members(path, "Implementor", inner["items"], [{"params": [bound]}])
 
-    def contents(self, path: str, id: int, inner: Json) -> Iterator[tuple[str, str]]:
+    def shapes(self, paths: set[str]) -> Iterator[tuple[str, str]]:
+        """Returns only the shapes of some types. These lines need no imports."""
+        for path, id in self.exports:
+            if path in paths and self.kind(id) in ("struct", "enum"):
+                self.names[id] = path
+                yield from self.shape(path, id, self.index[id]["inner"][self.kind(id)])
+
+    def contents(self, path: str, id: str, inner: Json) -> Iterator[tuple[str, str]]:
         """Uses the fields of a struct, or the variants of an enum with their fields."""
-        parameters = [parameter["name"] for parameter in inner["generics"]["params"]]
-        self.self_type = self.names[id] + (f"<{', '.join(parameters)}>" if parameters else "")
+        self.self_type = self.with_parameters(id, inner)
         shapes = [("", inner["kind"])] if "kind" in inner else []
         for variant in (self.index[variant] for variant in inner.get("variants", [])):
             shapes.append((f"::{variant['name']}", variant["inner"]["variant"]["kind"]))
@@ -151,6 +203,41 @@ class Library:
                 name, kind = self.index[field]["name"], self.inferred(self.index[field]["inner"]["struct_field"])
                 body = f"if let {pattern} {{ {name}: x, .. }} = it {{ let _: &{kind} = x; }}"
                 yield f"{path}{variant}.{name}", f"{head} {{ {body if variant else f'let _: &{kind} = &it.{name};'} }}"
+
+    def shape(self, path: str, id: str, inner: Json) -> Iterator[tuple[str, str]]:
+        """Lists all fields of a struct in a literal, or all variants of an enum with all their fields in a `match`."""
+        own = self.with_parameters(id, inner)
+        if "kind" in inner:
+            if (fields := self.all_fields(id, "loop {}")) is not None:
+                head = self.head([inner["generics"]], [])
+                yield f"the shape of {path}", f"{head} {{ let _: {own} = {self.names[id]}{fields}; }}"
+            return
+        patterns = []
+        for variant in inner["variants"]:
+            fields = self.all_fields(variant, "_")
+            patterns.append(f"{self.names[id]}::{self.index[variant]['name']}{' { .. }' if fields is None else fields}")
+        if inner["has_stripped_variants"] or "non_exhaustive" in self.index[id]["attrs"]:
+            patterns.append("_")
+        arm = f"{' | '.join(patterns)} => {{}}" if patterns else ""
+        yield f"the shape of {path}", f"{self.head([inner['generics']], [f'it: {own}'])} {{ match it {{ {arm} }} }}"
+
+    def all_fields(self, id: str, value: str) -> str | None:
+        """Returns the fields of a struct or variant, each with a value. `None` if a program cannot list them all."""
+        shape = self.index[id]["inner"][self.kind(id)]["kind"]
+        if "non_exhaustive" in self.index[id]["attrs"]:
+            return None
+        if isinstance(shape, str):
+            return ""
+        (content,) = shape.values()
+        if "tuple" in shape:
+            return None if None in content else f"({', '.join(value for _ in content)})"
+        fields = ", ".join(f"{self.index[field]['name']}: {value}" for field in content["fields"])
+        return None if content["has_stripped_fields"] else f" {{ {fields} }}"
+
+    def with_parameters(self, id: str, inner: Json) -> str:
+        """Returns the name of a struct or enum with its generic parameters."""
+        parameters = [parameter["name"] for parameter in inner["generics"]["params"]]
+        return self.names[id] + (f"<{', '.join(parameters)}>" if parameters else "")
 
     def implementations(self, path: str, inner: Json) -> Iterator[tuple[str, str]]:
         """Uses the methods and constants of a type, and requires its traits."""
@@ -179,7 +266,7 @@ class Library:
         if bounds:
             yield f"the traits of {path}", f"fn _() where {', '.join(bounds)} {{}}"
 
-    def members(self, path: str, owner: str, ids: list[int], outer: list[Json]) -> Iterator[tuple[str, str]]:
+    def members(self, path: str, owner: str, ids: list[str], outer: list[Json]) -> Iterator[tuple[str, str]]:
         """Uses the functions and constants of an implementation or a trait."""
         for item in (self.index[id] for id in ids):
             name, used = f"{path}::{item['name']}", f"{owner}::{item['name']}"
@@ -290,11 +377,11 @@ class Library:
             texts.append(f"{constraint['name']} = {self.type(constraint['binding']['equality']['type'])}")
         return f"{name}<{', '.join(texts)}>" if texts else name
 
-    def name(self, id: int) -> str:
+    def name(self, id: str) -> str:
         """Returns a public path of a type. For other crates, rustdoc gives only the path of the definition."""
         if id in self.names:
             return self.names[id]
-        if id not in self.definitions or self.definitions[id]["crate_id"] == 0:
+        if id not in self.definitions or self.definitions[id]["path"][0] in self.crates:
             raise UnnamedTypeError(id)
         crate, *modules, name = self.definitions[id]["path"]
         inside = "::".join(modules)

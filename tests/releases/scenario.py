@@ -18,6 +18,7 @@ USAGE_ERROR = 2
 NODES = ["node-1", "node-2", "node-3"]
 FOREVER = ["--", "sleep", "3600"]
 LATER = ["--delay", "1h", "--", "true"]
+JOB_VARIABLES = r"(?:FLOCKWORK|SLURM|MASTER|PET)_\w+|(?:UV|PIP)_CACHE_DIR|TRACEPARENT|TMPDIR|PYTHONUNBUFFERED"
 JSON_TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number"}
 
 
@@ -69,7 +70,7 @@ class Scenario:
 
     def variables(self, label: str, output: str) -> None:
         """Notes the variables in the output of `env`."""
-        names = re.findall(r"^(FLOCKWORK_\w+|SLURM_\w+|TRACEPARENT|TMPDIR|PYTHONUNBUFFERED)=", output, re.MULTILINE)
+        names = re.findall(rf"^({JOB_VARIABLES})=", output, re.MULTILINE)
         self.lines.update(f"variable {name} in {label}" for name in names)
 
     def wait_until_running(self, job: str) -> None:
@@ -163,6 +164,58 @@ def flows_and_files(it: Scenario) -> None:
     it.json("fetch", "fetch", job)
 
 
+def flows_by_id(it: Scenario) -> None:
+    steps = [{"name": "a", "spec": {"command": ["true"]}}, {"name": "b", "spec": {"command": ["true"]}, "after": ["a"]}]
+    flow = it.cluster.submit("-f", "-", stdin=json.dumps({"steps": steps})).split()[0]
+    it.json("wait, for a flow", "wait", flow)
+    it.json("job, of a flow", "job", flow)
+    it.json("ps --flow", "ps", "--flow", flow)
+
+
+def hooks(it: Scenario) -> None:
+    job = it.cluster.submit("--on-failure", "env", "--", "false")
+    wait_until("the hook exists", lambda: it.cluster.json("job", job).get("hooks"))
+    hook = it.json("job, with a hook", "job", job)["hooks"][0]
+    it.json("wait --json-array", "wait", "--json-array", hook)
+    it.json("job, of a hook", "job", hook)
+    it.variables("a hook", it.cluster.output("logs", hook))
+
+
+def tables_and_cache(it: Scenario) -> None:
+    (it.cluster.home / "table.csv").write_text("rate\n1\n2\n")
+    command = ["--", "sh", "-c", 'echo {rate} > "$FLOCKWORK_RESULT_FILE"']
+    array = it.json("submit --table", "submit", "--table", "table.csv", "--data", "table.csv", *command)["id"]
+    it.cluster.output("wait", array)
+    it.json("results", "results", array)
+    it.json("job, of a row of a table", "job", f"{array}.1")
+    jobs = [it.cluster.submit("--cache", "--own-dir", "--wait", "--", "true") for _ in range(2)]
+    it.json("job, of a cached job", "job", jobs[1])
+
+
+def several_nodes(it: Scenario) -> None:
+    job = it.cluster.submit("--nodes", "2", "--wait", "--", "env")
+    it.json("job, on several nodes", "job", job)
+    it.variables("a rank", it.cluster.output("logs", job).replace("[0] ", ""))
+
+
+def changes_and_shells(it: Scenario) -> None:
+    job = it.json("submit --hold", "submit", "--hold", *FOREVER)["id"]
+    it.json("update", "update", job, "--timeout", "2h", "--priority", "1")
+    it.json("resume, of a held job", "resume", job)
+    it.wait_until_running(job)
+    it.exit_code("exec, of a command that exits with 7", "exec", job, "--", "sh", "-c", "exit 7")
+    it.json("top", "top")
+    it.json("usage", "usage")
+    it.cluster.output("cancel", job)
+
+
+def backups(it: Scenario) -> None:
+    schedule = it.cluster.submit("--cron", "0 0 29 2 *", "--", "true")
+    it.json("export", "export", "jobs.backup")
+    it.json("import", "import", "jobs.backup")
+    it.json("trigger", "trigger", schedule)
+
+
 def queues_and_services(it: Scenario) -> None:
     it.json("queue set", "queue", "set", "db", "--limit", "2", "--rate", "10/1m")
     port = it.cluster.closed_address.rpartition(":")[2]
@@ -174,6 +227,7 @@ def queues_and_services(it: Scenario) -> None:
     for command in ["ls"], ["pause", "db"], ["resume", "db"]:
         it.json(f"queue {command[0]}", "queue", *command)
     it.cluster.output("cancel", job)
+    it.json("queue unset", "queue", "unset", "db")
 
 
 def access(it: Scenario) -> None:
@@ -266,7 +320,8 @@ def local_clusters(it: Scenario) -> None:
 
 PARTS = [
     *[one_job, several_jobs, failures, arrays, lines_of_a_file, schedules, flows_and_files, queues_and_services],
-    *[access, slurm, cluster_state, events, faults, node_errors],
+    *[access, slurm, cluster_state, flows_by_id, hooks, tables_and_cache, several_nodes, changes_and_shells, backups],
+    *[events, faults, node_errors],
 ]
 
 

@@ -9,6 +9,7 @@ import hashlib
 import json
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,11 @@ SECRET = "a value for tests"
 # Nothing in a fixture may expire.
 LIFETIME = "90years"
 NODE_OPTIONS = ["--retention", LIFETIME]
+# Without this, the specs would have the PATH of the recording machine.
+PLAIN_ENVIRONMENT = {"PATH": "/usr/bin:/bin"}
+PROJECT = ["--project", "--data", "corpus", "--out", "copy"]
+# The name of the jobs that the check resumes.
+HELD = "held"
 # These fields describe the moment of the request, or are sentences for people.
 CHANGING_FIELDS = {"as_of", "reason", "replicas", "version"}
 
@@ -40,8 +46,11 @@ def record(program: Path, archive: Path) -> None:
         token = cluster.json("token", "create", "ana", "--role", "admin", "--for", LIFETIME)["login"].partition("@")[0]
         cluster.output("secret", "set", "PASSWORD", stdin=SECRET)
         submit_ended_jobs(cluster, token)
+        submit_flows_and_hooks(cluster)
+        submit_projects(cluster)
+        submit_on_two_nodes(cluster)
         submit_waiting_jobs(cluster)
-        wait_until("ended jobs are final", lambda: all(map(is_settled, cluster.json("ps"))))
+        wait_until("ended jobs are final", lambda: all(map(is_settled, all_jobs(cluster))))
         expected = {"token": token, "node": cluster.nodes[0]["node"], "answers": dict(answers(cluster))}
         stop(cluster.processes[0])
         (cluster.home / "expected.json").write_text(json.dumps(expected, indent=1))
@@ -53,16 +62,16 @@ def is_settled(job: dict[str, Any]) -> bool:
     return bool(job["state"] in ("pending", "running") or job["final"])
 
 
+def run_job(cluster: LocalCluster, name: str, *arguments: str, stdin: str = "", **variables: str) -> str:
+    """Submits a job, waits for its end, and returns its id."""
+    job = cluster.submit("--name", name, *arguments, stdin=stdin, **PLAIN_ENVIRONMENT, **variables)
+    cluster.run("wait", job)
+    return job
+
+
 def submit_ended_jobs(cluster: LocalCluster, token: str) -> None:
     """Runs jobs that leave each kind of data: outputs, checkpoints, results, files and tasks."""
-    # Without these, the specs would have the directory and the PATH of this machine.
-    plain = {"PATH": "/usr/bin:/bin"}
-
-    def run(name: str, *arguments: str, stdin: str = "", **variables: str) -> str:
-        job = cluster.submit("--name", name, *arguments, stdin=stdin, **plain, **variables)
-        cluster.run("wait", job)
-        return job
-
+    run = partial(run_job, cluster)
     resumes = """
         test -e "$FLOCKWORK_CHECKPOINT_FILE" || { echo saved | $FLOCKWORK_PROGRAM pod checkpoint -; exit 3; }
         $FLOCKWORK_PROGRAM pod progress 0.5 half; echo found | $FLOCKWORK_PROGRAM pod result -
@@ -74,7 +83,7 @@ def submit_ended_jobs(cluster: LocalCluster, token: str) -> None:
     cluster.run("wait", cluster.output("retry", failed, "-o", "id").strip())
     run("is skipped", "--after", failed, "--", "true")
     run("times out", "--timeout", "100ms", "--", "sleep", "3600")
-    (cluster.home / "input").mkdir()
+    (cluster.home / "input/empty").mkdir(parents=True)
     (cluster.home / "input/a.txt").write_text("text of a file\n")
     files = run("files", "--in", "input", "--out", "copy", "--", "cp", "input/a.txt", "copy")
     run("follows", "--files-from", f"first={files}", "--", "cat", "first/copy")
@@ -84,10 +93,67 @@ def submit_ended_jobs(cluster: LocalCluster, token: str) -> None:
     run("lines", "-a", "-", "--tasks-per-job", "2", "--", "echo", "{}", stdin="a\nb\nc\n")
     cluster.output("queue", "set", "db", "--limit", "2", "--rate", "10/1m")
     run("queued", "--queue", "db", "--", "true")
-    schedule = cluster.submit("--name", "ticks", "--every", "1s", "--", "echo", "tick", **plain)
+    schedule = cluster.submit("--name", "ticks", "--every", "1s", "--", "echo", "tick", **PLAIN_ENVIRONMENT)
     wait_until("a run succeeds", lambda: cluster.output("ps", schedule, "--state", "succeeded", "-o", "id"))
     cluster.output("pause", schedule)
     wait_until("all runs are final", lambda: all(run["final"] for run in cluster.json("ps", schedule)))
+
+
+def submit_flows_and_hooks(cluster: LocalCluster) -> None:
+    """Runs a flow whose second step fails, its retry, and both kinds of hooks."""
+    flow = """
+        name = "flow"
+        steps.make = { run = "echo made > copy", files_out = ["copy"] }
+        steps.use = { run = "cat make/copy; false", after = ["make"], files_from = ["make"] }
+        steps.never = { run = "true", after = ["use"] }"""
+    (cluster.home / "flow.toml").write_text(flow)
+    cluster.submit("-f", "flow.toml", **PLAIN_ENVIRONMENT)
+    cluster.run("wait", "last")
+    cluster.run("wait", *cluster.output("retry", "--flow", "last", "-o", "id").split())
+    job = run_job(cluster, "has hooks", "--on-failure", "echo failed", "--on-end", "echo ended", "--", "false")
+    wait_until("both hooks exist", lambda: len(cluster.json("job", job).get("hooks", [])) == 2)
+    cluster.output("wait", *cluster.json("job", job)["hooks"])
+
+
+def submit_projects(cluster: LocalCluster) -> None:
+    """Runs jobs with a project, data, a table and the cache. The second submit of each reuses the first one."""
+    project = cluster.cwd = cluster.home / "project"
+    project.mkdir()
+    (project / "fit.sh").write_text('#!/bin/sh\nwc -c < corpus > copy; echo "$1" > "$FLOCKWORK_RESULT_FILE"\n')
+    (project / "fit.sh").chmod(0o750)
+    (project / "link").symlink_to("fit.sh")
+    (project / "corpus").write_bytes(bytes(5 << 20))  # two pieces
+    (project / "table.csv").write_text("rate,seed\n0.1,1\n0.2,2\n")
+    for _ in range(2):
+        run_job(cluster, "table", *PROJECT, "--table", "table.csv", "--cache", "--", "./link", "{rate}-{seed}")
+        files = run_job(cluster, "files", *PROJECT, "--cache", "--secret", "PASSWORD", "--", "./fit.sh", "1")
+        run_job(cluster, "follows", "--files-from", f"first={files}", "--cache", "--", "cat", "first/copy")
+    submit_held_jobs(cluster)
+    cluster.cwd = cluster.home
+
+
+def submit_held_jobs(cluster: LocalCluster) -> None:
+    """Leaves jobs that succeed after `resume` only if their stored inputs and checkpoints are complete."""
+    script = "test -L link && ./link 1 && grep 5242880 copy"
+    job = cluster.submit("--name", HELD, "--hold", *PROJECT, "--", "sh", "-c", script, **PLAIN_ENVIRONMENT)
+    cluster.output("update", job, "--timeout", "2h", "--total-timeout", "95years", "--priority", "1")
+    script = """
+        test "$FLOCKWORK_ATTEMPT" = 1 || exec grep saved "$FLOCKWORK_CHECKPOINT_FILE/step"
+        mkdir state; echo saved > state/step; $FLOCKWORK_PROGRAM pod checkpoint state; exit 3"""
+    spec = {"name": HELD, "command": ["sh", "-c", script], "retries": 1, "backoff": {"initial": "5s"}}
+    job = cluster.submit("-f", "-", stdin=json.dumps(spec))
+    wait_until("an attempt fails", lambda: '"phase": "failed"' in json.dumps(cluster.json("job", job)))
+    cluster.output("pause", job)
+
+
+def submit_on_two_nodes(cluster: LocalCluster) -> None:
+    """Runs a job with two ranks. The second node stores no replicas, and leaves afterwards."""
+    cluster.start_node("guest", "--part-time", *NODE_OPTIONS)
+    job = run_job(cluster, "ranks", "--nodes", "2", "--", "printenv", "FLOCKWORK_RANK")
+    wait_until("the job is final", lambda: cluster.json("job", job)["final"])
+    stop(cluster.processes.pop())
+    cluster.nodes.pop()
+    wait_until("the node is forgotten", lambda: cluster.run("forget", "guest").returncode == 0)
 
 
 def submit_waiting_jobs(cluster: LocalCluster) -> None:
@@ -105,6 +171,9 @@ def submit_waiting_jobs(cluster: LocalCluster) -> None:
         "all options": all_options,
         "container": {"image": "debian", "driver": "container", "pull": "never"},
         "function": {"driver": "handler", "handler": "count", "payload": {"to": 3}},
+        "gives way": {"command": ["true"], "preemptible": True, "stop_grace": "2m", "lost_after": "30m"},
+        "launcher": {"command": ["true"], "nodes": 2, "launcher": True},
+        "terminal": {"command": ["true"], "terminal": True},
         "cancelled": {"command": ["true"]},
     }
     for name, spec in specs.items():
@@ -118,19 +187,26 @@ def submit_waiting_jobs(cluster: LocalCluster) -> None:
     cluster.submit("-f", "-", stdin=json.dumps(spec), FLOCKWORK_TOKEN=token)
 
 
+def all_jobs(cluster: LocalCluster) -> list[dict[str, Any]]:
+    """Returns the jobs with their tasks and runs."""
+    jobs = list(cluster.json("ps", "--limit", "1000"))
+    for parent in [job for job in jobs if "tasks" in job or job["name"] == "ticks"]:
+        jobs += cluster.json("ps", parent["id"])
+    return jobs
+
+
 def answers(cluster: LocalCluster) -> Iterator[tuple[str, Any]]:
     """Returns the paths of all stored things, each with the answer of the node."""
     paths = ["/v1/queues", "/v1/secrets", "/v1/tokens"]
-    jobs = cluster.json("ps")
-    for parent in [job for job in jobs if "tasks" in job or job["name"] == "ticks"]:
-        jobs += cluster.json("ps", parent["id"])
-    for job in jobs:
+    for job in all_jobs(cluster):
         path = f"/v1/jobs/{job['id']}"
         paths.append(path)
         details = cluster.json("job", job["id"])
+        if "flow" in details:
+            paths.append(f"/v1/jobs/{details['flow']}")
         if details["attempts"]:
             paths += [f"{path}/logs?stream=stdout", f"{path}/logs?stream=stderr"]
-        if job["name"] in ("resumes", "long output"):
+        if details["attempts"] and job["name"] in ("resumes", "long output", "table"):
             paths.append(f"{path}/result")
         if job["name"] == "files":
             paths += [f"{path}/files", f"{path}/files/copy"]
@@ -148,7 +224,7 @@ def check(program: Path, archive: Path) -> Iterator[str]:
     with local_cluster(program) as cluster:
         subprocess.run(["tar", "--extract", "--no-same-owner", "--file", archive], cwd=cluster.home, check=True)
         expected = json.loads((cluster.home / "expected.json").read_text())
-        for _ in range(2):
+        for is_last_start in (False, True):
             try:
                 cluster.start_node(NODE, *NODE_OPTIONS)
                 yield from differences("the id of the node", expected["node"], cluster.nodes[0]["node"])
@@ -161,11 +237,20 @@ def check(program: Path, archive: Path) -> Iterator[str]:
                 yield from differences(
                     "the secret", SECRET, cluster.output(*command, FLOCKWORK_TOKEN=expected["token"]).strip()
                 )
-            except CommandError as error:
+                if is_last_start:
+                    resume_held_jobs(cluster)
+            except (CommandError, subprocess.TimeoutExpired) as error:
                 yield str(error)
                 return
             stop(cluster.processes.pop())
             cluster.nodes.clear()
+
+
+def resume_held_jobs(cluster: LocalCluster) -> None:
+    """Runs the jobs of `submit_held_jobs`, which must succeed."""
+    for job in cluster.output("ps", "--name", HELD, "-o", "id").split():
+        cluster.output("resume", job)
+        cluster.output("wait", job)
 
 
 def differences(name: str, old: Any, new: Any) -> Iterator[str]:
