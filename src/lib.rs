@@ -53,16 +53,14 @@
 //! | `api` | the HTTP API and the web console, which a program can serve for its node |
 //!
 //! The last three need the feature `node`, which is on by default. Modules that are hidden from this documentation
-//! are public only for the tests, the simulator and the program `flockwork`.
+//! are public only for tests and benchmarks. Each layer is a crate such as `flockwork-model`; only the paths of this crate
+//! are stable.
+
+mod exports;
 
 #[cfg(feature = "node")]
-pub mod api;
-#[cfg(feature = "node")]
-pub mod io;
-pub mod model;
-#[cfg(feature = "node")]
-pub mod node;
-pub mod protocol;
+pub use crate::exports::{api, io, node};
+pub use crate::exports::{model, protocol};
 
 #[doc(inline)]
 pub use crate::model::{

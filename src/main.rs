@@ -1,10 +1,16 @@
-//! Starts the command line of the `flockwork` program.
+//! Starts the `flockwork` program: the command line, with the two commands that need the node.
+#![allow(clippy::disallowed_methods, reason = "the program owns its clock and its tasks")]
 
 use std::process::ExitCode;
 
+use flockwork_cli::NodeCommands;
+
 mod allocator;
-mod cli;
+mod node_command;
 
 fn main() -> ExitCode {
-    cli::main()
+    flockwork_cli::main(NodeCommands {
+        node: |session, plan, args| Box::pin(node_command::serve(session, plan, args)),
+        pod_guard: flockwork_executor::guard_main,
+    })
 }

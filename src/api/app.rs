@@ -19,12 +19,12 @@ use super::limits::adaptive_submits::{Admission, Admitted};
 use super::limits::client_shares::{Remotes, Share};
 use super::limits::turns::{Turn, Work};
 use super::status::job_index::JobIndex;
-use crate::model::id::{JobIdPrefix, ObjectId};
-use crate::model::job::Version;
-use crate::model::request::{ErrorCode, JobFilter, JobPage, JobSnapshot, ListCursor, RequestError};
-use crate::model::roster::Role;
-use crate::node::files::ClusterFiles;
-use crate::node::handle::Handle;
+use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::job::Version;
+use flockwork_model::request::{ErrorCode, JobFilter, JobPage, JobSnapshot, ListCursor, RequestError};
+use flockwork_model::roster::Role;
+use flockwork_node::files::ClusterFiles;
+use flockwork_node::handle::Handle;
 
 /// Longest time in which the node answers a long poll if nothing changes.
 pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);

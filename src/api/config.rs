@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::io::credentials::Credentials;
-use crate::io::faults::Faults;
+use flockwork_io::credentials::Credentials;
+use flockwork_io::faults::Faults;
 
 /// Settings of the HTTP server.
 #[derive(Debug, Clone)]
@@ -26,7 +26,7 @@ pub struct ApiConfig {
     /// Answers clients of every OS user and every machine. By default, only the OS user of this process and root are
     /// answered without a token, from this machine.
     pub insecure: bool,
-    /// The credentials of the node ([`Node::credentials`](crate::node::Node::credentials)). With them, the server also
+    /// The credentials of the node ([`Node::credentials`](flockwork_node::Node::credentials)). With them, the server also
     /// speaks HTTPS and accepts tokens.
     pub credentials: Option<Arc<Credentials>>,
     /// Highest number of open connections. Further clients wait until a connection is free. The default is 2048. The

@@ -64,19 +64,19 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
-    use crate::api::config::ApiConfig;
-    use crate::model::id::{Generation, NodeId};
-    use crate::model::member::{ClusterView, NodeInfo};
-    use crate::model::ring::Placement;
-    use crate::node::handle::Handle;
-    use crate::protocol::histogram::Histogram;
-    use crate::protocol::job_statistics::JobStatistics;
-    use crate::protocol::snapshot::{Convergence, JobCounts, Snapshot};
+    use crate::config::ApiConfig;
+    use flockwork_model::id::{Generation, NodeId};
+    use flockwork_model::member::{ClusterView, NodeInfo};
+    use flockwork_model::ring::Placement;
+    use flockwork_node::handle::Handle;
+    use flockwork_protocol::histogram::Histogram;
+    use flockwork_protocol::job_statistics::JobStatistics;
+    use flockwork_protocol::snapshot::{Convergence, JobCounts, Snapshot};
 
     fn snapshot() -> Snapshot {
         let node_info = NodeInfo::sample(1);
         Snapshot {
-            now: crate::model::time::Now::default(),
+            now: flockwork_model::time::Now::default(),
             node: NodeId(1),
             generation: Generation(1),
             node_info,

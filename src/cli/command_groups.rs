@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn each_visible_command_is_in_one_group() {
-        let program = crate::cli::Cli::command();
+        let program = crate::Cli::command();
         let mut visible: Vec<&str> =
             program.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
         let mut grouped = GROUPS.map(|(_, names)| names).concat();

@@ -2,7 +2,7 @@
 //!
 //! The compiler copies the whole derived code of a type for each type of deserializer. So every [`Spec`] is read here.
 
-use flockwork::model::spec::Spec;
+use flockwork_model::spec::Spec;
 use serde_json::Value;
 
 /// Reads a spec, and ignores unknown fields.

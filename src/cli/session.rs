@@ -3,7 +3,7 @@
 use std::io;
 
 use clap::ArgMatches;
-use flockwork::model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::id::{JobIdPrefix, ObjectId};
 use serde_json::Value;
 
 use super::client::{Client, Request, answers};
@@ -18,15 +18,15 @@ use super::submit::hooks::Hooks;
 
 /// The settings that all commands share.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub struct Session {
     pub(crate) addresses: Setting<Vec<String>>,
     /// The hooks of the settings file.
     pub(crate) hooks: Hooks,
     pub(crate) login: Option<Login>,
-    pub(crate) printer: Printer,
+    pub printer: Printer,
     /// The results so far, if they are printed as one array.
     pub(crate) json_array: Option<JsonArray>,
-    pub(crate) state: StateFolder,
+    pub state: StateFolder,
 }
 
 impl Session {
@@ -61,7 +61,7 @@ impl Session {
             let part = parts.iter().rfind(|part| part.first_task <= number).unwrap_or(&parts[0]);
             return Ok(format!("{}{task}", part.id));
         }
-        let _: JobIdPrefix = text.parse().map_err(|error: flockwork::model::id::ParseIdError| {
+        let _: JobIdPrefix = text.parse().map_err(|error: flockwork_model::id::ParseIdError| {
             Failure::usage(error.to_string()).with_hint("`flockwork ps` lists the jobs; `last` is the newest from here")
         })?;
         Ok(text.to_ascii_lowercase())

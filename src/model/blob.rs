@@ -131,6 +131,17 @@ impl<'de> Deserialize<'de> for Blob {
     }
 }
 
+/// The result of asking another node for a blob.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BlobFetchResult {
+    Found(Blob),
+    /// The other node does not have the blob.
+    Absent,
+    /// The other node did not answer, or it sent a different blob.
+    Failed,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,10 +2,10 @@
 //!
 //! Old names of single types are aliases at the end of their modules.
 
-/// The old name of [`job`](crate::model::job).
+/// The old name of [`job`](crate::job).
 #[deprecated(since = "0.2.0", note = "use `model::job`")]
 pub mod record {
-    use crate::model::job;
+    use crate::job;
 
     pub type JobState = job::JobState;
     pub type Record = job::Job;
@@ -20,10 +20,10 @@ pub mod record {
 #[cfg(test)]
 #[expect(deprecated, reason = "the test uses the old names")]
 mod tests {
-    use crate::model::id::JobId;
-    use crate::model::record::{JobState, Record, Submission};
-    use crate::model::request::{Code, Draft, Filter, Refusal};
-    use crate::model::{attempt, id, member, spec, time};
+    use crate::id::JobId;
+    use crate::record::{JobState, Record, Submission};
+    use crate::request::{Code, Draft, Filter, Refusal};
+    use crate::{attempt, id, member, spec, time};
 
     #[test]
     fn program_with_the_names_of_version_0_1_0_builds_a_job() {

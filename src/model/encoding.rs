@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 ///
 /// `rmp_serde::to_vec_named` gives the same bytes through a writer type of its own. The code of every record is compiled
 /// once for each writer type, so all callers use `&mut Vec<u8>`.
-pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, rmp_serde::encode::Error> {
     let mut bytes = Vec::with_capacity(128);
     rmp_serde::encode::write_named(&mut bytes, value)?;
     Ok(bytes)
@@ -126,6 +126,6 @@ pub(crate) fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Resu
     T::deserialize(&mut reader)
 }
 
-pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -234,7 +234,7 @@ pub fn listed(names: impl IntoIterator<Item = String>, count: usize) -> Option<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::blob::Blob;
+    use crate::blob::Blob;
 
     #[test]
     fn equal_contents_have_equal_ids() {

@@ -196,16 +196,16 @@ macro_rules! keep_unknown_fields {
                         $name::serialize(self.0, serializer)
                     }
                 }
-                let last = <$name as $crate::model::unknown::Extensible>::LAST_FIELD_OF_0_1;
-                let fields = $crate::model::unknown::fields_of(|probe| $name::deserialize(probe));
-                $crate::model::unknown::write_all(&Known(self), &self.unknown, fields, last, serializer)
+                let last = <$name as $crate::unknown::Extensible>::LAST_FIELD_OF_0_1;
+                let fields = $crate::unknown::fields_of(|probe| $name::deserialize(probe));
+                $crate::unknown::write_all(&Known(self), &self.unknown, fields, last, serializer)
             }
         }
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let mut unknown = $crate::model::unknown::UnknownFields::default();
-                let reader = $crate::model::unknown::Reader::<_, $name>::new(deserializer, &mut unknown);
+                let mut unknown = $crate::unknown::UnknownFields::default();
+                let reader = $crate::unknown::Reader::<_, $name>::new(deserializer, &mut unknown);
                 let mut known = $name::deserialize(reader)?;
                 known.unknown = unknown;
                 Ok(known)
@@ -490,14 +490,14 @@ impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for FieldReader
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::array::{Array, ArrayProgress, TaskCounts, TaskOf};
-    use crate::model::attempt::{Attempt, AttemptOutcome, Claim, Exit, Phase, Usage};
-    use crate::model::blob::BlobRef;
-    use crate::model::id::{Actor, Dot};
-    use crate::model::job::{Job, Seal, StopKind, StopRequest, Submission};
-    use crate::model::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef};
-    use crate::model::service::Service;
-    use crate::model::spec::{Backoff, Driver, Limit, Spec};
+    use crate::array::{Array, ArrayProgress, TaskCounts, TaskOf};
+    use crate::attempt::{Attempt, AttemptOutcome, Claim, Exit, Phase, Usage};
+    use crate::blob::BlobRef;
+    use crate::id::{Actor, Dot};
+    use crate::job::{Job, Seal, StopKind, StopRequest, Submission};
+    use crate::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef};
+    use crate::service::Service;
+    use crate::spec::{Backoff, Driver, Limit, Spec};
 
     #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
@@ -562,7 +562,7 @@ mod tests {
     extensible!(First Second Third);
 
     fn newest() -> Third {
-        let actor = Actor { node: crate::model::id::NodeId(7), generation: crate::model::id::Generation(1 << 40) };
+        let actor = Actor { node: crate::id::NodeId(7), generation: crate::id::Generation(1 << 40) };
         let usage = Usage { cpu_ms: Some(300), peak_memory_bytes: None };
         Third {
             size: 5,
@@ -643,7 +643,7 @@ mod tests {
         check::<Actor>("n g");
         check::<Array>("range lines tasks_per_job");
         check::<Service>("name port check");
-        check::<crate::model::flow::Step>("name spec after files_from retry_of");
+        check::<crate::flow::Step>("name spec after files_from retry_of");
         check::<TaskOf>("array number");
         check::<TaskCounts>("pending running succeeded failed cancelled");
         check::<Phase>("claimed running lost returned failed stopped succeeded");

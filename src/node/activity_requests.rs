@@ -9,12 +9,12 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 use super::handle::ReplySender;
-use crate::io::blob_exchange::PeerAddress;
-use crate::io::executor::Executor;
-use crate::io::transport::Transport;
-use crate::model::activity::NodeActivity;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::wire::Frame;
+use flockwork_executor::Executor;
+use flockwork_io::blob_exchange::PeerAddress;
+use flockwork_io::transport::Transport;
+use flockwork_model::activity::NodeActivity;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::wire::Frame;
 
 /// The most requests of other nodes that are answered at once. Further ones get no answer, which their clients report.
 const MAX_ANSWERS: usize = 64;

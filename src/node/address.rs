@@ -12,14 +12,15 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::io::datagram::Datagrams;
-use crate::io::gossip::Gossip;
-use crate::io::machine::own_ip_towards;
-use crate::io::store::Loaded;
-use crate::io::transport::{Dialled, Transport, ask_to_be_dialled};
-use crate::model::features::RELAYS_LEVEL;
-use crate::model::reach::{Reach, node_of_alias};
-use crate::protocol::snapshot::Snapshot;
+use flockwork_io::datagram::Datagrams;
+use flockwork_io::gossip::Gossip;
+use flockwork_io::log::{info, warn};
+use flockwork_io::machine::own_ip_towards;
+use flockwork_io::store::Loaded;
+use flockwork_io::transport::{Dialled, Transport, ask_to_be_dialled};
+use flockwork_model::features::RELAYS_LEVEL;
+use flockwork_model::reach::{Reach, node_of_alias};
+use flockwork_protocol::snapshot::Snapshot;
 
 /// The number of known members that are asked to dial this node.
 const ASKED_MEMBERS: usize = 4;
@@ -54,7 +55,7 @@ pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) 
         }
         None => (last.and_then(node_of_alias).map(|_| None)?, "it was so at the last start".to_owned()),
     };
-    tracing::info!(cause, "this node cannot be dialled, so it keeps its own links open");
+    info!(cause, "this node cannot be dialled, so it keeps its own links open");
     Some(Reach { listens_at: bound, first_ip: bound.ip(), router, hubs: Vec::new() })
 }
 
@@ -82,12 +83,12 @@ pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Goss
             match TcpListener::bind(listens_at).await {
                 Ok(listener) => transport.accept_on(listener, stop.clone()),
                 Err(error) => {
-                    tracing::warn!(%listens_at, %error, "cannot listen at the new address: others must use its hubs");
+                    warn!(%listens_at, %error, "cannot listen at the new address: others must use its hubs");
                 }
             }
             Some(Reach { listens_at, first_ip: bound.ip(), router: None, hubs: Vec::new() })
         };
-        tracing::info!(from = %present, to = %next, "the address of this machine has changed");
+        info!(from = %present, to = %next, "the address of this machine has changed");
         (present, _listening) = (next, stop.drop_guard());
         transport.reconnect_all();
         gossip.set_reach(reach).await;

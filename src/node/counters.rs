@@ -1,9 +1,8 @@
 //! Declares each counter of the IO services once: its name among the metrics, its help text, and its source.
 
-use crate::io::datagram::DatagramStatus;
-use crate::io::gossip::GossipStatus;
-use crate::io::transport::Traffic;
-use crate::protocol;
+use flockwork_io::datagram::DatagramStatus;
+use flockwork_io::gossip::GossipStatus;
+use flockwork_io::transport::Traffic;
 
 /// The counts of the IO services since the start of the node.
 pub(super) struct IoCounts {
@@ -23,9 +22,9 @@ impl IoCounts {
 }
 
 /// Returns the help text of a counter in the snapshot of a node.
-pub(crate) fn help_of(name: &str) -> Option<&'static str> {
+pub fn help_of(name: &str) -> Option<&'static str> {
     let of_io = COUNTERS.iter().find(|counter| counter.name == name);
-    of_io.map(|counter| counter.help).or_else(|| protocol::counters::help_of(name))
+    of_io.map(|counter| counter.help).or_else(|| flockwork_protocol::counters::help_of(name))
 }
 
 struct Counter {

@@ -15,16 +15,16 @@ use tokio::sync::mpsc::{self, error::SendError};
 
 use super::files::{ClusterFiles, MAX_PARALLEL_PIECES};
 use super::handle::Handle;
-use crate::model::export::records::ExportedJob;
-use crate::model::export::{Entry, Writer};
-use crate::model::file::{FileContent, FileRef};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::kind::Kind;
-use crate::model::request::{ErrorCode, JobFilter, JobPage, ListCursor, RequestError};
-use crate::model::wire::MAX_LIST_RECORDS;
-use crate::protocol::ring::majority;
-use crate::protocol::snapshot::Snapshot;
+use flockwork_model::export::records::ExportedJob;
+use flockwork_model::export::{Entry, Writer};
+use flockwork_model::file::{FileContent, FileRef};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::kind::Kind;
+use flockwork_model::request::{ErrorCode, JobFilter, JobPage, ListCursor, RequestError};
+use flockwork_model::wire::MAX_LIST_RECORDS;
+use flockwork_protocol::ring::majority;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// How long an export waits for nodes that are busy, or that do not agree yet.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ const MAX_READS: usize = 5;
 type Closed = SendError<Bytes>;
 
 /// Sends the bytes of an export to `sender`, until the export is whole or the receiver is dropped.
-pub(crate) async fn export(handle: Handle, files: ClusterFiles, sender: mpsc::Sender<Bytes>) -> Result<(), Closed> {
+pub async fn export(handle: Handle, files: ClusterFiles, sender: mpsc::Sender<Bytes>) -> Result<(), Closed> {
     let (writer, first_line) = Writer::begin();
     sender.send(first_line.into()).await?;
     let mut export = Export {
@@ -55,7 +55,7 @@ pub(crate) async fn export(handle: Handle, files: ClusterFiles, sender: mpsc::Se
         stored_files: BTreeSet::new(),
         reported: BTreeSet::new(),
     };
-    export.send(&Entry::Start(crate::io::clock::wall())).await?;
+    export.send(&Entry::Start(flockwork_io::clock::wall())).await?;
     export.check_members().await?;
     export.add_unfinished().await?;
     export.add_needed().await?;

@@ -16,23 +16,25 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::Semaphore;
 
 use super::handle::Handle;
-use crate::io::executor::{FileReader, FileStore, InputFile, JobInputs, Parts};
-use crate::io::per_client::Semaphores;
-use crate::model::blob::Blob;
-use crate::model::file::{
+use flockwork_executor::{FileReader, FileStore, InputFile, JobInputs, Parts};
+use flockwork_io::log::warn;
+use flockwork_io::per_client::Semaphores;
+use flockwork_model::blob::Blob;
+use flockwork_model::file::{
     ATTRIBUTES_FILE, Attributes, FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_INPUT_FILES, MAX_PIECES,
     PIECE_BYTES, TOP, Tree, check_path, usual_mode,
 };
-use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
-use crate::model::job::{Job, JobState};
-use crate::model::member::{MemberState, majority_in_reach};
-use crate::model::part_time::full_time_members;
-use crate::model::report::STORED_CHECKPOINTS_LEVEL;
-use crate::model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
-use crate::model::wire::MAX_LIST_RECORDS;
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::{MemberState, majority_in_reach};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::report::STORED_CHECKPOINTS_LEVEL;
+use flockwork_model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
+use flockwork_model::wire::MAX_LIST_RECORDS;
 
 /// The number of pieces of one file that are stored or read at the same time.
-pub(crate) const MAX_PARALLEL_PIECES: usize = 4;
+#[doc(hidden)]
+pub const MAX_PARALLEL_PIECES: usize = 4;
 
 /// The initial size of the buffer for a piece. It doubles until it has the size of a piece.
 const FIRST_READ_BYTES: usize = 8 << 10;
@@ -85,7 +87,8 @@ impl ClusterFiles {
     }
 
     /// Returns a clone that shares only the recently read directories.
-    pub(crate) fn with_own_limits(&self) -> Self {
+    #[doc(hidden)]
+    pub fn with_own_limits(&self) -> Self {
         Self { recent_trees: Arc::clone(&self.recent_trees), ..Self::new(self.handle.clone()) }
     }
 
@@ -140,7 +143,8 @@ impl ClusterFiles {
         self.store_part(FileContent::Directory(files), None).await
     }
 
-    pub(crate) async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
+    #[doc(hidden)]
+    pub async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
         let stored = content.reference();
         if self.outlasts_absence {
             self.store_when_in_reach(content, blob).await?;
@@ -219,14 +223,16 @@ impl ClusterFiles {
     }
 
     /// Whether all nodes are alive that can have the file, as far as this node knows.
-    pub(crate) fn are_holders_alive(&self, file: FileRef) -> bool {
+    #[doc(hidden)]
+    pub fn are_holders_alive(&self, file: FileRef) -> bool {
         let snapshot = self.handle.snapshot();
         let is_alive = |node| snapshot.view.get(&node).is_some_and(|member| member.state == MemberState::Alive);
         snapshot.possible_holders(file.id).into_iter().all(is_alive)
     }
 
     /// Whether each full-time member has answered that it lacks the file. A member that is down may have stored it meanwhile.
-    pub(crate) async fn is_surely_missing(&self, file: FileRef) -> bool {
+    #[doc(hidden)]
+    pub async fn is_surely_missing(&self, file: FileRef) -> bool {
         let snapshot = self.handle.snapshot();
         let members = full_time_members(&snapshot.view);
         let members: Vec<(NodeId, bool)> = members.map(|member| (member.info.node, member.is_live())).collect();
@@ -276,7 +282,7 @@ impl ClusterFiles {
         Ok(self.handle.read_blob(blob, nodes).await?.bytes().clone())
     }
 
-    /// Writes an input file of a job into its directory `dir`. See `files_in` of [`Spec`](crate::model::spec::Spec) for
+    /// Writes an input file of a job into its directory `dir`. See `files_in` of [`Spec`](flockwork_model::spec::Spec) for
     /// the meaning of `name`.
     async fn write_input(&self, file: FileRef, dir: &Path, name: &str, inputs: &JobInputs) -> Result<(), RequestError> {
         let own_path = name.strip_suffix('/').unwrap_or(name);
@@ -344,7 +350,7 @@ impl ClusterFiles {
                 let message = format!("the tasks of job {job} have left more than {MAX_INPUT_FILES} files and links");
                 return Err(RequestError::new(ErrorCode::Conflict, message));
             }
-            tracing::warn!(%job, ?link, count = contested.len(), "left out links that differ between tasks");
+            warn!(%job, ?link, count = contested.len(), "left out links that differ between tasks");
         }
         self.write_tree(&all, dir, false, inputs).await
     }

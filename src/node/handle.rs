@@ -11,26 +11,26 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use super::tunnels::Tunnels;
-use crate::model::activity::NodeActivity;
-use crate::model::blob::{Blob, BlobRef};
-use crate::model::export::records::ExportedJob;
-use crate::model::file::FileContent;
-use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
-use crate::model::invite::{Invite, Token};
-use crate::model::job::{Update, Version};
-use crate::model::member::PartitionSet;
-use crate::model::member::{DrainOrder, DrainProgress};
-use crate::model::queue::QueueStatus;
-use crate::model::request::{
+use flockwork_model::activity::NodeActivity;
+use flockwork_model::blob::{Blob, BlobRef};
+use flockwork_model::export::records::ExportedJob;
+use flockwork_model::file::FileContent;
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
+use flockwork_model::invite::{Invite, Token};
+use flockwork_model::job::{Update, Version};
+use flockwork_model::member::PartitionSet;
+use flockwork_model::member::{DrainOrder, DrainProgress};
+use flockwork_model::queue::QueueStatus;
+use flockwork_model::request::{
     EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, JobToCreate, ListCursor,
     NodeImpact, Request, RequestError, Response, SubmitOutcome, Submitted,
 };
-use crate::model::roster::Permission;
-use crate::model::schedule::ScheduleAction;
-use crate::model::time::Timestamp;
-use crate::model::wire::{LogChunk, LogRequest};
-use crate::protocol::membership::MembershipReport;
-use crate::protocol::snapshot::Snapshot;
+use flockwork_model::roster::Permission;
+use flockwork_model::schedule::ScheduleAction;
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::{LogChunk, LogRequest};
+use flockwork_protocol::membership::MembershipReport;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// The maximum time for which one call of [`Handle::watch`] waits for a change.
 const WATCH_CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -127,7 +127,8 @@ impl Handle {
         Self { tunnels: Arc::downgrade(tunnels), ..self }
     }
 
-    pub(crate) fn tunnels(&self) -> Result<Arc<Tunnels>, RequestError> {
+    #[doc(hidden)]
+    pub fn tunnels(&self) -> Result<Arc<Tunnels>, RequestError> {
         self.tunnels.upgrade().ok_or_else(shutting_down)
     }
 
@@ -143,10 +144,8 @@ impl Handle {
     ///
     /// # Errors
     /// As [`submit`](Self::submit).
-    pub(crate) async fn import(
-        &self,
-        jobs: Vec<ExportedJob>,
-    ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
+    #[doc(hidden)]
+    pub async fn import(&self, jobs: Vec<ExportedJob>) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
         let to_create = |job: ExportedJob| JobToCreate {
             id: job.record.id,
             submission: Arc::clone(&job.record.submission),
@@ -293,7 +292,8 @@ impl Handle {
     }
 
     /// Like [`list`](Self::list), but the caller decodes the records.
-    pub(crate) async fn list_encoded(
+    #[doc(hidden)]
+    pub async fn list_encoded(
         &self,
         filter: JobFilter,
         after: Option<ListCursor>,
@@ -354,7 +354,8 @@ impl Handle {
     }
 
     /// Reads what the running attempts of `node` use. Never returns if that node does not answer.
-    pub(crate) async fn activity(&self, node: NodeId, job: Option<ObjectId>) -> Result<NodeActivity, RequestError> {
+    #[doc(hidden)]
+    pub async fn activity(&self, node: NodeId, job: Option<ObjectId>) -> Result<NodeActivity, RequestError> {
         self.send(|answer| Command::ReadActivity(node, job, answer)).await
     }
 
@@ -383,11 +384,8 @@ impl Handle {
     }
 
     /// Gives another node an order to drain, or only asks it for its progress.
-    pub(crate) async fn drain_other(
-        &self,
-        node: NodeId,
-        order: Option<DrainOrder>,
-    ) -> Result<DrainProgress, RequestError> {
+    #[doc(hidden)]
+    pub async fn drain_other(&self, node: NodeId, order: Option<DrainOrder>) -> Result<DrainProgress, RequestError> {
         let Response::Drain(progress) = self.ask_node(node, Request::Drain(order)).await? else {
             return Err(wrong_answer());
         };

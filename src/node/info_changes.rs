@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::io::gossip::SharedInfos;
-use crate::model::member::NodeInfo;
-use crate::model::scale::Scale;
+use flockwork_io::gossip::SharedInfos;
+use flockwork_model::member::NodeInfo;
+use flockwork_model::scale::Scale;
 
 /// The shortest time between two calls that return all infos of a large cluster.
 const ALL_INTERVAL: Duration = Duration::from_secs(20);

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::StartError;
-use crate::io::transport::{Listener, TransportConfig, ask_who_listens};
+use flockwork_io::transport::{Listener, TransportConfig, ask_who_listens};
 
 /// How long a seed may take to answer, for a node that can also start without an answer.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,14 +12,14 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 use super::handle::ReplySender;
-use crate::io::blob_exchange::PeerAddress;
-use crate::io::executor::Executor;
-use crate::io::transport::Transport;
-use crate::model::id::NodeId;
-use crate::model::member::ClusterView;
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::time::Moment;
-use crate::model::wire::{Frame, LogChunk, LogRequest};
+use flockwork_executor::Executor;
+use flockwork_io::blob_exchange::PeerAddress;
+use flockwork_io::transport::Transport;
+use flockwork_model::id::NodeId;
+use flockwork_model::member::ClusterView;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::time::Moment;
+use flockwork_model::wire::{Frame, LogChunk, LogRequest};
 
 /// The maximum number of logs that are read for other nodes at the same time.
 const MAX_LOG_READERS: usize = 256;

@@ -3,10 +3,10 @@
 //! An executor keeps no log of an ended attempt if the log tails in the job's record have the whole output.
 
 use super::handle::Handle;
-use crate::model::attempt::Phase;
-use crate::model::id::NodeId;
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::wire::{LogChunk, LogRequest};
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::NodeId;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::wire::{LogChunk, LogRequest};
 
 impl Handle {
     /// Reads a part of an attempt's log from `node`, which ran the attempt. If that node has no log of an ended attempt,
@@ -48,14 +48,14 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::io::executor::{GuardProgram, Handlers};
-    use crate::io::machine::Machine;
-    use crate::model::config::{Config, Profile};
-    use crate::model::request::JobDraft;
-    use crate::model::spec::Spec;
-    use crate::model::wire::Stream;
-    use crate::node::Node;
-    use crate::node::options::NodeOptions;
+    use crate::Node;
+    use flockwork_executor::{GuardProgram, Handlers};
+    use flockwork_io::machine::Machine;
+    use flockwork_io::node_options::NodeOptions;
+    use flockwork_model::config::{Config, Profile};
+    use flockwork_model::request::JobDraft;
+    use flockwork_model::spec::Spec;
+    use flockwork_model::wire::Stream;
 
     #[tokio::test]
     async fn short_output_of_an_ended_attempt_can_be_read() {

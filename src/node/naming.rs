@@ -8,10 +8,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::io::store::Loaded;
-use crate::model::id::NodeId;
-use crate::model::member::{Member, NodeInfo, Status};
-use crate::protocol::membership::Membership;
+use flockwork_io::store::Loaded;
+use flockwork_model::id::NodeId;
+use flockwork_model::member::{Member, NodeInfo, Status};
+use flockwork_protocol::membership::Membership;
 
 /// The longest part of a host name that is used. With the id, a name then has at most 64 characters.
 const MAX_HOST_LENGTH: usize = 55;
@@ -114,8 +114,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::io::store::Identity;
-    use crate::model::id::Generation;
+    use flockwork_io::store::Identity;
+    use flockwork_model::id::Generation;
 
     fn name_at_start(stored: Option<&str>, has_run: bool, host: &str) -> String {
         let identity = Identity {

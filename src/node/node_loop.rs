@@ -15,31 +15,31 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::io::blob_exchange::{BlobExchange, PeerAddress};
-use crate::io::clock::Clock;
-use crate::io::crash_points::{self, CrashPoint};
-use crate::io::datagram::Datagrams;
-use crate::io::executor::Executor;
-use crate::io::faults::{DiskFault, Faults};
-use crate::io::gossip::{Gossip, SharedInfos};
-use crate::io::machine::{DiskSpace, Machine};
-use crate::io::store::{CommitDone, CommitError, Store};
-use crate::io::transport::{Incoming, LinkEvent, RosterError, Transport};
-use crate::model::attempt::Phase;
-use crate::model::blob::{Blob, BlobId, BlobRef};
-use crate::model::id::{Actor, KeyId, NodeId};
-use crate::model::member::{Member, MemberState, NodeInfo, Status};
-use crate::model::part_time::full_time_members;
-use crate::model::request::{ErrorCode, Event, EventKind, RequestError, Response};
-use crate::model::spec::Driver as PodDriver;
-use crate::model::time::{Moment, Now};
-use crate::model::wire::{Frame, Message, Probe, UnknownFrame};
-use crate::protocol::client_requests::RequestId;
-use crate::protocol::effect::{BlobFetchResult, Commit, Effect, PodEvent};
-use crate::protocol::histogram::Histogram;
-use crate::protocol::peer::Peer;
-use crate::protocol::schedules::clock_lead;
-use crate::protocol::snapshot::{QuarantinedRecord, Snapshot};
+use flockwork_executor::Executor;
+use flockwork_io::blob_exchange::{BlobExchange, PeerAddress};
+use flockwork_io::clock::Clock;
+use flockwork_io::crash_points::{self, CrashPoint};
+use flockwork_io::datagram::Datagrams;
+use flockwork_io::faults::{DiskFault, Faults};
+use flockwork_io::gossip::{Gossip, SharedInfos};
+use flockwork_io::machine::{DiskSpace, Machine};
+use flockwork_io::store::{CommitDone, CommitError, Store};
+use flockwork_io::transport::{Incoming, LinkEvent, RosterError, Transport};
+use flockwork_model::attempt::Phase;
+use flockwork_model::blob::{Blob, BlobId, BlobRef};
+use flockwork_model::id::{Actor, KeyId, NodeId};
+use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::request::{ErrorCode, Event, EventKind, RequestError, Response};
+use flockwork_model::spec::Driver as PodDriver;
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::{Frame, Message, Probe, UnknownFrame};
+use flockwork_protocol::client_requests::RequestId;
+use flockwork_protocol::effect::{BlobFetchResult, Commit, Effect, PodEvent};
+use flockwork_protocol::histogram::Histogram;
+use flockwork_protocol::peer::Peer;
+use flockwork_protocol::schedules::clock_lead;
+use flockwork_protocol::snapshot::{QuarantinedRecord, Snapshot};
 
 use super::Stopped;
 use super::activity_requests::ActivityRequests;
@@ -52,6 +52,7 @@ use super::publisher::Publisher;
 use super::reminders::Reminders;
 use super::saved_shares::SavedShares;
 use super::seeds::Seeds;
+use flockwork_io::log::{debug, error, info, trace, warn};
 
 /// The maximum number of inputs of one kind that one round handles.
 const MAX_INPUTS_PER_ROUND: usize = 512;
@@ -302,7 +303,7 @@ impl NodeLoop {
         let Some(name) = self.services.naming.poll_new_name(self.peer.membership(), self.conflict.is_some()) else {
             return;
         };
-        tracing::info!(name, "another member has the name of this host, so this node adds its id");
+        info!(name, "another member has the name of this host, so this node adds its id");
         self.services.store.set_name(name.clone());
         self.services.executor.rename_node(name.clone());
         self.peer.rename(name);
@@ -367,23 +368,23 @@ impl NodeLoop {
             },
             Incoming::Link { node, addr, event } => match event {
                 LinkEvent::Up => {
-                    tracing::debug!(%node, %addr, "connected");
+                    debug!(%node, %addr, "connected");
                     self.peer.handle_link_up(now, node);
                 }
                 LinkEvent::Refused => {
-                    tracing::debug!(%node, %addr, "the node's machine refuses connections");
+                    debug!(%node, %addr, "the node's machine refuses connections");
                     self.peer.handle_refused(now, node);
                 }
                 LinkEvent::NoConnection(reason) => {
-                    tracing::debug!(%node, %addr, reason, "this node cannot open a connection");
+                    debug!(%node, %addr, reason, "this node cannot open a connection");
                     self.peer.handle_no_connection(now, node);
                 }
                 LinkEvent::Unreachable(reason) => {
-                    tracing::debug!(%node, %addr, reason, "the node cannot be reached");
+                    debug!(%node, %addr, reason, "the node cannot be reached");
                     self.peer.handle_link_down(now, node);
                 }
                 LinkEvent::Closed(reason) => {
-                    tracing::debug!(%node, %addr, reason, "the connection was closed");
+                    debug!(%node, %addr, reason, "the connection was closed");
                     self.peer.handle_link_down(now, node);
                 }
             },
@@ -519,7 +520,7 @@ impl NodeLoop {
                 self.peer.handle_committed(now, done.number);
             }
             Err(CommitError::Full(reason)) => {
-                tracing::error!(reason, "the disk is full: this node is read-only until disk space is free again");
+                error!(reason, "the disk is full: this node is read-only until disk space is free again");
                 self.peer.handle_commit_failed(now, done.number);
             }
             Err(CommitError::Fatal(reason)) => return stop_after_disk_error(&reason),
@@ -581,12 +582,12 @@ impl NodeLoop {
                 Effect::ExchangeGossip { addr } => self.services.gossip.contact([addr]),
                 Effect::StartPod(start) => {
                     crash_points::pass(CrashPoint::Start);
-                    tracing::debug!(job = %start.key.job, attempt = start.number, "starting a pod");
+                    debug!(job = %start.key.job, attempt = start.number, "starting a pod");
                     self.services.executor.start_pod(start);
                 }
                 Effect::StartSequence(starts) => self.services.executor.start_sequence(starts),
                 Effect::StopPod(key) => {
-                    tracing::debug!(job = %key.job, "stopping a pod");
+                    debug!(job = %key.job, "stopping a pod");
                     self.services.executor.stop_pod(key);
                 }
                 Effect::KeepRankFiles(key) => self.services.executor.keep_rank_files(key),
@@ -669,10 +670,10 @@ impl NodeLoop {
         match &event.kind {
             EventKind::Member { node, name, state, status, was, reason } => {
                 match state {
-                    MemberState::Down => tracing::warn!(%node, name, ?was, reason, "member is down"),
-                    MemberState::Suspect => tracing::info!(%node, name, reason, "member is suspected"),
-                    MemberState::Alive => tracing::info!(%node, name, ?status, ?was, reason, "member is alive"),
-                    MemberState::Left => tracing::info!(%node, name, reason, "member left"),
+                    MemberState::Down => warn!(%node, name, ?was, reason, "member is down"),
+                    MemberState::Suspect => info!(%node, name, reason, "member is suspected"),
+                    MemberState::Alive => info!(%node, name, ?status, ?was, reason, "member is alive"),
+                    MemberState::Left => info!(%node, name, reason, "member left"),
                 }
                 if let Some(addr) = self.addr_of(*node) {
                     self.services.gossip.handle_member(*node, addr, *state, *was);
@@ -680,14 +681,14 @@ impl NodeLoop {
                 self.snapshot_is_stale = true;
             }
             EventKind::Forgotten { node, name } => {
-                tracing::info!(%node, name, "member is forgotten");
+                info!(%node, name, "member is forgotten");
                 self.snapshot_is_stale = true;
             }
             EventKind::Job { job, state, attempt, node, reason, .. } => {
-                tracing::debug!(%job, ?state, ?attempt, ?node, reason, "job changed");
+                debug!(%job, ?state, ?attempt, ?node, reason, "job changed");
             }
             EventKind::Overlap { job, attempts, certain, .. } => {
-                tracing::warn!(%job, ?attempts, certain, "attempts ran, or may have run, at the same time");
+                warn!(%job, ?attempts, certain, "attempts ran, or may have run, at the same time");
             }
             // The next snapshot contains the rejected record, which is logged then.
             EventKind::Rejected { .. } => self.snapshot_is_stale = true,
@@ -729,17 +730,17 @@ impl NodeLoop {
         self.peer.set_clock_lead(clock_lead(snapshot.clock_skews_ms.iter().map(|(_, skew)| *skew)));
         let conflict = self.peer.membership().conflict();
         for warning in self.reminders.due(snapshot.now.moment, &snapshot.complaints) {
-            tracing::warn!("{warning}");
+            warn!("{warning}");
         }
         for record in snapshot.quarantined.iter().filter(|record| !self.logged_quarantined.contains(record)) {
             let (job, reason) = (record.job.map(|job| job.to_string()), &record.reason);
-            tracing::error!(job, reason, "quarantined an invalid record");
+            error!(job, reason, "quarantined an invalid record");
         }
         self.logged_quarantined.clone_from(&snapshot.quarantined);
         if conflict != self.conflict {
             match &conflict {
-                Some(conflict) => tracing::error!(conflict, "this node cannot serve"),
-                None => tracing::info!("this node can serve again"),
+                Some(conflict) => error!(conflict, "this node cannot serve"),
+                None => info!("this node can serve again"),
             }
             self.conflict = conflict;
         }
@@ -748,7 +749,7 @@ impl NodeLoop {
     }
 
     fn begin_leaving(&mut self) {
-        tracing::info!("leaving the cluster");
+        info!("leaving the cluster");
         let now = self.services.clock.now();
         self.peer.leave(now);
         self.leave_deadline = Some(now.moment + LEAVE_TIMEOUT + self.peer.longest_stop_grace());
@@ -764,7 +765,7 @@ impl NodeLoop {
         let revoked = is_revoked.then(|| "the key of this node was revoked by another member".to_owned());
         self.refused = revoked.or_else(|| self.peer.membership().must_stop());
         let Some(reason) = &self.refused else { return false };
-        tracing::error!(reason, "this node must stop");
+        error!(reason, "this node must stop");
         let stops_at_once = is_revoked || self.peer.membership().me().status.is_starting();
         if !stops_at_once && self.leave_deadline.is_none() {
             self.begin_leaving();
@@ -775,7 +776,7 @@ impl NodeLoop {
     fn has_left(&self, now: Moment) -> bool {
         match self.leave_deadline {
             Some(until) if until <= now => {
-                tracing::info!("leaving although other nodes have not confirmed all copies in time");
+                info!("leaving although other nodes have not confirmed all copies in time");
                 true
             }
             Some(_) => self.peer.has_handed_off(),
@@ -799,7 +800,7 @@ impl NodeLoop {
         let now = self.services.clock.now();
         let jobs = self.peer.count_too_few_copies();
         if jobs > 0 {
-            tracing::warn!(
+            warn!(
                 jobs,
                 "some jobs have too few copies on other nodes: keep this node's data directory, and start it again"
             );
@@ -824,7 +825,7 @@ impl NodeLoop {
         let store = self.services.store;
         let closing = tokio::task::spawn_blocking(move || store.close());
         if closing.await.is_err() {
-            tracing::error!("the store failed while it closed");
+            error!("the store failed while it closed");
         }
     }
 }
@@ -861,7 +862,7 @@ fn bytes_of_pieces(commit: &Commit) -> u64 {
 }
 
 fn stop_after_disk_error(reason: &str) -> LoopAction {
-    tracing::error!(reason, "the disk cannot be trusted any more: this node stops");
+    error!(reason, "the disk cannot be trusted any more: this node stops");
     LoopAction::Stop(Stopped::Failed(format!("the disk cannot be trusted any more: {reason}")))
 }
 
@@ -890,9 +891,9 @@ fn pass_commit_crash_point(commit: &Commit, me: Actor) {
 
 fn log_pod_event(event: &PodEvent) {
     match event {
-        PodEvent::Started { key, .. } => tracing::debug!(job = %key.job, "pod started"),
-        PodEvent::Postponed { key } => tracing::debug!(job = %key.job, "pod postponed"),
-        PodEvent::Reported { key, report } => tracing::trace!(job = %key.job, ?report, "pod reports"),
-        PodEvent::Ended { key, end, .. } => tracing::debug!(job = %key.job, ?end, "pod ended"),
+        PodEvent::Started { key, .. } => debug!(job = %key.job, "pod started"),
+        PodEvent::Postponed { key } => debug!(job = %key.job, "pod postponed"),
+        PodEvent::Reported { key, report } => trace!(job = %key.job, ?report, "pod reports"),
+        PodEvent::Ended { key, end, .. } => debug!(job = %key.job, ?end, "pod ended"),
     }
 }

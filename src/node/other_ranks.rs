@@ -7,13 +7,13 @@ use futures_util::future::BoxFuture;
 
 use super::files::ClusterFiles;
 use super::handle::Handle;
-use crate::io::executor::OtherRanks;
-use crate::io::http_connection::Stream;
-use crate::model::file::{FileRef, Tree};
-use crate::model::id::NodeId;
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::tunnel::TunnelRequest;
-use crate::model::wire::{LogChunk, LogRequest};
+use flockwork_executor::OtherRanks;
+use flockwork_io::http_connection::Stream;
+use flockwork_model::file::{FileRef, Tree};
+use flockwork_model::id::NodeId;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::tunnel::TunnelRequest;
+use flockwork_model::wire::{LogChunk, LogRequest};
 
 impl OtherRanks for Handle {
     fn read_log(&self, node: NodeId, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, RequestError>> {

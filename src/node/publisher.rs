@@ -6,8 +6,9 @@
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::io::gossip::Gossip;
-use crate::model::member::NodeInfo;
+use flockwork_io::gossip::Gossip;
+use flockwork_io::log::warn;
+use flockwork_model::member::NodeInfo;
 
 /// Publishes the info of this node.
 #[derive(Debug)]
@@ -57,7 +58,7 @@ async fn publish_all(gossip: Gossip, mut newest: watch::Receiver<PendingPublicat
         if let Some(node_info) = node_info
             && let Err(error) = gossip.publish(&node_info, urgent > last).await
         {
-            tracing::warn!(%error, "gossip cannot publish this node's info");
+            warn!(%error, "gossip cannot publish this node's info");
         }
         last = number;
         done.send_replace(number);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::time::Moment;
+use flockwork_model::time::Moment;
 
 /// The time after which a warning is repeated for the first time. It doubles with each repetition.
 const MIN_REMINDER_INTERVAL: Duration = Duration::from_secs(30);

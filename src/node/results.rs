@@ -9,11 +9,11 @@ use futures_util::TryStreamExt;
 
 use super::files::ClusterFiles;
 use super::handle::Handle;
-use crate::model::attempt::Exit;
-use crate::model::file::RESULT_FILE;
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, JobState};
-use crate::model::request::{ErrorCode, JobSnapshot, RequestError};
+use flockwork_model::attempt::Exit;
+use flockwork_model::file::RESULT_FILE;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 
 /// How long one request waits for a change of the job. The next request follows at once.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -128,8 +128,10 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::model::file::PIECE_BYTES;
-    use crate::{Config, GuardProgram, Handlers, Machine, Node, NodeOptions, Profile, Spec};
+    use crate::{Config, GuardProgram, Handlers, Machine, Node, NodeOptions};
+    use flockwork_model::config::Profile;
+    use flockwork_model::file::PIECE_BYTES;
+    use flockwork_model::spec::Spec;
 
     async fn start_node() -> (TempDir, Node, Handle) {
         let dir = tempfile::tempdir().unwrap();

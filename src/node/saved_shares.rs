@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio_util::task::TaskTracker;
 
-use crate::io::private;
-use crate::model::sharing::Sharing;
+use flockwork_io::log::warn;
+use flockwork_io::private;
+use flockwork_model::sharing::Sharing;
 
 const FILE_NAME: &str = "shares.json";
 /// The shortest time between two writes. A crash loses the use of this time.
@@ -26,7 +27,7 @@ impl SavedShares {
     pub(super) async fn load(data_dir: &Path) -> (Self, Option<Arc<Sharing>>) {
         let path = data_dir.join(FILE_NAME);
         let read = tokio::fs::read(&path).await.ok().map(|json| serde_json::from_slice::<Sharing>(&json));
-        let warn = |error| tracing::warn!(%error, "{FILE_NAME} is damaged: this node counts the shares from zero");
+        let warn = |error| warn!(%error, "{FILE_NAME} is damaged: this node counts the shares from zero");
         let earlier = read.and_then(|read| read.map_err(warn).ok()).map(|sharing| past_use(&sharing));
         (Self { path, saved: earlier.clone().unwrap_or_default(), saved_at: Instant::now() }, earlier.map(Arc::new))
     }
@@ -39,7 +40,7 @@ impl SavedShares {
         (self.saved, self.saved_at) = (past, Instant::now());
         tracker.spawn_blocking(move || {
             if let Err(error) = private::replace(&path, &json) {
-                tracing::warn!(%error, "cannot write {FILE_NAME}: a restart would forget the recent shares");
+                warn!(%error, "cannot write {FILE_NAME}: a restart would forget the recent shares");
             }
         });
     }

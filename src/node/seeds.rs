@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::io::transport::{Listener, TransportConfig, ask_who_listens};
-use crate::model::member::NodeInfo;
+use flockwork_io::transport::{Listener, TransportConfig, ask_who_listens};
+use flockwork_model::member::NodeInfo;
 
 /// How long to wait for the name lookup of a seed address, and for the answer of each of its IP addresses.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

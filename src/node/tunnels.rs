@@ -14,24 +14,25 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::io::executor::Executor;
-use crate::io::http_connection::Stream;
-use crate::io::transport::{Transport, TunnelServer};
-use crate::io::tunnel::{MAX_CONTENT_BYTES, Tunnel};
-use crate::model::encoding;
-use crate::model::features::TUNNELS_LEVEL;
-use crate::model::id::NodeId;
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::spec::MAX_SPEC_BYTES;
-use crate::model::tunnel::TunnelRequest;
-use crate::protocol::snapshot::Snapshot;
+use flockwork_executor::Executor;
+use flockwork_io::http_connection::Stream;
+use flockwork_io::log::debug;
+use flockwork_io::transport::{Transport, TunnelServer};
+use flockwork_io::tunnel::{MAX_CONTENT_BYTES, Tunnel};
+use flockwork_model::encoding;
+use flockwork_model::features::TUNNELS_LEVEL;
+use flockwork_model::id::NodeId;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::spec::MAX_SPEC_BYTES;
+use flockwork_model::tunnel::TunnelRequest;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// How long the request and its answer may take.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Opens tunnels into attempts on any node.
 #[derive(Debug)]
-pub(crate) struct Tunnels {
+pub struct Tunnels {
     me: NodeId,
     executor: Executor,
     transport: Transport,
@@ -46,7 +47,7 @@ impl Tunnels {
         transport: Transport,
         snapshots: watch::Receiver<Arc<Snapshot>>,
     ) -> Arc<Self> {
-        transport.serve_tunnels(Box::new(executor.clone()));
+        transport.serve_tunnels(Box::new(PodTunnels(executor.clone())));
         Arc::new(Self { me, executor, transport, snapshots })
     }
 
@@ -54,7 +55,7 @@ impl Tunnels {
     ///
     /// # Errors
     /// The executor refuses, is too old, or cannot be reached.
-    pub(crate) async fn open(&self, node: NodeId, request: &TunnelRequest) -> Result<Box<dyn Stream>, RequestError> {
+    pub async fn open(&self, node: NodeId, request: &TunnelRequest) -> Result<Box<dyn Stream>, RequestError> {
         let member = self.snapshots.borrow().view.get(&node).map(|member| member.info.clone());
         let refusal = |message: String| RequestError::new(ErrorCode::Conflict, message);
         let info = member.ok_or_else(|| refusal(format!("node {node}, which runs the job, is no member")))?;
@@ -64,7 +65,7 @@ impl Tunnels {
         }
         let mut connection: Box<dyn Stream> = if node == self.me {
             let (near, far) = tokio::io::duplex(2 * MAX_CONTENT_BYTES);
-            tokio::spawn(self.executor.serve(Box::new(far)));
+            tokio::spawn(PodTunnels(self.executor.clone()).serve(Box::new(far)));
             Box::new(near)
         } else {
             self.transport.open_tunnel(node, info.cluster_addr).await.map_err(|why| {
@@ -82,9 +83,13 @@ impl Tunnels {
     }
 }
 
-impl TunnelServer for Executor {
+/// Serves tunnels into the pods of an executor.
+#[derive(Debug)]
+struct PodTunnels(Executor);
+
+impl TunnelServer for PodTunnels {
     fn serve(&self, mut connection: Box<dyn Stream>) -> BoxFuture<'static, ()> {
-        let executor = self.clone();
+        let executor = self.0.clone();
         let serving = async move {
             let opened = executor.open_tunnel(read_value(&mut connection).await?).await;
             write_value(&mut connection, &opened.as_ref().map(|_| ())).await?;
@@ -94,7 +99,7 @@ impl TunnelServer for Executor {
             }
             io::Result::Ok(())
         };
-        serving.map(|served| served.unwrap_or_else(|error| tracing::debug!(%error, "a tunnel was not opened"))).boxed()
+        serving.map(|served| served.unwrap_or_else(|error| debug!(%error, "a tunnel was not opened"))).boxed()
     }
 }
 

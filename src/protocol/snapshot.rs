@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::id::{Generation, NodeId, ObjectId, Partition};
-use crate::model::member::{ClusterView, DrainProgress, Fingerprint, NodeInfo};
-use crate::model::reach::PathReport;
-use crate::model::ring::Placement;
-use crate::model::time::{Moment, Now, Timestamp};
+use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
+use flockwork_model::member::{ClusterView, DrainProgress, Fingerprint, NodeInfo};
+use flockwork_model::reach::PathReport;
+use flockwork_model::ring::Placement;
+use flockwork_model::time::{Moment, Now, Timestamp};
 
 use super::absences::Absence;
 use super::autoscale::{ScalingPlan, plan_scaling};

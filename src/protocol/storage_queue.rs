@@ -9,12 +9,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::model::blob::BlobId;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::Version;
-use crate::model::member::NodeInfo;
-use crate::model::request::Response;
-use crate::model::time::{Moment, Now};
+use flockwork_model::blob::BlobId;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Version;
+use flockwork_model::member::NodeInfo;
+use flockwork_model::request::Response;
+use flockwork_model::time::{Moment, Now};
 
 use super::blobs::{BlobWrite, Blobs};
 use super::effect::{Commit, Effect};

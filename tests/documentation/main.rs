@@ -483,8 +483,9 @@ fn every_example_test_and_benchmark_exists() {
         for words in page.calls("cargo") {
             for (option, folder) in [("--example", "examples"), ("--test", "tests"), ("--bench", "benches")] {
                 let Some(at) = words.iter().position(|word| word == option) else { continue };
-                let path = root().join(folder).join(&words[at + 1]);
-                let exists = path.is_dir() || path.with_extension("rs").exists();
+                let path = Path::new(folder).join(&words[at + 1]);
+                let places = [".", "src/model", "tests/simulation"].map(|package| root().join(package).join(&path));
+                let exists = places.iter().any(|place| place.is_dir() || place.with_extension("rs").exists());
                 assert!(exists, "{}: {} does not exist", page.path.display(), path.display());
             }
         }

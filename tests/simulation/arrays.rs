@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use flockwork::model::array::TaskCounts;
-use flockwork::model::job::{Job, Submission};
+use flockwork_model::array::TaskCounts;
+use flockwork_model::job::{Job, Submission};
 
 use crate::network::short;
 use crate::world::World;

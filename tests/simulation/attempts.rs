@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork::model::attempt::Attempt;
-use flockwork::model::id::{Dot, ObjectId};
-use flockwork::model::job::Job;
-use flockwork::model::member::{MemberState, majority_in_reach};
-use flockwork::model::spec::OnPartition;
-use flockwork::protocol::peer::Peer;
+use flockwork_model::attempt::Attempt;
+use flockwork_model::id::{Dot, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::{MemberState, majority_in_reach};
+use flockwork_model::spec::OnPartition;
+use flockwork_protocol::peer::Peer;
 
 use crate::network::short;
 use crate::pods::Run;

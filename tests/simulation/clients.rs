@@ -8,20 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork::model::array::Array;
-use flockwork::model::blob::Blob;
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::file::{FileContent, FileRef};
-use flockwork::model::id::{JobIdPrefix, ObjectId};
-use flockwork::model::job::JobState;
-use flockwork::model::member::PartitionSet;
-use flockwork::model::queue::Queue;
-use flockwork::model::request::{
+use flockwork_model::array::Array;
+use flockwork_model::blob::Blob;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::file::{FileContent, FileRef};
+use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::job::JobState;
+use flockwork_model::member::PartitionSet;
+use flockwork_model::queue::Queue;
+use flockwork_model::request::{
     ErrorCode, JobDraft, JobFilter, JobSnapshot, Request, RequestError, Response, SubmitOutcome, Submitted,
 };
-use flockwork::model::resources::Gpus;
-use flockwork::model::spec::{OnPartition, Spec};
-use flockwork::protocol::client_requests::RequestId;
+use flockwork_model::resources::Gpus;
+use flockwork_model::spec::{OnPartition, Spec};
+use flockwork_protocol::client_requests::RequestId;
 
 use crate::network::short;
 use crate::pods::work;

@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use flockwork::model::blob::{Blob, BlobId};
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::Job;
-use flockwork::model::member::NodeInfo;
-use flockwork::model::time::Timestamp;
-use flockwork::protocol::effect::Commit;
+use flockwork_model::blob::{Blob, BlobId};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
+use flockwork_model::member::NodeInfo;
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::effect::Commit;
 
 /// The content of a machine's disk, and its faults.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flockwork::protocol::sabotage::Bug;
+use flockwork_protocol::sabotage::Bug;
 
 use crate::world::{Options, SHORT_RETENTION, Trace, World};
 

@@ -1,9 +1,9 @@
 //! Simulates clients that store files, and checks at the end of a run that no stored file is lost.
 
-use flockwork::model::blob::Blob;
-use flockwork::model::file::{FileContent, FileRef};
-use flockwork::model::id::ObjectId;
-use flockwork::model::request::SubmitOutcome;
+use flockwork_model::blob::Blob;
+use flockwork_model::file::{FileContent, FileRef};
+use flockwork_model::id::ObjectId;
+use flockwork_model::request::SubmitOutcome;
 
 use crate::clients::ClientRequest;
 use crate::network::short;

@@ -1,9 +1,9 @@
 //! Creates random flows, and checks that flows and their steps agree.
 
-use flockwork::model::array::Array;
-use flockwork::model::flow::Step;
-use flockwork::model::job::{Job, JobState, Submission};
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Array;
+use flockwork_model::flow::Step;
+use flockwork_model::job::{Job, JobState, Submission};
+use flockwork_model::spec::Spec;
 
 use crate::network::short;
 use crate::pods::work;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use flockwork::model::hook::Trigger;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::{Job, JobState};
-use flockwork::model::spec::Spec;
+use flockwork_model::hook::Trigger;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::spec::Spec;
 
 use crate::network::short;
 use crate::world::World;

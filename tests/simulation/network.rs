@@ -19,12 +19,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork::model::id::{Generation, NodeId};
-use flockwork::model::member::{NodeInfo, Status};
-use flockwork::model::scale::Scale;
-use flockwork::model::time::Now;
-use flockwork::model::wire::{Message, Probe};
-use flockwork::protocol::sequence_numbers::NUMBERS_PER_RUN;
+use flockwork_model::id::{Generation, NodeId};
+use flockwork_model::member::{NodeInfo, Status};
+use flockwork_model::scale::Scale;
+use flockwork_model::sequence_numbers::NUMBERS_PER_RUN;
+use flockwork_model::time::Now;
+use flockwork_model::wire::{Message, Probe};
 
 use crate::world::{SimEvent, World};
 

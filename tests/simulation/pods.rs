@@ -17,15 +17,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork::model::attempt::Exit;
-use flockwork::model::blob::{Blob, BlobId};
-use flockwork::model::id::{AttemptKey, Dot, ObjectId};
-use flockwork::model::job::Submission;
-use flockwork::model::report::{Progress, ResultRef};
-use flockwork::model::request::Receipt;
-use flockwork::model::spec::{OnPartition, Spec};
-use flockwork::model::time::Timestamp;
-use flockwork::protocol::effect::{OutputTails, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
+use flockwork_model::attempt::Exit;
+use flockwork_model::blob::{Blob, BlobId};
+use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::job::Submission;
+use flockwork_model::report::{Progress, ResultRef};
+use flockwork_model::request::Receipt;
+use flockwork_model::spec::{OnPartition, Spec};
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::effect::{OutputTails, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
 
 use crate::network::short;
 use crate::rounds::RankRun;

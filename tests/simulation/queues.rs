@@ -1,6 +1,6 @@
 //! Checks that no queue runs more jobs at once than its limit allows.
 
-use flockwork::model::spec::OnPartition;
+use flockwork_model::spec::OnPartition;
 
 use crate::network::short;
 use crate::world::World;

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork::model::attempt::{Exit, Phase};
-use flockwork::model::id::{AttemptKey, Dot, ObjectId};
-use flockwork::model::job::Job;
-use flockwork::model::request::Request;
-use flockwork::model::round::RankPhase;
-use flockwork::model::shape::Shape;
-use flockwork::model::spec::{OnPartition, Spec};
-use flockwork::protocol::effect::{PodEnd, PodEvent};
+use flockwork_model::attempt::{Exit, Phase};
+use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::request::Request;
+use flockwork_model::round::RankPhase;
+use flockwork_model::shape::Shape;
+use flockwork_model::spec::{OnPartition, Spec};
+use flockwork_protocol::effect::{PodEnd, PodEvent};
 
 use crate::network::short;
 use crate::pods::Run;

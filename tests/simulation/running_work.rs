@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork::model::attempt::Attempt;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::member::MemberState;
+use flockwork_model::attempt::Attempt;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::member::MemberState;
 
 use crate::network::short;
 use crate::world::World;

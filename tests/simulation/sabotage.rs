@@ -7,14 +7,14 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flockwork::model::array::Array;
-use flockwork::model::blob::Blob;
-use flockwork::model::file::FileContent;
-use flockwork::model::id::ObjectId;
-use flockwork::model::request::{JobDraft, Response, SubmitOutcome};
-use flockwork::model::schedule::{Overlap, Schedule};
-use flockwork::model::spec::{Durability, Spec};
-use flockwork::protocol::sabotage::Bug;
+use flockwork_model::array::Array;
+use flockwork_model::blob::Blob;
+use flockwork_model::file::FileContent;
+use flockwork_model::id::ObjectId;
+use flockwork_model::request::{JobDraft, Response, SubmitOutcome};
+use flockwork_model::schedule::{Overlap, Schedule};
+use flockwork_model::spec::{Durability, Spec};
+use flockwork_protocol::sabotage::Bug;
 
 use crate::explore::{Run, explore};
 use crate::pods::work;

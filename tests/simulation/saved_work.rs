@@ -18,12 +18,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flockwork::model::attempt::Attempt;
-use flockwork::model::blob::{BlobId, BlobRef};
-use flockwork::model::id::{Dot, ObjectId};
-use flockwork::model::job::Job;
-use flockwork::model::report::Checkpoint;
-use flockwork::protocol::peer::Peer;
+use flockwork_model::attempt::Attempt;
+use flockwork_model::blob::{BlobId, BlobRef};
+use flockwork_model::id::{Dot, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::report::Checkpoint;
+use flockwork_protocol::peer::Peer;
 
 use crate::network::short;
 use crate::world::World;

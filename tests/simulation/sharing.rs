@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flockwork::model::array::Array;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::{Job, JobState, Update};
-use flockwork::model::request::{JobDraft, Request, Response, SubmitOutcome};
-use flockwork::model::spec::{OnPartition, Spec};
-use flockwork::protocol::preemption::MIN_RUN_TIME;
-use flockwork::protocol::sabotage::Bug;
+use flockwork_model::array::Array;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState, Update};
+use flockwork_model::request::{JobDraft, Request, Response, SubmitOutcome};
+use flockwork_model::spec::{OnPartition, Spec};
+use flockwork_protocol::preemption::MIN_RUN_TIME;
+use flockwork_protocol::sabotage::Bug;
 
 use crate::network::short;
 use crate::pods::work;

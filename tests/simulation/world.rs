@@ -15,24 +15,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork::model::blob::{BlobId, BlobRef};
-use flockwork::model::config::{Config, Profile, Timing};
-use flockwork::model::features::FEATURE_LEVEL;
-use flockwork::model::gpu::GpuShares;
-use flockwork::model::id::{Generation, Incarnation, NodeId, ObjectId};
-use flockwork::model::job::{Job, Seal};
-use flockwork::model::member::{ClusterSettings, Fingerprint, Load, NodeInfo, PartitionSet, Status, WIRE_VERSION};
-use flockwork::model::packed::PackedRecord;
-use flockwork::model::part_time::{PART_TIME_WEIGHT, full_time_members};
-use flockwork::model::request::{Event, JobDraft, Request};
-use flockwork::model::resources::Resources;
-use flockwork::model::time::{Moment, Now, Timestamp};
-use flockwork::model::wire::Message;
-use flockwork::protocol::client_requests::RequestId;
-use flockwork::protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
-use flockwork::protocol::peer::{Peer, PeerStart};
-use flockwork::protocol::previous_run::PreviousRunOutcomes;
-use flockwork::protocol::sabotage::Bug;
+use flockwork_model::blob::{BlobId, BlobRef};
+use flockwork_model::config::{Config, Profile, Timing};
+use flockwork_model::features::FEATURE_LEVEL;
+use flockwork_model::gpu::GpuShares;
+use flockwork_model::id::{Generation, Incarnation, NodeId, ObjectId};
+use flockwork_model::job::{Job, Seal};
+use flockwork_model::member::{ClusterSettings, Fingerprint, Load, NodeInfo, PartitionSet, Status, WIRE_VERSION};
+use flockwork_model::packed::PackedRecord;
+use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
+use flockwork_model::previous_run::PreviousRunOutcomes;
+use flockwork_model::request::{Event, JobDraft, Request};
+use flockwork_model::resources::Resources;
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::Message;
+use flockwork_protocol::client_requests::RequestId;
+use flockwork_protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
+use flockwork_protocol::peer::{Peer, PeerStart};
+use flockwork_protocol::sabotage::Bug;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -811,7 +811,7 @@ impl World {
         };
         let records: Vec<_> = place.disk.records.values().map(|record| PackedRecord::from(&**record)).collect();
         let known_at = place.disk.known_at.clone();
-        let blobs = place.disk.blobs.values().map(flockwork::model::blob::Blob::reference).collect();
+        let blobs = place.disk.blobs.values().map(flockwork_model::blob::Blob::reference).collect();
         let members = place.disk.members.clone();
         let mut contacts: Vec<NodeId> = members.iter().map(|member| member.node).collect();
         let has_seeds = place.has_seeds;
@@ -976,7 +976,7 @@ impl World {
 
     // ---- Disk --------------------------------------------------------------------------------------------------
 
-    fn begin_write(&mut self, node: usize, commit: flockwork::protocol::effect::Commit) {
+    fn begin_write(&mut self, node: usize, commit: flockwork_protocol::effect::Commit) {
         let Some(process) = self.process(node).map(|process| process.number) else {
             return;
         };
@@ -1068,7 +1068,7 @@ impl World {
     }
 
     /// The merge of all copies that running nodes hold.
-    pub fn merged(&self, job: ObjectId) -> Option<flockwork::model::job::Job> {
+    pub fn merged(&self, job: ObjectId) -> Option<flockwork_model::job::Job> {
         let copies = self.up().into_iter().filter_map(|node| self.peer(node)?.records().get(job));
         let mut copies = copies.map(|held| held.record());
         let first = copies.next()?;
@@ -1125,7 +1125,7 @@ impl World {
 /// Makes `peer` break the rule `bug`, if there is one.
 #[cfg(feature = "sabotage")]
 fn planted(bug: Option<Bug>, mut peer: Peer) -> Peer {
-    peer.plant(flockwork::protocol::sabotage::Sabotage::new(bug));
+    peer.plant(flockwork_protocol::sabotage::Sabotage::new(bug));
     peer
 }
 

@@ -24,15 +24,16 @@ use tokio::time::sleep;
 use super::browser_checks;
 use super::operations::needed_role;
 use super::requester::Requester;
-use crate::api::app::App;
-use crate::api::cluster::tokens::time_of_cluster;
-use crate::api::http::errors::ApiError;
-use crate::api::limits::processor_turns::ProcessorTurns;
-use crate::api::limits::request_slots::count_until_sent;
-use crate::io::clock;
-use crate::io::socket_user::user_of_peer;
-use crate::model::invite::Token;
-use crate::model::roster::{Permission, Role};
+use crate::app::App;
+use crate::cluster::tokens::time_of_cluster;
+use crate::http::errors::ApiError;
+use crate::limits::processor_turns::ProcessorTurns;
+use crate::limits::request_slots::count_until_sent;
+use flockwork_io::clock;
+use flockwork_io::log::{info, warn};
+use flockwork_io::socket_user::user_of_peer;
+use flockwork_model::invite::Token;
+use flockwork_model::roster::{Permission, Role};
 
 /// Routes without job data that every user of this machine may read, so that programs which monitor it need no token.
 const LOCAL_ROUTES: [&str; 2] = ["/metrics", "/debug/convergence"];
@@ -61,7 +62,7 @@ impl Client {
         match user_of_peer(socket) {
             Ok(user) => user.map_or(Self::Unknown, Self::User),
             Err(error) => {
-                tracing::warn!(%error, "refused a client: the kernel does not name its user; --insecure answers all");
+                warn!(%error, "refused a client: the kernel does not name its user; --insecure answers all");
                 Self::Unknown
             }
         }
@@ -114,7 +115,7 @@ pub(crate) async fn admit(State(app): State<App>, request: Request, next: Next) 
     }
     if let Some((method, path)) = change {
         let by = if let Requester::Token(permission) = &caller { &permission.name } else { "the OS user of the node" };
-        tracing::info!(target: "audit", by, %method, path, status = response.status().as_u16(), "changed the cluster");
+        info!(target: "audit", by, %method, path, status = response.status().as_u16(), "changed the cluster");
     }
     response
 }
@@ -237,7 +238,7 @@ fn check_token(app: &App, connection: Connection, token: &str) -> Result<Permiss
             .with_hint("use https://, and replace the token"));
     }
     let hint = "an administrator can make a new one with `flockwork token create NAME`";
-    let token: Token = token.parse().map_err(|error: crate::model::invite::ParseTokenError| {
+    let token: Token = token.parse().map_err(|error: flockwork_model::invite::ParseTokenError| {
         ApiError::unauthorized(error.to_string()).with_hint(hint)
     })?;
     let permission = app.config().credentials.as_ref().and_then(|credentials| credentials.permission(&token));

@@ -24,11 +24,11 @@ use axum::response::{IntoResponse, Redirect, Response};
 
 use super::access::{connection_of, single_header};
 use super::requester::Requester;
-use crate::api::app::App;
-use crate::api::config::ApiConfig;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input;
-use crate::api::jobs::files;
+use crate::app::App;
+use crate::config::ApiConfig;
+use crate::http::errors::ApiError;
+use crate::http::input;
+use crate::jobs::files;
 
 /// Checks that no foreign web page has sent the request. Returns a redirect if a browser must open the console under
 /// another name.
@@ -43,7 +43,7 @@ pub(crate) fn check(app: &App, caller: &Requester, request: &Request) -> Result<
     }
     // Web pages of other sites can send only types that are not accepted here.
     if request.method() == Method::POST
-        && [files::UPLOAD_PATH, crate::api::jobs::backup::IMPORT_PATH].contains(&request.uri().path())
+        && [files::UPLOAD_PATH, crate::jobs::backup::IMPORT_PATH].contains(&request.uri().path())
     {
         files::check_type(request.headers())?;
     } else if request.method() == Method::POST {

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use axum::extract::{MatchedPath, Request};
 use axum::http::Method;
 
-use crate::api::console;
-use crate::api::routes::openapi;
-use crate::model::roster::Role;
+use crate::console;
+use crate::routes::openapi;
+use flockwork_model::roster::Role;
 
 /// Returns the role that a request needs. `None` if everyone may send it.
 pub(super) fn needed_role(request: &Request) -> Option<Role> {

@@ -10,12 +10,12 @@
 
 use std::fmt::Display;
 
-use crate::api::http::errors::ApiError;
-use crate::io::executor::MAX_PROCESSES_APART;
-use crate::model::id::JobIdPrefix;
-use crate::model::job::Job;
-use crate::model::roster::{Permission, Role};
-use crate::model::spec::{Driver, ISOLATED_USER, Limit, Pull, Spec};
+use crate::http::errors::ApiError;
+use flockwork_executor::MAX_PROCESSES_APART;
+use flockwork_model::id::JobIdPrefix;
+use flockwork_model::job::Job;
+use flockwork_model::roster::{Permission, Role};
+use flockwork_model::spec::{Driver, ISOLATED_USER, Limit, Pull, Spec};
 
 tokio::task_local! {
     static REQUESTER: Requester;
@@ -142,7 +142,7 @@ impl Requester {
             return Err(ApiError::forbidden(message).with_field("limits.processes"));
         }
         // A line of an array can turn any name into that of another registry.
-        let is_from_line = |image: &str| spec.array.is_some() && crate::model::array::has_placeholder(image);
+        let is_from_line = |image: &str| spec.array.is_some() && flockwork_model::array::has_placeholder(image);
         if let Some(image) = spec.image.as_deref().filter(|image| !is_official(image) || is_from_line(image)) {
             if spec.pull == Pull::Always {
                 let message = format!("to pull `{image}` needs the role admin, because it is no official image");
@@ -185,7 +185,7 @@ pub(crate) fn checked_for_change(record: &Job, prefix: JobIdPrefix) -> Result<Jo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::time::Timestamp;
+    use flockwork_model::time::Timestamp;
 
     fn with_token(name: &str, role: Role, os_user: Option<&str>) -> Requester {
         let (name, os_user) = (name.to_owned(), os_user.map(str::to_owned));

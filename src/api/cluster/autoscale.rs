@@ -5,13 +5,13 @@ use std::time::Duration;
 use axum::extract::State;
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::Query;
-use crate::api::http::json::Json;
-use crate::api::jobs::reason::Names;
-use crate::model::time::duration;
-use crate::protocol::autoscale::ScalingPlan;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::Query;
+use crate::http::json::Json;
+use crate::jobs::reason::Names;
+use flockwork_model::time::duration;
+use flockwork_protocol::autoscale::ScalingPlan;
 
 /// Default time after which an idle node can be removed.
 const DEFAULT_IDLE: Duration = Duration::from_secs(600);

@@ -7,14 +7,14 @@ use axum::extract::State;
 use serde::Serialize;
 
 use super::nodes::{find_node, state_word};
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::{NoQuery, NodePath};
-use crate::api::http::json::Json;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::member::{MemberState, majority_in_reach};
-use crate::model::request::NodeImpact;
-use crate::protocol::snapshot::Snapshot;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::{NoQuery, NodePath};
+use crate::http::json::Json;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::member::{MemberState, majority_in_reach};
+use flockwork_model::request::NodeImpact;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// The consequences if a node went down now.
 #[derive(Debug, Serialize, utoipa::ToSchema)]

@@ -7,12 +7,12 @@ use serde::Serialize;
 
 use super::nodes::find_node;
 use super::secrets;
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{NoQuery, NodePath, Query};
-use crate::api::http::json::Json;
-use crate::api::jobs::views::NodeRef;
-use crate::model::time::{Timestamp, duration};
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{NoQuery, NodePath, Query};
+use crate::http::json::Json;
+use crate::jobs::views::NodeRef;
+use flockwork_model::time::{Timestamp, duration};
 
 /// The time for which an invite is valid if the request names none.
 const DEFAULT_VALIDITY: Duration = Duration::from_secs(24 * 3_600);

@@ -7,18 +7,18 @@ use axum::extract::State;
 use axum::http::Method;
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{NoQuery, NodePath, Query};
-use crate::api::http::json::Json;
-use crate::api::jobs::views::NodeRef;
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{DrainOrder, Load, Member, MemberState, NodeInfo, Status};
-use crate::model::reach::Path;
-use crate::model::resources::Resources;
-use crate::model::spec::Driver;
-use crate::model::time::Timestamp;
-use crate::protocol::snapshot::Snapshot;
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{NoQuery, NodePath, Query};
+use crate::http::json::Json;
+use crate::jobs::views::NodeRef;
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{DrainOrder, Load, Member, MemberState, NodeInfo, Status};
+use flockwork_model::reach::Path;
+use flockwork_model::resources::Resources;
+use flockwork_model::spec::Driver;
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// All members of the cluster.
 #[derive(Debug, Serialize, utoipa::ToSchema)]

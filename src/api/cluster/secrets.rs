@@ -7,12 +7,12 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{NamePath, NoQuery, read_json};
-use crate::api::http::json::Json;
-use crate::model::roster::{MAX_SECRET_BYTES, check_secret_name};
-use crate::model::time::Timestamp;
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{NamePath, NoQuery, read_json};
+use crate::http::json::Json;
+use flockwork_model::roster::{MAX_SECRET_BYTES, check_secret_name};
+use flockwork_model::time::Timestamp;
 
 /// A new value of a secret.
 #[derive(Deserialize, utoipa::ToSchema)]

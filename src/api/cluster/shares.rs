@@ -3,12 +3,12 @@
 use axum::extract::State;
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::NoQuery;
-use crate::api::http::json::Json;
-use crate::model::sharing::PersonUse;
-use crate::protocol::shares::{score, sum_of_members};
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::NoQuery;
+use crate::http::json::Json;
+use flockwork_model::sharing::PersonUse;
+use flockwork_protocol::shares::{score, sum_of_members};
 
 /// The recent use of the cluster.
 #[derive(Debug, Serialize, utoipa::ToSchema)]

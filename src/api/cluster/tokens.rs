@@ -7,18 +7,18 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{NoQuery, NodePath, Query};
-use crate::api::http::json::Json;
-use crate::io::clock;
-use crate::model::invite::Token;
-use crate::model::member::Member;
-use crate::model::roster::{Permission, Role};
-use crate::model::spec::check_user;
-use crate::model::time::{Timestamp, duration};
-use crate::protocol::schedules::clock_lead;
-use crate::protocol::snapshot::Snapshot;
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{NoQuery, NodePath, Query};
+use crate::http::json::Json;
+use flockwork_io::clock;
+use flockwork_model::invite::Token;
+use flockwork_model::member::Member;
+use flockwork_model::roster::{Permission, Role};
+use flockwork_model::spec::check_user;
+use flockwork_model::time::{Timestamp, duration};
+use flockwork_protocol::schedules::clock_lead;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// The time for which a token is valid if the request names none.
 const DEFAULT_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3_600);

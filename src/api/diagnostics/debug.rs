@@ -14,21 +14,21 @@ use axum::extract::State;
 use futures_util::future::join_all;
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::cluster::nodes::{since, state_word};
-use crate::api::http::errors::{ApiError, ErrorView};
-use crate::api::http::input::{JobPath, NoQuery};
-use crate::api::http::json::Json;
-use crate::api::jobs::reason::Names;
-use crate::api::jobs::views::{JobView, NodeRef, clock_as_text};
-use crate::api::limits::turns::Work;
-use crate::model::id::{Generation, Incarnation, NodeId, ObjectId, Partition};
-use crate::model::job::Job;
-use crate::model::member::{Member, MemberState, Status};
-use crate::model::request::{ErrorCode, Request, RequestError, Response};
-use crate::model::time::Timestamp;
-use crate::protocol::membership::Verdict;
-use crate::protocol::snapshot::{Moving, QuarantinedRecord, Snapshot};
+use crate::app::App;
+use crate::cluster::nodes::{since, state_word};
+use crate::http::errors::{ApiError, ErrorView};
+use crate::http::input::{JobPath, NoQuery};
+use crate::http::json::Json;
+use crate::jobs::reason::Names;
+use crate::jobs::views::{JobView, NodeRef, clock_as_text};
+use crate::limits::turns::Work;
+use flockwork_model::id::{Generation, Incarnation, NodeId, ObjectId, Partition};
+use flockwork_model::job::Job;
+use flockwork_model::member::{Member, MemberState, Status};
+use flockwork_model::request::{ErrorCode, Request, RequestError, Response};
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::membership::Verdict;
+use flockwork_protocol::snapshot::{Moving, QuarantinedRecord, Snapshot};
 
 /// Whether the nodes have the same members, ring and records, and what is still missing.
 #[derive(Debug, Serialize, utoipa::ToSchema)]

@@ -5,11 +5,11 @@
 use axum::body::Bytes;
 use axum::extract::State;
 
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::NoQuery;
-use crate::api::http::json::Json;
-use crate::io::faults::FaultPlan;
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::NoQuery;
+use crate::http::json::Json;
+use flockwork_io::faults::FaultPlan;
 
 /// Show the simulated faults
 ///

@@ -14,20 +14,20 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::cluster::nodes::state_word;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::NoQuery;
-use crate::api::http::json::Json;
-use crate::io::machine::ProcessUsage;
-use crate::io::telemetry::panics;
-use crate::model::attempt::Phase;
-use crate::model::job::JobState;
-use crate::model::resources::Resources;
-use crate::node::counters;
-use crate::protocol::histogram::Histogram;
-use crate::protocol::job_statistics::JobStatistics;
-use crate::protocol::snapshot::{Convergence, JobCounts, Snapshot};
+use crate::app::App;
+use crate::cluster::nodes::state_word;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::NoQuery;
+use crate::http::json::Json;
+use flockwork_io::machine::ProcessUsage;
+use flockwork_io::telemetry::panics;
+use flockwork_model::attempt::Phase;
+use flockwork_model::job::JobState;
+use flockwork_model::resources::Resources;
+use flockwork_node::counters;
+use flockwork_protocol::histogram::Histogram;
+use flockwork_protocol::job_statistics::JobStatistics;
+use flockwork_protocol::snapshot::{Convergence, JobCounts, Snapshot};
 
 /// Counts each answered request by its method, route and status.
 pub(crate) async fn count(State(app): State<App>, request: Request, next: Next) -> Response {
@@ -78,7 +78,7 @@ pub(crate) struct ReadyView {
     responses((status = 200, body = ReadyView), (status = 503, description = "The node does not accept jobs now. `message` has the reason", body = ErrorBody)))]
 pub(crate) async fn ready(State(app): State<App>, _: NoQuery) -> Result<Json<ReadyView>, ApiError> {
     if app.stop().is_cancelled() {
-        return Err(crate::api::app::shutting_down());
+        return Err(crate::app::shutting_down());
     }
     let snapshot = match app.answer(app.handle().fresh_snapshot()).await {
         // A busy node is ready: it refuses only some requests.

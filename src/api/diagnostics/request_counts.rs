@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::protocol::histogram::Histogram;
+use flockwork_protocol::histogram::Histogram;
 
 /// The answered requests, by method and route.
 #[derive(Debug, Default)]

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::protocol::snapshot::Snapshot;
+use flockwork_io::log::warn;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// Follows the address that the node names to clients.
 #[derive(Debug)]
@@ -52,7 +53,7 @@ impl AddressMoves {
         if address != self.first {
             match TcpListener::bind(address).await {
                 Ok(listener) => listeners.push(listener),
-                Err(error) => tracing::warn!(%address, %error, "cannot listen for clients at the new address"),
+                Err(error) => warn!(%address, %error, "cannot listen for clients at the new address"),
             }
         }
     }

@@ -10,9 +10,9 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
 use super::json::Json;
-use crate::model::flow::Step;
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::spec::InvalidField;
+use flockwork_model::flow::Step;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::spec::InvalidField;
 
 /// An error answer. The request changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,13 +22,13 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::errors::ApiError;
-use crate::api::app::App;
-use crate::api::auth::requester::Requester;
-use crate::api::limits::client_shares::Share;
-use crate::api::limits::spec_limits::SpecBudget;
-use crate::api::limits::turns::Work;
-use crate::model::id::JobIdPrefix;
-use crate::model::spec::{MAX_SPEC_BYTES, Spec};
+use crate::app::App;
+use crate::auth::requester::Requester;
+use crate::limits::client_shares::Share;
+use crate::limits::spec_limits::SpecBudget;
+use crate::limits::turns::Work;
+use flockwork_model::id::JobIdPrefix;
+use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 
 /// Size of the largest request body: 16 MiB.
 pub(super) const MAX_BODY_BYTES: usize = 16 << 20;

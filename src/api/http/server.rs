@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
+use flockwork_io::log::{debug, warn};
 use futures_util::FutureExt;
 use futures_util::future::select_all;
 use socket2::{SockRef, TcpKeepalive};
@@ -21,20 +22,19 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
-use tracing::{debug, warn};
 
 use super::address_moves::AddressMoves;
 use super::errors::{ApiError, ErrorBody};
 use super::timeout_stream::TimeoutStream;
-use crate::api::app::App;
-use crate::api::auth::access::{Client, Connection};
-use crate::api::limits::client_shares::{Remotes, Share};
-use crate::api::limits::open_connections::OpenConnections;
-use crate::api::limits::processor_turns::ProcessorTurns;
-use crate::io::FIRST_TLS_BYTE;
-use crate::io::http_connection::{self, HeaderLimits, Stream};
-use crate::io::https::Https;
-use crate::io::isolated_users::{JobConnections, is_isolated_user};
+use crate::app::App;
+use crate::auth::access::{Client, Connection};
+use crate::limits::client_shares::{Remotes, Share};
+use crate::limits::open_connections::OpenConnections;
+use crate::limits::processor_turns::ProcessorTurns;
+use flockwork_io::FIRST_TLS_BYTE;
+use flockwork_io::http_connection::{self, HeaderLimits, Stream};
+use flockwork_io::https::Https;
+use flockwork_io::isolated_users::{JobConnections, is_isolated_user};
 
 /// Largest size of the headers of a request.
 const MAX_HEADER_BYTES: usize = 64 << 10;

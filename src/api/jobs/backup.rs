@@ -12,22 +12,23 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::submit::{BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, check_secrets};
-use crate::api::app::App;
-use crate::api::auth::requester::Requester;
-use crate::api::cluster::tokens::time_of_cluster;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{self, NoQuery};
-use crate::io::clock;
-use crate::model::blob::Blob;
-use crate::model::export::records::ExportedJob;
-use crate::model::export::{Entry, MAX_ENTRY_BYTES, Reader};
-use crate::model::features::{fit_to_members, require_imports};
-use crate::model::file::FileContent;
-use crate::model::id::{KeyId, ObjectId};
-use crate::model::request::{Receipt, Submitted};
-use crate::model::roster::{Permission, Role};
-use crate::model::spec::{ISOLATED_USER, Spec};
-use crate::model::wire::MAX_SUBMIT_JOBS;
+use crate::app::App;
+use crate::auth::requester::Requester;
+use crate::cluster::tokens::time_of_cluster;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{self, NoQuery};
+use flockwork_io::clock;
+use flockwork_io::log::info;
+use flockwork_model::blob::Blob;
+use flockwork_model::export::records::ExportedJob;
+use flockwork_model::export::{Entry, MAX_ENTRY_BYTES, Reader};
+use flockwork_model::features::{fit_to_members, require_imports};
+use flockwork_model::file::FileContent;
+use flockwork_model::id::{KeyId, ObjectId};
+use flockwork_model::request::{Receipt, Submitted};
+use flockwork_model::roster::{Permission, Role};
+use flockwork_model::spec::{ISOLATED_USER, Spec};
+use flockwork_model::wire::MAX_SUBMIT_JOBS;
 
 /// The path to which clients send parts of an export.
 pub(crate) const IMPORT_PATH: &str = "/v1/import";
@@ -51,11 +52,11 @@ pub(crate) async fn export(State(app): State<App>, _: NoQuery) -> Result<Respons
     }
     let requester = Requester::current();
     let by = if let Requester::Token(permission) = &requester { &permission.name } else { "the OS user of the node" };
-    tracing::info!(target: "audit", by, "exported the jobs");
+    info!(target: "audit", by, "exported the jobs");
     let (sender, mut receiver) = mpsc::channel(MAX_UNSENT_ENTRIES);
     tokio::spawn(async move {
         let _slot = slot;
-        let exporting = crate::node::export::export(app.handle().clone(), app.files(), sender);
+        let exporting = flockwork_node::export::export(app.handle().clone(), app.files(), sender);
         app.stop().run_until_cancelled(exporting).await;
     });
     let parts = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok::<Bytes, Infallible>);

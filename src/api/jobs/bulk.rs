@@ -21,19 +21,19 @@ use super::submit::{
     BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow,
     submit_drafts, with_new_dependencies,
 };
-use crate::api::app::App;
-use crate::api::auth::requester::checked_for_change;
-use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
-use crate::api::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
-use crate::api::http::json::Json;
-use crate::api::limits::spec_limits::SpecBudget;
-use crate::api::limits::turns::Work;
-use crate::model::file::FileRef;
-use crate::model::flow::fits_one_flow;
-use crate::model::id::{JobIdPrefix, ObjectId};
-use crate::model::job::{Job, JobState};
-use crate::model::request::JobDraft;
-use crate::protocol::cancel_order::{self, JobToCancel};
+use crate::app::App;
+use crate::auth::requester::checked_for_change;
+use crate::http::errors::{ApiError, ErrorBody, ErrorView};
+use crate::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
+use crate::http::json::Json;
+use crate::limits::spec_limits::SpecBudget;
+use crate::limits::turns::Work;
+use flockwork_model::file::FileRef;
+use flockwork_model::flow::fits_one_flow;
+use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::request::JobDraft;
+use flockwork_protocol::cancel_order::{self, JobToCancel};
 
 /// A valid body, which errors show.
 const JOBS_EXAMPLE: &str = "{\"jobs\": [\"ID\", \"ID\"]}";
@@ -252,7 +252,7 @@ fn prefixes_of(jobs: &[String]) -> Result<Vec<JobIdPrefix>, ApiError> {
             .with_field("jobs"));
     }
     let read = |(at, text): (usize, &String)| {
-        text.parse().map_err(|error: crate::model::id::ParseIdError| {
+        text.parse().map_err(|error: flockwork_model::id::ParseIdError| {
             ApiError::invalid(format!("jobs[{at}]"), error.to_string())
         })
     };

@@ -12,9 +12,9 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, timeout_at};
 
 use super::events::with_json;
-use crate::api::app::{App, RequestSlot};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::request::{Event, EventKind};
+use crate::app::{App, RequestSlot};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::request::{Event, EventKind};
 
 /// Shortest time between two events.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -19,15 +19,15 @@ use tokio::sync::broadcast::error::RecvError;
 use super::event_summary::SummaryStream;
 use super::reason::Names;
 use super::views::JobView;
-use crate::api::app::{App, RequestSlot};
-use crate::api::auth::requester::Requester;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{JobPath, NoQuery, Query};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::JobState;
-use crate::model::member::{MemberState, Status};
-use crate::model::request::{Event, EventKind, JobSnapshot};
-use crate::model::time::Timestamp;
+use crate::app::{App, RequestSlot};
+use crate::auth::requester::Requester;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{JobPath, NoQuery, Query};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::JobState;
+use flockwork_model::member::{MemberState, Status};
+use flockwork_model::request::{Event, EventKind, JobSnapshot};
+use flockwork_model::time::Timestamp;
 
 /// Interval of the comments on a stream without events.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -324,11 +324,7 @@ impl JobEventStream {
                 }
                 Stage::AwaitChange => {
                     let known = Some(self.known.version);
-                    match self
-                        .app
-                        .wait_for_change(self.known.record.id, known, crate::api::app::LONG_POLL_TIMEOUT)
-                        .await
-                    {
+                    match self.app.wait_for_change(self.known.record.id, known, crate::app::LONG_POLL_TIMEOUT).await {
                         Ok(None) => {}
                         Ok(Some(changed)) => {
                             self.known = changed;

@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{self, JobPath, NoQuery};
-use crate::api::http::json::Json;
-use crate::api::limits::turns::Work;
-use crate::io::executor::FileStore;
-use crate::model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree};
-use crate::model::job::Job;
-use crate::model::request::{ErrorCode, RequestError};
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{self, JobPath, NoQuery};
+use crate::http::json::Json;
+use crate::limits::turns::Work;
+use flockwork_executor::FileStore;
+use flockwork_model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree};
+use flockwork_model::job::Job;
+use flockwork_model::request::{ErrorCode, RequestError};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
 const MIN_UPLOAD_BYTES: u64 = 256 << 10;
@@ -89,7 +89,7 @@ pub(crate) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Res
     let content = StreamReader::new(parts.boxed());
     let files = app.files();
     let stored = tokio::select! {
-        () = app.stop().cancelled() => return Err(crate::api::app::shutting_down()),
+        () = app.stop().cancelled() => return Err(crate::app::shutting_down()),
         stored = files.store(content) => stored?,
     };
     Ok((StatusCode::CREATED, Json(stored)).into_response())

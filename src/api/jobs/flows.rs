@@ -10,17 +10,17 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::submit::{MAX_CONCURRENT_JOBS, with_new_dependencies};
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::api::limits::spec_limits::SpecBudget;
-use crate::model::flow::Step;
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, JobState};
-use crate::model::member::ClusterView;
-use crate::model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
-use crate::model::shape::Shape;
-use crate::model::spec::Spec;
-use crate::protocol::lifecycle::waits_for_jobs;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::limits::spec_limits::SpecBudget;
+use flockwork_model::flow::Step;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::ClusterView;
+use flockwork_model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
+use flockwork_model::shape::Shape;
+use flockwork_model::spec::Spec;
+use flockwork_protocol::lifecycle::waits_for_jobs;
 
 /// How long the answer to the submit of a flow waits until its steps are stored.
 const STEPS_TIMEOUT: Duration = Duration::from_secs(15);

@@ -26,19 +26,19 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 use super::reason::Names;
-use crate::api::app::{App, RequestSlot};
-use crate::api::http::errors::{ApiError, ErrorBody, ErrorView};
-use crate::api::http::input::{JobPath, Query};
-use crate::api::limits::turns::Turn;
-use crate::model::attempt::{Attempt, Phase};
-use crate::model::blob::{Blob, BlobRef};
-use crate::model::file::{FileContent, output_file};
-use crate::model::id::{Dot, Fence, NodeId};
-use crate::model::job::JobState;
-use crate::model::output_order::{Lengths, OutputOrder, Run};
-use crate::model::request::{ErrorCode, JobSnapshot, RequestError};
-use crate::model::time::Timestamp;
-use crate::model::wire::{LogChunk, LogRequest, Stream};
+use crate::app::{App, RequestSlot};
+use crate::http::errors::{ApiError, ErrorBody, ErrorView};
+use crate::http::input::{JobPath, Query};
+use crate::limits::turns::Turn;
+use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::blob::{Blob, BlobRef};
+use flockwork_model::file::{FileContent, output_file};
+use flockwork_model::id::{Dot, Fence, NodeId};
+use flockwork_model::job::JobState;
+use flockwork_model::output_order::{Lengths, OutputOrder, Run};
+use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::{LogChunk, LogRequest, Stream};
 
 /// Highest number of bytes in one chunk.
 const MAX_CHUNK_BYTES: u32 = 64 << 10;
@@ -390,7 +390,7 @@ impl LogReadState {
                 return None;
             }
             if self.app.stop().is_cancelled() {
-                return Some(self.last_part(LogPart::Broken(crate::api::app::shutting_down())));
+                return Some(self.last_part(LogPart::Broken(crate::app::shutting_down())));
             }
             if let Some((key, attempt)) = self.next_attempt() {
                 self.last = Some(key);
@@ -406,7 +406,7 @@ impl LogReadState {
                 return Some(self.last_part(LogPart::End(state)));
             }
             let (job, known) = (self.answer.record.id, Some(self.answer.version));
-            match self.app.wait_for_change(job, known, crate::api::app::LONG_POLL_TIMEOUT).await {
+            match self.app.wait_for_change(job, known, crate::app::LONG_POLL_TIMEOUT).await {
                 Ok(Some(changed)) => self.answer = changed,
                 Ok(None) => {}
                 Err(error) => return Some(self.last_part(LogPart::Broken(error))),

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::model::array::has_placeholder;
-use crate::model::file::{FileRef, MAX_INPUT_FILES, TOP, Tree, count_with_directories};
-use crate::model::request::ErrorCode;
-use crate::model::spec::Spec;
-use crate::node::files::ClusterFiles;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use flockwork_model::array::has_placeholder;
+use flockwork_model::file::{FileRef, MAX_INPUT_FILES, TOP, Tree, count_with_directories};
+use flockwork_model::request::ErrorCode;
+use flockwork_model::spec::Spec;
+use flockwork_node::files::ClusterFiles;
 
 /// How long the check may delay a submit.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::io::executor::FileStore;
-use crate::model::array::{fill_text, has_placeholder};
-use crate::model::file::{FileRef, MAX_INPUT_FILES, TOP, is_within, plain_path};
-use crate::model::request::JobDraft;
-use crate::model::spec::Spec;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use flockwork_executor::FileStore;
+use flockwork_model::array::{fill_text, has_placeholder};
+use flockwork_model::file::{FileRef, MAX_INPUT_FILES, TOP, is_within, plain_path};
+use flockwork_model::request::JobDraft;
+use flockwork_model::spec::Spec;
 
 /// The files that a request gives to all its new jobs.
 #[derive(Debug)]

@@ -14,15 +14,15 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{NoQuery, read_json};
-use crate::api::http::json::Json;
-use crate::api::limits::turns::Work;
-use crate::model::blob::BlobRef;
-use crate::model::file::{FileContent, FileRef, MAX_ASKED_PIECES, MAX_PIECES, PIECE_BYTES};
-use crate::model::id::ObjectId;
-use crate::model::request::JobSnapshot;
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{NoQuery, read_json};
+use crate::http::json::Json;
+use crate::limits::turns::Work;
+use flockwork_model::blob::BlobRef;
+use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, MAX_PIECES, PIECE_BYTES};
+use flockwork_model::id::ObjectId;
+use flockwork_model::request::JobSnapshot;
 
 /// A piece that expires earlier counts as missing. This time must suffice for the rest of the upload, and the submit.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(12 * 3_600);

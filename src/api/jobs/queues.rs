@@ -3,13 +3,13 @@
 use axum::extract::State;
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::NoQuery;
-use crate::api::http::json::Json;
-use crate::model::id::ObjectId;
-use crate::model::queue::{Excess, QueueStatus, Rate};
-use crate::model::time::Timestamp;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::NoQuery;
+use crate::http::json::Json;
+use flockwork_model::id::ObjectId;
+use flockwork_model::queue::{Excess, QueueStatus, Rate};
+use flockwork_model::time::Timestamp;
 
 /// The queues.
 #[derive(Debug, Serialize, utoipa::ToSchema)]

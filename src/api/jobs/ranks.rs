@@ -3,9 +3,9 @@
 use serde::Serialize;
 
 use super::reason::Names;
-use crate::model::attempt::{Attempt, Exit};
-use crate::model::id::NodeId;
-use crate::model::round::{Rank, RankPhase};
+use flockwork_model::attempt::{Attempt, Exit};
+use flockwork_model::id::NodeId;
+use flockwork_model::round::{Rank, RankPhase};
 
 /// The part of an attempt that runs on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]

@@ -17,21 +17,21 @@ use tokio::time::Instant;
 use super::flows;
 use super::reason::Names;
 use super::views::{Content, JobView, ListedJobView, NodeRef, ShortJobView};
-use crate::api::app::App;
-use crate::api::auth::requester::Requester;
-use crate::api::cluster::nodes::find_node;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::{JobPath, NoQuery, Query};
-use crate::api::http::json::Json;
-use crate::api::limits::turns::Work;
-use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
-use crate::model::job::{JobState, MAX_REASON_BYTES};
-use crate::model::request::{
+use crate::app::App;
+use crate::auth::requester::Requester;
+use crate::cluster::nodes::find_node;
+use crate::http::errors::ApiError;
+use crate::http::input::{JobPath, NoQuery, Query};
+use crate::http::json::Json;
+use crate::limits::turns::Work;
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
+use flockwork_model::job::{JobState, MAX_REASON_BYTES};
+use flockwork_model::request::{
     EncodedJob, Explanation, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, MAX_PATTERN_BYTES,
 };
-use crate::model::time::{Timestamp, duration};
-use crate::model::wire::TYPICAL_RECORD_BYTES;
-use crate::protocol::snapshot::Snapshot;
+use flockwork_model::time::{Timestamp, duration};
+use flockwork_model::wire::TYPICAL_RECORD_BYTES;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// The reason of a cancel or a retirement, if the client gives none.
 pub(super) const DEFAULT_REASON: &str = "a client requested it";

@@ -1,12 +1,12 @@
 //! Describes why a job is in its state, including the nodes for which it waits.
 
-use crate::model::job::Job;
-use crate::model::time::Timestamp;
-use crate::protocol::pending_reason::{PendingReason, wait_for_nodes};
-use crate::protocol::snapshot::Snapshot;
-use crate::protocol::state_reason;
+use flockwork_model::job::Job;
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::pending_reason::{PendingReason, wait_for_nodes};
+use flockwork_protocol::snapshot::Snapshot;
+use flockwork_protocol::state_reason;
 
-pub(crate) use crate::protocol::state_reason::{Names, with_reason};
+pub(crate) use flockwork_protocol::state_reason::{Names, with_reason};
 
 /// Returns the reason for the state that the job has at `now`. `pending` says why the job is pending, if it is.
 pub(crate) fn of(record: &Job, pending: Option<&PendingReason>, snapshot: &Snapshot, now: Timestamp) -> String {

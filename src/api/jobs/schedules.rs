@@ -4,13 +4,13 @@ use axum::extract::State;
 
 use super::read::{reason_in, view};
 use super::views::JobView;
-use crate::api::app::App;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{JobPath, NoQuery, Query};
-use crate::api::http::json::Json;
-use crate::model::features::require_schedule_actions;
-use crate::model::id::JobIdPrefix;
-use crate::model::schedule::ScheduleAction;
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{JobPath, NoQuery, Query};
+use crate::http::json::Json;
+use flockwork_model::features::require_schedule_actions;
+use flockwork_model::id::JobIdPrefix;
+use flockwork_model::schedule::ScheduleAction;
 
 /// Run a schedule now
 ///
@@ -25,7 +25,7 @@ pub(crate) async fn trigger(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<JobView>, ApiError> {
-    act(&app, prefix, ScheduleAction::Trigger { at: crate::io::clock::wall() }).await
+    act(&app, prefix, ScheduleAction::Trigger { at: flockwork_io::clock::wall() }).await
 }
 
 /// End a schedule after its runs

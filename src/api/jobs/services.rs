@@ -12,13 +12,13 @@ use futures_util::stream;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use crate::api::app::{App, RequestSlot};
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::{NamePath, NoQuery, Query};
-use crate::api::http::json::Json;
-use crate::model::id::ObjectId;
-use crate::model::member::Member;
-use crate::protocol::snapshot::Snapshot;
+use crate::app::{App, RequestSlot};
+use crate::http::errors::ApiError;
+use crate::http::input::{NamePath, NoQuery, Query};
+use crate::http::json::Json;
+use flockwork_model::id::ObjectId;
+use flockwork_model::member::Member;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// Network services that running jobs offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]

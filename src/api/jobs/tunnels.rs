@@ -7,18 +7,19 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 
-use crate::api::app::App;
-use crate::api::auth::access::TokenWatch;
-use crate::api::auth::requester::Requester;
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{JobPath, Query, read_json};
-use crate::io::tunnel::upgrade::Upgrade;
-use crate::model::id::{AttemptKey, NodeId};
-use crate::model::job::{Job, JobState};
-use crate::model::kind::Kind;
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::spec::{Driver, Spec};
-use crate::model::tunnel::{Target, Terminal, TunnelRequest};
+use crate::app::App;
+use crate::auth::access::TokenWatch;
+use crate::auth::requester::Requester;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{JobPath, Query, read_json};
+use flockwork_io::log::info;
+use flockwork_io::tunnel::upgrade::Upgrade;
+use flockwork_model::id::{AttemptKey, NodeId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::kind::Kind;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::spec::{Driver, Spec};
+use flockwork_model::tunnel::{Target, Terminal, TunnelRequest};
 
 /// The largest body of a request.
 const MAX_BODY_BYTES: usize = 256 << 10;
@@ -97,7 +98,7 @@ pub(crate) async fn open(
     let (node, attempt) = running_attempt(&record)?;
     let upgrade = Upgrade::of(&mut request).map_err(|message| ApiError::malformed(message).with_field("upgrade"))?;
     if let Target::Command { command, .. } = &target {
-        tracing::info!(target: "audit", by = requester.name(), job = %record.id, program = command.first(), "ran a command in a job");
+        info!(target: "audit", by = requester.name(), job = %record.id, program = command.first(), "ran a command in a job");
     }
     let slot = app.long_slot()?;
     let executor = app.handle().tunnels()?.open(node, &TunnelRequest { attempt, target }).await?;

@@ -11,18 +11,18 @@ use serde::{Deserialize, Deserializer};
 use super::read::view;
 use super::submit::MAX_CONCURRENT_JOBS;
 use super::views::JobView;
-use crate::api::app::App;
-use crate::api::auth::requester::{Requester, checked_for_change};
-use crate::api::http::errors::{ApiError, ErrorBody};
-use crate::api::http::input::{JobPath, NoQuery, read_json};
-use crate::api::http::json::Json;
-use crate::model::features::require_changes;
-use crate::model::id::{JobIdPrefix, ObjectId};
-use crate::model::job::{Job, JobState, Update};
-use crate::model::kind::Kind;
-use crate::model::request::JobSnapshot;
-use crate::model::roster::Role;
-use crate::model::time::duration;
+use crate::app::App;
+use crate::auth::requester::{Requester, checked_for_change};
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{JobPath, NoQuery, read_json};
+use crate::http::json::Json;
+use flockwork_model::features::require_changes;
+use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::job::{Job, JobState, Update};
+use flockwork_model::kind::Kind;
+use flockwork_model::request::JobSnapshot;
+use flockwork_model::roster::Role;
+use flockwork_model::time::duration;
 
 /// New values for a job. A field that is left out stays as it is, and null removes a limit.
 #[derive(Debug, Default, PartialEq, Deserialize, utoipa::ToSchema)]

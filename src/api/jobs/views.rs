@@ -13,17 +13,17 @@ use serde::{Serialize, Serializer};
 use super::flows::StepView;
 use super::ranks::RankView;
 use super::reason::{self, Names};
-use crate::api::auth::requester::Requester;
-use crate::model::array::{Row, TaskCounts};
-use crate::model::attempt::{Attempt, Exit, Phase};
-use crate::model::id::{Clock, Dot, NodeId, ObjectId};
-use crate::model::job::{Job, JobState, Reuse, StopKind, Submission};
-use crate::model::kind::Kind;
-use crate::model::request::{JobSnapshot, Receipt, Submitted};
-use crate::model::spec::{Spec, Stdin, TextOrBytes};
-use crate::model::time::Timestamp;
-use crate::protocol::pending_reason::{WaitingFor, pending_reason, time_until_lost};
-use crate::protocol::snapshot::Snapshot;
+use crate::auth::requester::Requester;
+use flockwork_model::array::{Row, TaskCounts};
+use flockwork_model::attempt::{Attempt, Exit, Phase};
+use flockwork_model::id::{Clock, Dot, NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState, Reuse, StopKind, Submission};
+use flockwork_model::kind::Kind;
+use flockwork_model::request::{JobSnapshot, Receipt, Submitted};
+use flockwork_model::spec::{Spec, Stdin, TextOrBytes};
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::pending_reason::{WaitingFor, pending_reason, time_until_lost};
+use flockwork_protocol::snapshot::Snapshot;
 
 /// A job shows only this many of its last attempts.
 const MAX_ATTEMPTS: usize = 1_000;
@@ -770,7 +770,7 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
         timed_out: exit.timed_out,
         reason: match (attempt.outcome.exit, attempt.outcome.reason.as_str()) {
             _ if attempt.is_live() && attempt.was_revived() => "continues: its node is back".to_owned(),
-            (Some(exit), note) if note.is_empty() || note.starts_with(crate::model::attempt::NOTE_PREFIX) => {
+            (Some(exit), note) if note.is_empty() || note.starts_with(flockwork_model::attempt::NOTE_PREFIX) => {
                 reason::with_reason(&exit.text(), note)
             }
             (_, reason) => reason.to_owned(),

@@ -9,10 +9,10 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 
-use crate::model::id::ObjectId;
-use crate::model::job::Version;
-use crate::model::request::{JobSnapshot, RequestError};
-use crate::node::handle::Handle;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Version;
+use flockwork_model::request::{JobSnapshot, RequestError};
+use flockwork_node::handle::Handle;
 
 type Watch = BoxFuture<'static, Result<JobSnapshot, RequestError>>;
 

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 use super::turns::Turns;
-use crate::api::config::ApiConfig;
-use crate::io::isolated_users::is_isolated_user;
-use crate::io::per_client::PerClient;
+use crate::config::ApiConfig;
+use flockwork_io::isolated_users::is_isolated_user;
+use flockwork_io::per_client::PerClient;
 
 /// An isolated job gets this part of the connections of an address.
 const JOB_SHARE: usize = 16;

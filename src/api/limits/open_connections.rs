@@ -42,7 +42,7 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::api::limits::client_shares::Remotes;
+    use crate::limits::client_shares::Remotes;
 
     #[tokio::test]
     async fn address_with_most_connections_loses_one() {

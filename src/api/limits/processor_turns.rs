@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::client_shares::Share;
 use super::turns::{Turn, Work};
-use crate::io::polling::poll_with_turns;
+use flockwork_io::polling::poll_with_turns;
 
 /// Names the share whose turn a task needs. Clones name the same share.
 #[derive(Debug, Clone)]
@@ -51,8 +51,8 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::api::config::ApiConfig;
-    use crate::api::limits::client_shares::Remotes;
+    use crate::config::ApiConfig;
+    use crate::limits::client_shares::Remotes;
 
     #[tokio::test]
     async fn task_runs_only_with_the_turn_of_its_token_and_waits_without_it() {

@@ -7,12 +7,12 @@ use axum::response::{IntoResponse, Response};
 
 use super::processor_turns::ProcessorTurns;
 use super::turns::Turn;
-use crate::api::app::App;
-use crate::api::auth::operations;
-use crate::api::auth::requester::Requester;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input;
-use crate::model::roster::Role;
+use crate::app::App;
+use crate::auth::operations;
+use crate::auth::requester::Requester;
+use crate::http::errors::ApiError;
+use crate::http::input;
+use flockwork_model::roster::Role;
 
 /// Smaller answers fit into the buffer of a socket.
 const LARGE_ANSWER_BYTES: u64 = 64 << 10;

@@ -5,12 +5,12 @@
 //! A small request can describe much work: an array of 50 bytes has 65,536 tasks, and a retry copies a spec of a megabyte.
 //! Therefore a request has a budget, which counts the memory of its specs and of their tasks.
 
-use crate::api::auth::requester::Requester;
-use crate::api::http::errors::{ApiError, of_step};
-use crate::model::array::{TaskMemory, validate_tasks};
-use crate::model::roster::Role;
-use crate::model::spec::Spec;
-use crate::model::time::Timestamp;
+use crate::auth::requester::Requester;
+use crate::http::errors::{ApiError, of_step};
+use flockwork_model::array::{TaskMemory, validate_tasks};
+use flockwork_model::roster::Role;
+use flockwork_model::spec::Spec;
+use flockwork_model::time::Timestamp;
 
 /// Environment variables of one job, for the role `submit`. Nodes read and write the spec many times, so a spec with very many slows them all.
 const MAX_VARIABLES: usize = 1_000;

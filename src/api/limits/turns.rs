@@ -8,8 +8,8 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::client_shares::Share;
-use crate::model::file::PIECE_BYTES;
-use crate::node::files::MAX_PARALLEL_PIECES;
+use flockwork_model::file::PIECE_BYTES;
+use flockwork_node::files::MAX_PARALLEL_PIECES;
 
 /// How many questions about single jobs a token has at the node at a time.
 const MAX_QUESTIONS: u32 = 16;
@@ -101,8 +101,8 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::api::config::ApiConfig;
-    use crate::api::limits::client_shares::Remotes;
+    use crate::config::ApiConfig;
+    use crate::limits::client_shares::Remotes;
 
     #[test]
     fn second_list_of_a_token_waits_but_other_requests_do_not() {

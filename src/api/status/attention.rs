@@ -12,14 +12,14 @@ use serde::Serialize;
 use super::attention_kind::AttentionKind;
 use super::headline::{grouped, span};
 use super::job_index::{IndexedJob, Jobs, Overlapping};
-use crate::api::cluster::nodes::since;
-use crate::api::jobs::reason::Names;
-use crate::api::jobs::views::NodeRef;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::member::{MemberState, Status, majority_in_reach};
-use crate::model::time::Timestamp;
-use crate::protocol::absences::Evidence;
-use crate::protocol::snapshot::Snapshot;
+use crate::cluster::nodes::since;
+use crate::jobs::reason::Names;
+use crate::jobs::views::NodeRef;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::member::{MemberState, Status, majority_in_reach};
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::absences::Evidence;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// Most entries in the list.
 pub(super) const MAX_ENTRIES: usize = 20;
@@ -190,12 +190,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::array::{Array, ArrayProgress, TaskCounts, TaskOf};
-    use crate::model::attempt::{AttemptOutcome, Exit, Phase};
-    use crate::model::id::{Actor, Dot, Generation};
-    use crate::model::job::{Job, Submission};
-    use crate::model::member::ClusterView;
-    use crate::model::spec::Spec;
+    use flockwork_model::array::{Array, ArrayProgress, TaskCounts, TaskOf};
+    use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+    use flockwork_model::id::{Actor, Dot, Generation};
+    use flockwork_model::job::{Job, Submission};
+    use flockwork_model::member::ClusterView;
+    use flockwork_model::spec::Spec;
 
     const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
 

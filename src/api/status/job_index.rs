@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! - The index exists only while clients ask for it. A minute after the last request it is freed.
-//! - Entries are computed from the merged records that [`Handle::list`](crate::node::handle::Handle::list) returns. An
+//! - Entries are computed from the merged records that [`Handle::list`](flockwork_node::handle::Handle::list) returns. An
 //!   event only says which job to read again.
 //! - The task reads only after a request, and for at most a fifth of the time, however many jobs change.
 //! - The number of entries has a limit. [`Jobs::complete`] is false if there may be jobs without an entry.
@@ -24,16 +24,16 @@ use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::attention_kind::AttentionKind;
-use crate::api::app::App;
-use crate::api::limits::turns::Work;
-use crate::model::array::{ArrayProgress, TaskOf};
-use crate::model::attempt::{Attempt, NOTE_PREFIX, Phase};
-use crate::model::id::{Dot, NodeId, ObjectId};
-use crate::model::job::{Job, JobState, StopKind};
-use crate::model::member::ClusterView;
-use crate::model::request::{Event, EventKind, JobFilter, ListCursor};
-use crate::model::time::Timestamp;
-use crate::protocol::pending_reason::{PendingReason, WaitingFor, obstacle_of_tasks, pending_reason};
+use crate::app::App;
+use crate::limits::turns::Work;
+use flockwork_model::array::{ArrayProgress, TaskOf};
+use flockwork_model::attempt::{Attempt, NOTE_PREFIX, Phase};
+use flockwork_model::id::{Dot, NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState, StopKind};
+use flockwork_model::member::ClusterView;
+use flockwork_model::request::{Event, EventKind, JobFilter, ListCursor};
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::pending_reason::{PendingReason, WaitingFor, obstacle_of_tasks, pending_reason};
 
 /// Number of jobs that one request of the task reads.
 const PAGE: u32 = 1_000;

@@ -10,20 +10,20 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use serde::Serialize;
 
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::NoQuery;
-use crate::api::http::json::Json;
-use crate::api::jobs::queues::QueueExcessView;
-use crate::api::jobs::reason::Names;
-use crate::api::jobs::views::NodeRef;
-use crate::model::attempt::{Attempt, Overlap, Phase};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::{Job, JobState};
-use crate::model::member::MemberState;
-use crate::model::request::JobFilter;
-use crate::model::time::Timestamp;
-use crate::protocol::membership::Verdict;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::NoQuery;
+use crate::http::json::Json;
+use crate::jobs::queues::QueueExcessView;
+use crate::jobs::reason::Names;
+use crate::jobs::views::NodeRef;
+use flockwork_model::attempt::{Attempt, Overlap, Phase};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::MemberState;
+use flockwork_model::request::JobFilter;
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::membership::Verdict;
 
 /// Highest number of jobs in a report.
 const MAX_JOBS: u32 = 1_000;

@@ -9,25 +9,25 @@ use super::attention::{self, AttentionView};
 use super::attention_kind::AttentionKind;
 use super::headline::{Condition, DownNode, Health, MovedJobs};
 use super::job_index::{Jobs, Overlapping};
-use crate::api::app::App;
-use crate::api::auth::requester::Requester;
-use crate::api::cluster::nodes::since;
-use crate::api::diagnostics::debug::VerdictView;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::NoQuery;
-use crate::api::http::json::Json;
-use crate::api::jobs::reason::Names;
-use crate::api::jobs::views::NodeRef;
-use crate::model::attempt::Phase;
-use crate::model::id::NodeId;
-use crate::model::job::JobState;
-use crate::model::member::{Member, MemberState, majority_in_reach};
-use crate::model::roster::Role;
-use crate::model::time::Timestamp;
-use crate::protocol::absences::Evidence;
-use crate::protocol::membership::MembershipReport;
-use crate::protocol::pending_reason::WaitingFor;
-use crate::protocol::snapshot::Snapshot;
+use crate::app::App;
+use crate::auth::requester::Requester;
+use crate::cluster::nodes::since;
+use crate::diagnostics::debug::VerdictView;
+use crate::http::errors::ApiError;
+use crate::http::input::NoQuery;
+use crate::http::json::Json;
+use crate::jobs::reason::Names;
+use crate::jobs::views::NodeRef;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::NodeId;
+use flockwork_model::job::JobState;
+use flockwork_model::member::{Member, MemberState, majority_in_reach};
+use flockwork_model::roster::Role;
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::absences::Evidence;
+use flockwork_protocol::membership::MembershipReport;
+use flockwork_protocol::pending_reason::WaitingFor;
+use flockwork_protocol::snapshot::Snapshot;
 
 /// Number of the latest changes of members in the answer.
 const MAX_CHANGES: usize = 10;
@@ -307,10 +307,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::id::{Actor, Dot, Generation, ObjectId};
-    use crate::model::job::{Job, Submission};
-    use crate::model::member::ClusterView;
-    use crate::model::spec::Spec;
+    use flockwork_model::id::{Actor, Dot, Generation, ObjectId};
+    use flockwork_model::job::{Job, Submission};
+    use flockwork_model::member::ClusterView;
+    use flockwork_model::spec::Spec;
 
     #[test]
     fn job_may_still_run_on_a_node_that_went_down_before_it_reported_the_start() {

@@ -11,14 +11,14 @@ use serde::Serialize;
 
 use super::job_index::{IndexedAttempt, IndexedJob, Jobs, Overlapping};
 use super::merges::{AbsenceView, absences};
-use crate::api::app::App;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::Query;
-use crate::api::http::json::Json;
-use crate::api::jobs::reason::Names;
-use crate::model::attempt::Phase;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::time::Timestamp;
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::Query;
+use crate::http::json::Json;
+use crate::jobs::reason::Names;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::time::Timestamp;
 
 const DEFAULT_PERIOD: Duration = Duration::from_secs(600);
 const DEFAULT_LIMIT: usize = 500;
@@ -205,11 +205,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::attempt::{AttemptOutcome, Exit};
-    use crate::model::id::{Actor, Dot, Generation};
-    use crate::model::job::{Job, Submission};
-    use crate::model::member::ClusterView;
-    use crate::model::spec::Spec;
+    use flockwork_model::attempt::{AttemptOutcome, Exit};
+    use flockwork_model::id::{Actor, Dot, Generation};
+    use flockwork_model::job::{Job, Submission};
+    use flockwork_model::member::ClusterView;
+    use flockwork_model::spec::Spec;
 
     /// Returns a job whose only attempt ran from second `number` to the next one, on one of two nodes.
     fn job(number: u64) -> Job {

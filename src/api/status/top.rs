@@ -7,17 +7,17 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::api::app::App;
-use crate::api::cluster::nodes::find_node;
-use crate::api::http::errors::ApiError;
-use crate::api::http::input::Query;
-use crate::api::http::json::Json;
-use crate::api::jobs::reason::Names;
-use crate::api::jobs::views::NodeRef;
-use crate::model::activity::{AttemptActivity, GpuSample, NodeActivity, Sample};
-use crate::model::features::ACTIVITY_LEVEL;
-use crate::model::id::ObjectId;
-use crate::model::member::{Member, MemberState};
+use crate::app::App;
+use crate::cluster::nodes::find_node;
+use crate::http::errors::ApiError;
+use crate::http::input::Query;
+use crate::http::json::Json;
+use crate::jobs::reason::Names;
+use crate::jobs::views::NodeRef;
+use flockwork_model::activity::{AttemptActivity, GpuSample, NodeActivity, Sample};
+use flockwork_model::features::ACTIVITY_LEVEL;
+use flockwork_model::id::ObjectId;
+use flockwork_model::member::{Member, MemberState};
 
 /// How long a node may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

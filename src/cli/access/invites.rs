@@ -7,15 +7,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::io::keys::found_cluster;
-use flockwork::model::time::{Timestamp, duration};
+use flockwork_io::keys::found_cluster;
+use flockwork_model::time::{Timestamp, duration};
 use serde::Deserialize;
 
-use crate::cli::client::{Request, RetrySafety};
-use crate::cli::cluster::nodes::{among, members};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, printable};
-use crate::cli::session::Session;
+use crate::client::{Request, RetrySafety};
+use crate::cluster::nodes::{among, members};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::{OutputForm, note, printable};
+use crate::session::Session;
 
 /// The environment variable with the invite of a node.
 pub(crate) const JOIN_VARIABLE: &str = "FLOCKWORK_JOIN";
@@ -127,7 +127,7 @@ pub(crate) fn hide_from_arguments() -> Result<(), Failure> {
         None => return Err(Failure::usage("--join needs an invite")),
     };
     if invite == "-" {
-        invite = crate::cli::settings::text::read("-", crate::cli::settings::text::SMALL)?.text()?;
+        invite = crate::settings::text::read("-", crate::settings::text::SMALL)?.text()?;
     }
     let program = std::env::current_exe();
     let program =
@@ -142,7 +142,7 @@ pub(crate) fn hide_from_arguments() -> Result<(), Failure> {
 
 /// Returns the IP address from which this machine reaches `member` (`host:port`). Sends nothing.
 pub(crate) fn own_address_towards(member: &str) -> Option<IpAddr> {
-    flockwork::io::machine::own_ip_towards(member.to_socket_addrs().ok()?.next()?)
+    flockwork_io::machine::own_ip_towards(member.to_socket_addrs().ok()?.next()?)
 }
 
 #[cfg(test)]

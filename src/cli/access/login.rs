@@ -9,19 +9,19 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use flockwork::io::https::key_hash;
-use flockwork::model::invite::Token;
-use flockwork::model::roster::Role;
-use flockwork::model::time::{Timestamp, duration};
+use flockwork_io::https::key_hash;
+use flockwork_model::invite::Token;
+use flockwork_model::roster::Role;
+use flockwork_model::time::{Timestamp, duration};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::cluster::nodes::members;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, printable};
-use crate::cli::session::Session;
-use crate::cli::settings::login::{Login, TOKEN_VARIABLE};
+use crate::client::{Client, Request, RetrySafety};
+use crate::cluster::nodes::members;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, note, printable};
+use crate::session::Session;
+use crate::settings::login::{Login, TOKEN_VARIABLE};
 
 /// `flockwork login`.
 #[derive(Debug, Clone, Args)]
@@ -33,7 +33,7 @@ pub(crate) struct LoginArgs {
 pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
     let text = match &args.token {
         Some(text) if text != "-" => text.clone(),
-        _ => crate::cli::settings::text::read("-", crate::cli::settings::text::SMALL)?.text()?,
+        _ => crate::settings::text::read("-", crate::settings::text::SMALL)?.text()?,
     };
     let mut token: Token = text.parse().map_err(|error| Failure::usage(format!("{error}")))?;
     if token.addresses.is_empty() {
@@ -66,7 +66,7 @@ pub(crate) fn logout(session: &Session) -> Outcome {
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TokenCommand {
     /// Let a person or program use the cluster from another machine
-    #[command(after_help = crate::cli::help::TOKEN)]
+    #[command(after_help = crate::help::TOKEN)]
     Create {
         /// Name of the person or program
         name: String,
@@ -81,10 +81,10 @@ pub(crate) enum TokenCommand {
         os_user: Option<String>,
     },
     /// List the tokens that are not revoked
-    #[command(visible_alias = "list", after_help = crate::cli::help::TOKEN)]
+    #[command(visible_alias = "list", after_help = crate::help::TOKEN)]
     Ls,
     /// Make a token invalid on all nodes, and cancel its jobs
-    #[command(after_help = crate::cli::help::TOKEN)]
+    #[command(after_help = crate::help::TOKEN)]
     Revoke {
         /// Name of the token
         name: String,
@@ -171,7 +171,7 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
             let Tokens { tokens } = client.read(&Request::get("/v1/tokens")).await?;
             let has_role = |role: Role| tokens.iter().any(|token| token.name == *name && token.role == role.name());
             let request =
-                Request::delete(format!("/v1/tokens/{}", crate::cli::jobs::fetch::encoded(name)), RetrySafety::Freely);
+                Request::delete(format!("/v1/tokens/{}", crate::jobs::fetch::encoded(name)), RetrySafety::Freely);
             client.ask(&if *keep_jobs { request.query("keep_jobs", true) } else { request }).await?;
             note(&format!("the token of {} is not valid any more", printable(name)));
             // A token that was revoked earlier is not in the list. The node accepts its name only to cancel its jobs.

@@ -3,29 +3,29 @@
 use std::io::IsTerminal;
 
 use clap::Subcommand;
-use flockwork::model::time::Timestamp;
+use flockwork_model::time::Timestamp;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::client::{Request, RetrySafety};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, printable};
-use crate::cli::session::Session;
+use crate::client::{Request, RetrySafety};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::{OutputForm, note, printable};
+use crate::session::Session;
 
 /// `flockwork secret`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SecretCommand {
     /// Set a secret to the text on standard input, without the line end after it
-    #[command(after_help = crate::cli::help::SECRET)]
+    #[command(after_help = crate::help::SECRET)]
     Set {
         /// Name of the secret, and of the environment variable that jobs get
         name: String,
     },
     /// List the names of all secrets
-    #[command(visible_alias = "list", after_help = crate::cli::help::SECRET)]
+    #[command(visible_alias = "list", after_help = crate::help::SECRET)]
     Ls,
     /// Remove a secret
-    #[command(visible_alias = "remove", after_help = crate::cli::help::SECRET)]
+    #[command(visible_alias = "remove", after_help = crate::help::SECRET)]
     Rm {
         /// Name of the secret
         name: String,
@@ -79,7 +79,7 @@ fn read_value(name: &str) -> Result<String, Failure> {
         terminal.write_str(&format!("value of {}: ", printable(name))).map_err(unreadable)?;
         return terminal.read_secure_line().map_err(unreadable);
     }
-    let mut value = crate::cli::settings::text::read("-", crate::cli::settings::text::SMALL)?.exact_text()?;
+    let mut value = crate::settings::text::read("-", crate::settings::text::SMALL)?.exact_text()?;
     if let Some(line) = value.strip_suffix('\n') {
         value.truncate(line.strip_suffix('\r').unwrap_or(line).len());
     }

@@ -21,11 +21,11 @@ use super::messages::{InstallRequest, RunningNode, ServiceKind};
 use super::node_options;
 use super::program::{HostFacts, Program};
 use super::ssh::{self, Connection, Prompts};
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::cluster::nodes::members;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, Printer, Tone, add_bar, note, printable};
-use crate::cli::session::Session;
+use crate::client::{Client, Request, RetrySafety};
+use crate::cluster::nodes::members;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, Printer, Tone, add_bar, note, printable};
+use crate::session::Session;
 
 /// How many connections are open at once. Each takes a process and three file descriptors.
 const MAX_CONNECTIONS: usize = 64;

@@ -8,13 +8,13 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use flockwork::io::private;
+use flockwork_io::private;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
 use super::tools::run_with_input;
-use crate::cli::local::signals::Interrupts;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
+use crate::local::signals::Interrupts;
+use crate::output::error::{Failure, Kind, Outcome, exit};
 
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// A larger log moves to `node.log.1`, and replaces the one before.

@@ -12,16 +12,16 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use flockwork::io::private;
+use flockwork_io::private;
 
 use super::launcher::{parse_invite, with_settings};
 use super::messages::{InstallAnswer, InstallRequest, MARKER, RunningNode, ServiceKind};
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
 use super::systemd::{self, Systemd};
 use super::{detached, node_options, tools};
-use crate::cli::local::node_process::Announcement;
-use crate::cli::output::error::{Failure, Kind, exit};
-use crate::cli::output::render::now;
+use crate::local::node_process::Announcement;
+use crate::output::error::{Failure, Kind, exit};
+use crate::output::render::now;
 
 /// How long a node may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_mins(2);

@@ -4,13 +4,13 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use flockwork::io::private;
-use flockwork::model::invite::Invite;
+use flockwork_io::private;
+use flockwork_model::invite::Invite;
 
 use super::node_options;
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
-use crate::cli::access::invites::{JOIN_VARIABLE, own_address_towards};
-use crate::cli::output::error::{Failure, Kind};
+use crate::access::invites::{JOIN_VARIABLE, own_address_towards};
+use crate::output::error::{Failure, Kind};
 
 /// Replaces this process by the node. Returns only after a failure.
 pub(super) fn become_node(files: &ServiceFiles) -> Failure {

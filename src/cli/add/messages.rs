@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cli::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind};
 
 /// Precedes each message from a host. The start files of a shell can print other text.
 pub(super) const MARKER: &str = "flockwork-add: ";

@@ -2,8 +2,8 @@
 
 use clap::{Args, Command};
 
-use crate::cli::node::options::NodeFlags;
-use crate::cli::output::error::Failure;
+use crate::node::options::NodeFlags;
+use crate::output::error::Failure;
 
 /// Checks the user's options before any host is contacted. The host checks what depends on its machine.
 pub(super) fn check(options: &[String], hosts: usize) -> Result<(), Failure> {
@@ -20,7 +20,7 @@ pub(super) fn check(options: &[String], hosts: usize) -> Result<(), Failure> {
     }
     let parser = NodeFlags::augment_args(Command::new("node").no_binary_name(true).disable_help_flag(true));
     parser.try_get_matches_from(options).map(drop).map_err(|error| {
-        let text = crate::cli::value_error_text(&error);
+        let text = crate::value_error_text(&error);
         let text = console::strip_ansi_codes(&text);
         let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         Failure::usage(format!("after `--`: {reason}"))

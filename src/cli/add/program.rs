@@ -4,7 +4,7 @@ use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
-use crate::cli::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind};
 
 /// The values of `e_machine` in the header of a 64-bit ELF file, with the names that `uname -m` prints.
 const ARCHITECTURES: [(u16, &str); 6] =

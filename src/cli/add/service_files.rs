@@ -7,11 +7,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use flockwork::io::private::{self, Access};
+use flockwork_io::private::{self, Access};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::settings::shared_home;
+use crate::output::error::{Failure, Kind};
+use crate::settings::shared_home;
 
 /// The program of root. The script in [`ssh`](super::ssh) has both paths, too.
 pub(super) const SYSTEM_PROGRAM: &str = "/usr/local/bin/flockwork";

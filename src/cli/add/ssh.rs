@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use super::messages::{InstallAnswer, InstallRequest, MARKER, RunningNode};
 use super::program::{BUILD_HINT, HostFacts, Program};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::note;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
 
 /// The script for `sh` on the host. The login shell reads it first, and may be fish or csh. So it is sent as one line in
 /// single quotes, and has no single quote, backslash or exclamation mark.

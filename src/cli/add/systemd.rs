@@ -4,11 +4,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use flockwork::io::private;
+use flockwork_io::private;
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
 use super::tools::run;
-use crate::cli::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind};
 
 const UNIT_NAME: &str = "flockwork.service";
 

@@ -3,15 +3,15 @@
 //! - Only ids and required fields must be present, because a node of another version may send fewer or more fields.
 //! - These types are used for tables and decisions only. `-o json` prints the unchanged answer of the node.
 
-use flockwork::model::array::TaskCounts;
-use flockwork::model::attempt::Phase;
-use flockwork::model::headline::{TitleParts, representative_attempt};
-use flockwork::model::job::JobState;
-use flockwork::model::time::Timestamp;
+use flockwork_model::array::TaskCounts;
+use flockwork_model::attempt::Phase;
+use flockwork_model::headline::{TitleParts, representative_attempt};
+use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
 use serde::Deserialize;
 
-use crate::cli::output::error::{Failure, Kind, exit};
-use crate::cli::output::render::short_id;
+use crate::output::error::{Failure, Kind, exit};
+use crate::output::render::short_id;
 
 /// The answer to `GET /v1/jobs/{id}/explain`.
 #[derive(Debug, Clone, Deserialize)]

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use flockwork::model::attempt::Phase;
-use flockwork::model::job::JobState;
+use flockwork_model::attempt::Phase;
+use flockwork_model::job::JobState;
 
 use super::answers::{Explained, Job};
 use super::{Client, Request};
-use crate::cli::output::render::{note, printable, short_id};
+use crate::output::render::{note, printable, short_id};
 
 /// How often `run` reads the state and progress of the job. Nodes forward progress once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::answers::{Job, JobsPage};
 use super::{Client, Request, RetrySafety};
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// How long one `/wait` request waits for the end of a job before the next one.
 pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);

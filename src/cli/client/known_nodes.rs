@@ -8,13 +8,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use flockwork::model::invite::Token;
+use flockwork_model::invite::Token;
 use rand::seq::SliceRandom;
 use serde::Deserialize;
 
 use super::{Client, Request, address_in, read_body};
-use crate::cli::cluster::nodes::Node;
-use crate::cli::settings::state::StateFolder;
+use crate::cluster::nodes::Node;
+use crate::settings::state::StateFolder;
 
 /// The most addresses in a login, unless its token named more.
 const MAX_ADDRESSES: usize = 8;

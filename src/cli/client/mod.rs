@@ -26,10 +26,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flockwork::io::https::client_config;
-use flockwork::io::socket_user::user_of_listener;
-use flockwork::model::id::KeyId;
-use flockwork::model::invite::Token;
+use flockwork_io::https::client_config;
+use flockwork_io::socket_user::user_of_listener;
+use flockwork_model::id::KeyId;
+use flockwork_model::invite::Token;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
 use indicatif::ProgressBar;
@@ -516,7 +516,7 @@ impl Client {
         }
         if request.opens_tunnel {
             builder =
-                builder.header(header::CONNECTION, "upgrade").header(header::UPGRADE, flockwork::io::tunnel::PROTOCOL);
+                builder.header(header::CONNECTION, "upgrade").header(header::UPGRADE, flockwork_io::tunnel::PROTOCOL);
         }
         if request.from_byte > 0 {
             builder = builder.header(header::RANGE, format!("bytes={}-", request.from_byte));
@@ -767,7 +767,7 @@ pub(crate) fn base_of(address: &str, login: Option<&Login>) -> Result<String, Fa
         None => text.contains(':'),
     };
     let with_port =
-        if has_port { text.to_owned() } else { format!("{text}:{}", flockwork::node::options::DEFAULT_HTTP_PORT) };
+        if has_port { text.to_owned() } else { format!("{text}:{}", flockwork_io::node_options::DEFAULT_HTTP_PORT) };
     let port = with_port.rsplit(':').next().unwrap_or_default();
     if port.parse::<u16>().is_err() {
         return Err(wrong(&format!("{port} is not a port")));

@@ -80,12 +80,12 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
-    use flockwork::model::id::KeyId;
-    use flockwork::model::invite::{Secret, Token};
+    use flockwork_model::id::KeyId;
+    use flockwork_model::invite::{Secret, Token};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::cli::settings::login::Login;
+    use crate::settings::login::Login;
 
     #[tokio::test]
     async fn next_address_wins_before_a_silent_one_has_failed() {

@@ -7,7 +7,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use flockwork::io::reserved_ports::connect_from_reserved_port;
+use flockwork_io::reserved_ports::connect_from_reserved_port;
 use tokio::net::UnixListener;
 
 /// Connects to `address`, which is `HOST:PORT`. Returns a Unix socket at which this process can use the connection once.

@@ -1,11 +1,11 @@
 //! Opens a tunnel into a running job, through any node that answers.
 
-use flockwork::io::tunnel::Tunnel;
+use flockwork_io::tunnel::Tunnel;
 use reqwest::StatusCode;
 use serde_json::Value;
 
 use super::{AddressError, Client, Request, RetrySafety, parse_answer, read_body, root_cause};
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 impl Client {
     /// `target` is the body of the request.

@@ -9,8 +9,8 @@ use std::collections::{HashMap, VecDeque};
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use flockwork::model::array::TaskCounts;
-use flockwork::model::job::JobState;
+use flockwork_model::array::TaskCounts;
+use flockwork_model::job::JobState;
 use futures_util::stream::{FuturesUnordered, LocalBoxStream, StreamExt};
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use serde::Deserialize;
@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use super::answers::Job;
 use super::jobs::{LONG_POLL_TIMEOUT, wait_once};
 use super::{Client, Request, Stream};
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::{add_bar, span};
+use crate::output::error::Failure;
+use crate::output::render::{add_bar, span};
 
 /// The maximum number of long polls at once. For so few jobs, no event stream is needed.
 pub(crate) const MAX_LONG_POLLS: usize = 16;

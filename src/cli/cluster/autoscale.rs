@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::time::duration;
+use flockwork_model::time::duration;
 use serde::Deserialize;
 use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::nodes::{DrainProgress, Node, members};
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::local::signals::Interrupts;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, printable};
-use crate::cli::session::Session;
+use crate::client::{Client, Request, RetrySafety};
+use crate::local::signals::Interrupts;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, note, printable};
+use crate::session::Session;
 
 /// How often the nodes are asked.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);

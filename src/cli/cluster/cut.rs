@@ -12,10 +12,10 @@ use futures_util::future::{join_all, try_join_all};
 use serde_json::{Value, json};
 
 use super::nodes::{Node, among, members};
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, printable};
-use crate::cli::session::Session;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, printable};
+use crate::session::Session;
 
 /// The path at which a node reads and changes its simulated faults.
 const FAULTS_PATH: &str = "/debug/faults";

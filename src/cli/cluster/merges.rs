@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::job::JobState;
-use flockwork::model::time::Timestamp;
+use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
 use serde::Deserialize;
 
-use crate::cli::client::Request;
-use crate::cli::output::error::{Outcome, exit};
-use crate::cli::output::render::{OutputForm, Printer, Tone, now, printable, shortened, span};
-use crate::cli::session::Session;
+use crate::client::Request;
+use crate::output::error::{Outcome, exit};
+use crate::output::render::{OutputForm, Printer, Tone, now, printable, shortened, span};
+use crate::session::Session;
 
 /// `flockwork merges`.
 #[derive(Debug, Clone, Copy, Args)]

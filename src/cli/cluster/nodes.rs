@@ -13,16 +13,16 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::resources::Memory;
-use flockwork::model::time::{Timestamp, duration};
+use flockwork_model::resources::Memory;
+use flockwork_model::time::{Timestamp, duration};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::list::{Entry, List, state_hash, watch};
-use crate::cli::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened, span};
-use crate::cli::session::Session;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::list::{Entry, List, state_hash, watch};
+use crate::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened, span};
+use crate::session::Session;
 
 /// `flockwork nodes`.
 #[derive(Debug, Clone, Copy, Args)]

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::job::JobState;
+use flockwork_model::job::JobState;
 use serde::Deserialize;
 
-use crate::cli::client::Request;
-use crate::cli::output::error::{Outcome, exit};
-use crate::cli::output::render::{OutputForm, Printer, Tone, printable};
-use crate::cli::session::Session;
+use crate::client::Request;
+use crate::output::error::{Outcome, exit};
+use crate::output::render::{OutputForm, Printer, Tone, printable};
+use crate::session::Session;
 
 /// A node answers before it has counted many jobs. The command then asks again, at most this often.
 const MAX_REPEATS: u32 = 20;

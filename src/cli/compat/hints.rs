@@ -116,7 +116,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::cli::Cli;
+    use crate::Cli;
 
     /// Returns the hint for a command line, which `clap` must reject.
     #[track_caller]

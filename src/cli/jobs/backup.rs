@@ -4,13 +4,13 @@ mod export;
 mod import;
 mod order;
 
-use flockwork::model::job::Job;
-use flockwork::model::kind::Kind;
+use flockwork_model::job::Job;
+use flockwork_model::kind::Kind;
 use serde::Serialize;
 
-use crate::cli::output::error::{Outcome, exit};
-use crate::cli::output::render::note;
-use crate::cli::session::Session;
+use crate::output::error::{Outcome, exit};
+use crate::output::render::note;
+use crate::session::Session;
 
 pub(crate) use self::export::ExportArgs;
 pub(crate) use self::import::ImportArgs;

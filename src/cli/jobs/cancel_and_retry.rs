@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
-use flockwork::model::job::JobState;
+use flockwork_model::job::JobState;
 use futures_util::StreamExt;
 use futures_util::stream::{self};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -23,13 +23,13 @@ use serde_json::{Value, json};
 
 use self::retry_inputs::RetryInputs;
 use super::flow_steps;
-use crate::cli::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
-use crate::cli::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::cli::output::json_array::JsonArrayOption;
-use crate::cli::output::render::{OutputForm, Printer, add_bar, note};
-use crate::cli::session::Session;
+use crate::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
+use crate::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::output::json_array::JsonArrayOption;
+use crate::output::render::{OutputForm, Printer, add_bar, note};
+use crate::session::Session;
 
 /// The maximum number of jobs in one request.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
@@ -310,7 +310,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     {
         note(&format!(
             "the new flow is {0}: `flockwork wait {0}` waits for it",
-            crate::cli::output::render::short_id(&flow)
+            crate::output::render::short_id(&flow)
         ));
     }
     if retried_before > 0 {

@@ -1,21 +1,21 @@
 //! `flockwork events` prints changes of jobs and nodes as they happen.
 
-use flockwork::model::job::JobState;
+use flockwork_model::job::JobState;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::client::Request;
-use crate::cli::client::answers::short_id_of;
-use crate::cli::output::error::{Failure, Outcome};
-use crate::cli::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened};
-use crate::cli::session::Session;
+use crate::client::Request;
+use crate::client::answers::short_id_of;
+use crate::output::error::{Failure, Outcome};
+use crate::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened};
+use crate::session::Session;
 
 /// An event of the cluster. Each kind has only some of the fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Event {
     kind: String,
-    at: Option<flockwork::model::time::Timestamp>,
+    at: Option<flockwork_model::time::Timestamp>,
     id: String,
     array: Option<String>,
     number: Option<u32>,

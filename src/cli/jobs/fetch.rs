@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use destination::Destination;
-use flockwork::model::array::{Row, differs_between_tasks};
-use flockwork::model::file::{
+use flockwork_model::array::{Row, differs_between_tasks};
+use flockwork_model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
-use flockwork::model::job::JobState;
+use flockwork_model::job::JobState;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -23,14 +23,14 @@ use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 
 use super::results::newest_jobs;
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::for_each_job;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::json_array::JsonArrayOption;
-use crate::cli::output::render::{add_bar, note, printable};
-use crate::cli::session::Session;
-use crate::cli::submit::input_files::{Written, progress_bar, reference_of};
+use crate::client::answers::Job;
+use crate::client::jobs::for_each_job;
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::json_array::JsonArrayOption;
+use crate::output::render::{add_bar, note, printable};
+use crate::session::Session;
+use crate::submit::input_files::{Written, progress_bar, reference_of};
 
 /// The number of tasks whose notes are shown.
 const MAX_SHOWN_NOTES: usize = 5;

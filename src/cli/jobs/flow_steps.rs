@@ -11,17 +11,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flockwork::model::dependency::Condition;
-use flockwork::model::features::FLOWS_LEVEL;
-use flockwork::model::job::JobState;
+use flockwork_model::dependency::Condition;
+use flockwork_model::features::FLOWS_LEVEL;
+use flockwork_model::job::JobState;
 use serde_json::Value;
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::for_each_job;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::{note, short_id};
-use crate::cli::session::Session;
+use crate::client::answers::Job;
+use crate::client::jobs::for_each_job;
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::{note, short_id};
+use crate::session::Session;
 
 /// Returns the jobs for which `job` waits, each with its condition.
 fn dependencies(job: &Job) -> impl Iterator<Item = (&str, Condition)> {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::render::shortened;
+use crate::client::answers::Job;
+use crate::client::{Client, Request};
+use crate::output::render::shortened;
 
 const MAX_LINES: usize = 10;
 const MAX_LINE_CHARS: usize = 200;

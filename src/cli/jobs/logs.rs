@@ -10,19 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use flockwork::model::job::JobState;
-use flockwork::model::time::{Timestamp, duration};
+use flockwork_model::job::JobState;
+use flockwork_model::time::{Timestamp, duration};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use crate::cli::client::answers::{Job, JobsPage, ListedJob, RefusedJob};
-use crate::cli::client::job_status::show_status;
-use crate::cli::client::jobs::{for_each_job, note_missing_jobs, wait_once};
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, now, printable};
-use crate::cli::session::Session;
+use crate::client::answers::{Job, JobsPage, ListedJob, RefusedJob};
+use crate::client::job_status::show_status;
+use crate::client::jobs::{for_each_job, note_missing_jobs, wait_once};
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, note, now, printable};
+use crate::session::Session;
 
 /// The longest line of the log stream. A piece of output is far smaller.
 const MAX_LINE_BYTES: usize = 16 << 20;
@@ -145,7 +145,7 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
         for task in page.jobs {
             let input = task["spec"]["env"]["FLOCKWORK_INPUT"]
                 .as_str()
-                .map(|input| printable(&flockwork::model::array::Row::shown(input)).into_owned());
+                .map(|input| printable(&flockwork_model::array::Row::shown(input)).into_owned());
             let task = Job::deserialize(&task)?;
             if task.state != JobState::Cancelled || !task.attempts.is_empty() {
                 page_of_newest.clone_from(&cursor);
@@ -174,7 +174,7 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
 async fn logs_of_steps(session: &Session, args: &LogsArgs, client: &Client, flow: &str, outer: &str) -> Outcome {
     let read = async || client.read::<Job>(&Request::get(format!("/v1/jobs/{flow}"))).await;
     // The steps of a pending flow do not exist yet.
-    while args.follow && read().await?.state == flockwork::model::job::JobState::Pending {
+    while args.follow && read().await?.state == flockwork_model::job::JobState::Pending {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     let (mut code, mut steps) = (exit::SUCCESS, Vec::new());

@@ -21,9 +21,9 @@ pub(super) mod usage;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use flockwork::model::array::Row;
-use flockwork::model::job::JobState;
-use flockwork::model::time::{Timestamp, duration};
+use flockwork_model::array::Row;
+use flockwork_model::job::JobState;
+use flockwork_model::time::{Timestamp, duration};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -402,7 +402,7 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
     let result = match (&job.result, job.result_bytes) {
         (Some(Value::String(text)), _) => shortened(text.trim_end(), MAX_RESULT_CHARS),
         (Some(_), Some(bytes)) => format!("{bytes} bytes; -o json shows them"),
-        (None, Some(bytes)) if bytes > flockwork::model::blob::MAX_RESULT_BYTES => {
+        (None, Some(bytes)) if bytes > flockwork_model::blob::MAX_RESULT_BYTES => {
             format!("{bytes} bytes; GET /v1/jobs/{}/result reads them", job.short_id())
         }
         (None, Some(bytes)) => format!("{bytes} bytes; no node that has them can be reached now"),

@@ -6,19 +6,19 @@
 //! Each command first reads the queue, so repeating it has no further effect.
 
 use clap::Subcommand;
-use flockwork::model::queue::{self, Rate};
-use flockwork::model::spec::Spec;
-use flockwork::model::time::Timestamp;
+use flockwork_model::queue::{self, Rate};
+use flockwork_model::spec::Spec;
+use flockwork_model::time::Timestamp;
 use serde::Deserialize;
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::cancel_request;
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, now, span};
-use crate::cli::session::Session;
-use crate::cli::submit::job_options::check;
-use crate::cli::submit::replace::Replaced;
+use crate::client::answers::Job;
+use crate::client::jobs::cancel_request;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, note, now, span};
+use crate::session::Session;
+use crate::submit::job_options::check;
+use crate::submit::replace::Replaced;
 
 /// The priority of a pause. Limits have 0, and so have the pauses of version 0.2.0.
 const PAUSE_PRIORITY: i32 = 1;
@@ -27,10 +27,10 @@ const PAUSE_PRIORITY: i32 = 1;
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum QueueCommand {
     /// List the queues with jobs that run or wait
-    #[command(visible_alias = "list", after_help = crate::cli::help::QUEUE)]
+    #[command(visible_alias = "list", after_help = crate::help::QUEUE)]
     Ls,
     /// Set how many jobs of a queue run at once, whatever the jobs say
-    #[command(after_help = crate::cli::help::QUEUE)]
+    #[command(after_help = crate::help::QUEUE)]
     Set {
         /// Name of the queue
         queue: String,
@@ -45,19 +45,19 @@ pub(crate) enum QueueCommand {
         replace: Option<String>,
     },
     /// Start no more jobs of a queue; running ones continue
-    #[command(after_help = crate::cli::help::QUEUE)]
+    #[command(after_help = crate::help::QUEUE)]
     Pause {
         /// Name of the queue
         queue: String,
     },
     /// Remove the limit and the rate of `set`
-    #[command(after_help = crate::cli::help::QUEUE)]
+    #[command(after_help = crate::help::QUEUE)]
     Unset {
         /// Name of the queue
         queue: String,
     },
     /// Start the jobs of a paused queue again
-    #[command(after_help = crate::cli::help::QUEUE)]
+    #[command(after_help = crate::help::QUEUE)]
     Resume {
         /// Name of the queue
         queue: String,

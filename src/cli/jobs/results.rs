@@ -8,21 +8,21 @@ mod tasks;
 use std::io::{IsTerminal, Write};
 
 use clap::Args;
-use flockwork::model::array::TaskCounts;
-use flockwork::model::file::listed;
-use flockwork::model::job::JobState;
+use flockwork_model::array::TaskCounts;
+use flockwork_model::file::listed;
+use flockwork_model::job::JobState;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 
 use self::sheet::{Sheet, read_json};
 use self::tasks::{Task, tasks_of};
 use super::fetch::{MAX_PARALLEL_READS, encoded, tasks_bar};
-use crate::cli::client::answers::Job;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, printable};
-use crate::cli::session::Session;
-use crate::cli::submit::input_files::Written;
+use crate::client::answers::Job;
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, note, printable};
+use crate::session::Session;
+use crate::submit::input_files::Written;
 
 /// A larger result is no row of a table.
 const MAX_RESULT_BYTES: u64 = 1 << 20;

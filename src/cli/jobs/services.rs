@@ -1,16 +1,16 @@
 //! `flockwork services` lists the network services that running jobs offer.
 
 use clap::Args;
-use flockwork::model::service::parse_name;
+use flockwork_model::service::parse_name;
 use futures_util::stream::{self, StreamExt};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::client::task_names::task_with_id;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, Printer, Tone, note, printable, short_id};
-use crate::cli::session::Session;
+use crate::client::task_names::task_with_id;
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, Printer, Tone, note, printable, short_id};
+use crate::session::Session;
 
 /// How many jobs are read at once, for the names of tasks.
 const MAX_CONCURRENT_REQUESTS: usize = 8;

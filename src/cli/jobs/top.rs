@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use clap::Args;
 use console::Term;
-use flockwork::model::resources::Memory;
+use flockwork_model::resources::Memory;
 use serde::Deserialize;
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::{Answer, Client, Request};
-use crate::cli::cluster::nodes::{Node, members};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::list::fill_screen;
-use crate::cli::output::render::{OutputForm, Printer, Tone, printable, short_id, span};
-use crate::cli::session::Session;
+use crate::client::answers::Job;
+use crate::client::{Answer, Client, Request};
+use crate::cluster::nodes::{Node, members};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::list::fill_screen;
+use crate::output::render::{OutputForm, Printer, Tone, printable, short_id, span};
+use crate::session::Session;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 

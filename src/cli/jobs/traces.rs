@@ -4,26 +4,26 @@
 //!   collector, and the command can itself run as a job.
 //! - A trace has a span from the submit of the job to its end, one for the time in which the job waited, and one for
 //!   each attempt, also on nodes that went down.
-//! - The spans have the JSON form of OTLP over HTTP. Their ids are computed ([`flockwork::model::trace`]), so a collector
+//! - The spans have the JSON form of OTLP over HTTP. Their ids are computed ([`flockwork_model::trace`]), so a collector
 //!   can recognize a span that was sent twice.
 
 mod collector;
 
 use clap::{ArgMatches, Args};
-use flockwork::model::attempt::Phase;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::time::Timestamp;
-use flockwork::model::trace::Span;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
+use flockwork_model::trace::Span;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::collector::Collector;
-use crate::cli::client::answers::{Attempt, Job, JobsPage};
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Outcome};
-use crate::cli::output::render::note;
-use crate::cli::session::Session;
+use crate::client::answers::{Attempt, Job, JobsPage};
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Outcome};
+use crate::output::render::note;
+use crate::session::Session;
 
 /// The number of the newest jobs that are sent when the command starts, and after a gap in the events.
 const NEWEST_JOBS: u32 = 1_000;
@@ -164,7 +164,7 @@ fn spans_of(job: &Job) -> Vec<Value> {
 }
 
 fn outcome(phase: Phase) -> String {
-    crate::cli::output::json_tables::lower_snake(&format!("{phase:?}"))
+    crate::output::json_tables::lower_snake(&format!("{phase:?}"))
 }
 
 /// Returns nanoseconds since 1970 as text, because JSON numbers are not exact enough.

@@ -1,11 +1,11 @@
 //! `flockwork trigger` begins a run of a schedule now.
 
 use super::JobArgs;
-use crate::cli::client::answers::Job;
-use crate::cli::client::{Request, RetrySafety};
-use crate::cli::output::error::{Outcome, exit};
-use crate::cli::output::render::{OutputForm, note};
-use crate::cli::session::Session;
+use crate::client::answers::Job;
+use crate::client::{Request, RetrySafety};
+use crate::output::error::{Outcome, exit};
+use crate::output::render::{OutputForm, note};
+use crate::session::Session;
 
 /// Prints the new run. `last` then means this run.
 pub(crate) async fn trigger(session: &Session, args: &JobArgs) -> Outcome {

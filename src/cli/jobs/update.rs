@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::time::duration;
+use flockwork_model::time::duration;
 use serde_json::{Map, Value};
 
 use super::JobArgs;
-use crate::cli::client::answers::Job;
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, printable};
-use crate::cli::session::Session;
+use crate::client::answers::Job;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, printable};
+use crate::session::Session;
 
 /// `flockwork update`.
 #[derive(Debug, Clone, Args)]

@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::array::TaskCounts;
-use flockwork::model::resources::Memory;
-use flockwork::model::time::{Timestamp, duration};
+use flockwork_model::array::TaskCounts;
+use flockwork_model::resources::Memory;
+use flockwork_model::time::{Timestamp, duration};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::client::answers::{Attempt, Job, JobsPage};
-use crate::cli::client::jobs::{for_each_job, note_missing_jobs};
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, add_bar, now, printable, span};
-use crate::cli::session::Session;
+use crate::client::answers::{Attempt, Job, JobsPage};
+use crate::client::jobs::{for_each_job, note_missing_jobs};
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, add_bar, now, printable, span};
+use crate::session::Session;
 
 /// How many tasks of an array `flockwork job` reads for their median and maximum.
 const MAX_SAMPLED_TASKS: usize = 10_000;

@@ -16,9 +16,9 @@ use tokio::process::Command;
 
 use super::signals::Interrupts;
 use super::up::{ReadyCluster, UpArgs};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{note, write_stderr};
-use crate::cli::session::Session;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{note, write_stderr};
+use crate::session::Session;
 
 /// Starts the background process, and returns when its cluster is ready.
 pub(crate) async fn start(session: &Session, args: &UpArgs) -> Outcome {

@@ -6,10 +6,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flockwork::io::private::{self, Access};
+use flockwork_io::private::{self, Access};
 
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// The directory with the data and logs of a local cluster. A temporary one is removed when this value is dropped.
 #[derive(Debug)]

@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::io::gpus::GpuList;
-use flockwork::model::attempt::Phase;
-use flockwork::model::job::JobState;
+use flockwork_io::gpus::GpuList;
+use flockwork_model::attempt::Phase;
+use flockwork_model::job::JobState;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -29,13 +29,13 @@ use super::cluster_dir::ClusterDir;
 use super::node_process::{Launch, NodeProcess};
 use super::signals::Interrupts;
 use super::up::{start_cluster, stop_all};
-use crate::cli::client::answers::{Job, Submitted};
-use crate::cli::client::jobs::for_each_job;
-use crate::cli::client::{Client, Request, RetrySafety, random_key};
-use crate::cli::cluster::nodes::{Convergence, convergence_request, members};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, Printer, Tone, note, span};
-use crate::cli::session::Session;
+use crate::client::answers::{Job, Submitted};
+use crate::client::jobs::for_each_job;
+use crate::client::{Client, Request, RetrySafety, random_key};
+use crate::cluster::nodes::{Convergence, convergence_request, members};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, Printer, Tone, note, span};
+use crate::session::Session;
 
 /// The number of nodes.
 const NODES: usize = 3;
@@ -330,7 +330,7 @@ impl<'a> DemoRun<'a> {
         while informed < others.len() {
             informed = 0;
             for other in &others {
-                let sees_it_down = |node: &crate::cli::cluster::nodes::Node| node.name == name && node.state == "down";
+                let sees_it_down = |node: &crate::cluster::nodes::Node| node.name == name && node.state == "down";
                 informed += usize::from(members(other).await?.iter().any(sees_it_down));
             }
             if killed.elapsed() > AGREEMENT_TIMEOUT {

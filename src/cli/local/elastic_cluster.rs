@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use super::node_process::{Launch, NodeProcess};
 use super::signals::Interrupts;
 use super::up::LEAVE_TIMEOUT;
-use crate::cli::client::Client;
-use crate::cli::cluster::autoscale::{GROWTH_DELAY, INTERVAL, LastError, ScalingPlan, ScalingRule, ScalingStep, drain};
-use crate::cli::cluster::nodes::{Node, members};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::note;
+use crate::client::Client;
+use crate::cluster::autoscale::{GROWTH_DELAY, INTERVAL, LastError, ScalingPlan, ScalingRule, ScalingStep, drain};
+use crate::cluster::nodes::{Node, members};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::note;
 
 /// The nodes of a local cluster whose number changes.
 pub(crate) struct ElasticCluster<'a> {

@@ -13,16 +13,16 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use flockwork::io::gpus::GpuList;
-use flockwork::io::private::{self, Access};
+use flockwork_io::gpus::GpuList;
+use flockwork_io::private::{self, Access};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::note;
-use crate::cli::settings::state::user_folder;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
+use crate::settings::state::user_folder;
 
 /// How long a node may take to become ready. This includes the time in which it looks for GPUs and other nodes.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -38,17 +38,17 @@ const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The line of JSON that `flockwork node -o json` prints when the node is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Announcement {
+pub struct Announcement {
     /// ID of the node.
-    pub(crate) node: String,
+    pub node: String,
     /// Name of the node.
-    pub(crate) name: String,
+    pub name: String,
     /// Address for other nodes.
-    pub(crate) cluster_addr: String,
+    pub cluster_addr: String,
     /// Address for clients.
-    pub(crate) http_addr: String,
+    pub http_addr: String,
     /// Process id of the node.
-    pub(crate) pid: u32,
+    pub pid: u32,
 }
 
 /// The settings of a node that this program starts.

@@ -5,11 +5,11 @@
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// Receives stop signals from the moment when this value is created.
 #[derive(Debug)]
-pub(crate) struct Interrupts {
+pub struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
@@ -18,7 +18,7 @@ pub(crate) struct Interrupts {
 
 impl Interrupts {
     /// Starts to receive signals. Until then, they end the program at once.
-    pub(crate) fn listen() -> Result<Self, Failure> {
+    pub fn listen() -> Result<Self, Failure> {
         let listen = |kind| signal(kind).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")));
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
@@ -29,7 +29,7 @@ impl Interrupts {
     }
 
     /// Counts the end of standard input as a signal, too.
-    pub(crate) fn watch_stdin(&mut self) {
+    pub fn watch_stdin(&mut self) {
         let (closed, receiver) = oneshot::channel();
         // The read needs its own thread, because it cannot be cancelled.
         std::thread::spawn(move || {
@@ -41,7 +41,7 @@ impl Interrupts {
     }
 
     /// Returns when the next signal arrives.
-    pub(crate) async fn next(&mut self) {
+    pub async fn next(&mut self) {
         let stdin_closed = async {
             match &mut self.stdin_closed {
                 Some(closed) => drop(closed.await),

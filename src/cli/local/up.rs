@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::io::gpus::{self, GpuList};
-use flockwork::model::time::duration;
+use flockwork_io::gpus::{self, GpuList};
+use flockwork_model::time::duration;
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select_all};
 use serde::{Deserialize, Serialize};
@@ -20,11 +20,11 @@ use super::cluster_dir::ClusterDir;
 use super::elastic_cluster::ElasticCluster;
 use super::node_process::{Announcement, Launch, NodeProcess, shell_command};
 use super::signals::Interrupts;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, Printer, note};
-use crate::cli::session::Session;
-use crate::cli::settings::state::LocalCluster;
-use crate::cli::submit::job_options::named_resource;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, Printer, note};
+use crate::session::Session;
+use crate::settings::state::LocalCluster;
+use crate::submit::job_options::named_resource;
 
 /// How long a node may take to leave before it is killed.
 pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);

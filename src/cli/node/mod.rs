@@ -1,10 +1,6 @@
-//! `flockwork node` runs a node in this process.
+//! Reads the settings of `flockwork node`. `src/node_command` runs the node.
 
-mod announce;
-mod only_when;
 pub(super) mod options;
 mod own_address;
 mod remembered;
-pub(super) mod serve;
 pub(super) mod show_config;
-mod systemd;

@@ -9,46 +9,47 @@ use std::path::PathBuf;
 
 use clap::builder::FalseyValueParser;
 use clap::{ArgMatches, Args, FromArgMatches};
-use flockwork::io::executor::DEFAULT_CACHE_LIMIT_BYTES;
-use flockwork::io::gpus::GpuList;
-use flockwork::io::telemetry::LogFormat;
-use flockwork::model::config::{Config, DEFAULT_RETENTION, Profile};
-use flockwork::model::gpu::Gpu;
-use flockwork::model::invite::Invite;
-use flockwork::model::member::ClusterSettings;
-use flockwork::model::part_time::PART_TIME_WEIGHT;
-use flockwork::model::resources::{Cpus, Memory, Resources};
-use flockwork::model::time::duration;
-use flockwork::node::options::{DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, NodeOptions};
+use flockwork_io::gpus::GpuList;
+use flockwork_io::node_options::{
+    DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, NodeOptions,
+};
+use flockwork_io::telemetry::LogFormat;
+use flockwork_model::config::{Config, DEFAULT_RETENTION, Profile};
+use flockwork_model::gpu::Gpu;
+use flockwork_model::invite::Invite;
+use flockwork_model::member::ClusterSettings;
+use flockwork_model::part_time::PART_TIME_WEIGHT;
+use flockwork_model::resources::{Cpus, Memory, Resources};
+use flockwork_model::time::duration;
 use std::time::Duration;
 
 use super::own_address;
 use super::remembered::{Remembered, Start};
-use crate::cli::access::invites;
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::note;
-use crate::cli::settings::config::{Setting, Source, Sources, timing};
-use crate::cli::settings::shared_home;
-use crate::cli::settings::state::user_folder;
-use crate::cli::submit::job_options::{key_value, named_resource};
+use crate::access::invites;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
+use crate::settings::config::{Setting, Source, Sources, timing};
+use crate::settings::shared_home;
+use crate::settings::state::user_folder;
+use crate::submit::job_options::{key_value, named_resource};
 
 /// The name of the default data directory.
 const DATA_DIR_NAME: &str = "node";
 
 /// `flockwork node`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct NodeArgs {
+pub struct NodeArgs {
     #[command(flatten)]
     pub(crate) settings: NodeFlags,
     /// Format of the log on standard error; FLOCKWORK_LOG sets its level
     #[arg(long, value_enum, value_name = "FORMAT", env = "FLOCKWORK_LOG_FORMAT", default_value = "text")]
-    pub(crate) log_format: LogFormat,
+    pub log_format: LogFormat,
     /// Leave the cluster when standard input is closed, for programs that start nodes
     #[arg(long, hide = true)]
-    pub(crate) until_stdin_closes: bool,
+    pub until_stdin_closes: bool,
     /// Let clients simulate faults with POST /debug/faults, for tests
     #[arg(long, hide = true)]
-    pub(crate) enable_fault_injection: bool,
+    pub enable_fault_injection: bool,
 }
 
 /// The settings of a node, as flags and environment variables.
@@ -150,11 +151,11 @@ pub(crate) struct NodeFlags {
 
 /// The settings of a node with their sources. `None` values are filled in from the machine by [`NodePlan::options`].
 #[derive(Debug, Clone)]
-pub(crate) struct NodePlan {
+pub struct NodePlan {
     pub(crate) name: Setting<Option<String>>,
-    pub(crate) data_dir: Setting<PathBuf>,
+    pub data_dir: Setting<PathBuf>,
     pub(crate) listen: Setting<SocketAddr>,
-    pub(crate) http: Setting<SocketAddr>,
+    pub http: Setting<SocketAddr>,
     pub(crate) advertise: Setting<Option<String>>,
     pub(crate) seeds: Setting<Vec<String>>,
     /// Not shown by `config show`, because it is secret.
@@ -162,10 +163,10 @@ pub(crate) struct NodePlan {
     pub(crate) slots: Setting<Option<u32>>,
     pub(crate) cpus: Setting<Option<Cpus>>,
     pub(crate) memory: Setting<Option<Memory>>,
-    pub(crate) idle_exit: Setting<Option<Duration>>,
-    pub(crate) only_when: Setting<Option<String>>,
+    pub idle_exit: Setting<Option<Duration>>,
+    pub only_when: Setting<Option<String>>,
     pub(crate) part_time: Setting<bool>,
-    pub(crate) gpus: Setting<Option<GpuList>>,
+    pub gpus: Setting<Option<GpuList>>,
     pub(crate) resources: Setting<BTreeMap<String, u32>>,
     pub(crate) labels: Setting<BTreeMap<String, String>>,
     pub(crate) profile: Setting<Profile>,
@@ -176,15 +177,15 @@ pub(crate) struct NodePlan {
     pub(crate) retention: Setting<Duration>,
     pub(crate) log_limit: Setting<Memory>,
     pub(crate) cache_limit: Setting<Memory>,
-    pub(crate) docker: Setting<String>,
+    pub docker: Setting<String>,
     pub(crate) allow_hosts: Setting<Vec<String>>,
-    pub(crate) insecure: Setting<bool>,
+    pub insecure: Setting<bool>,
     /// The hosts in `listen` and `http` as the user wrote them, before they were resolved.
     own_hosts: [String; 2],
     /// Whether the node would listen on loopback only because no option and no invite names a host.
     pub(super) is_on_loopback_by_default: bool,
     remembered: Remembered,
-    timing: flockwork::model::config::Timing,
+    timing: flockwork_model::config::Timing,
 }
 
 impl NodePlan {
@@ -194,7 +195,7 @@ impl NodePlan {
         let default_dir = data_folder().map(|folder| shared_home::own_path(&folder, DATA_DIR_NAME));
         let data_dir = sources
             .settle("data_dir", flags.data_dir.clone(), file.data_dir.clone(), default_dir.unwrap_or_default())
-            .map(crate::cli::settings::config::with_home);
+            .map(crate::settings::config::with_home);
         let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
         let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
         let start = Start {
@@ -223,7 +224,7 @@ impl NodePlan {
     }
 
     /// Stores the options for the next start. Call this when the node has started.
-    pub(crate) fn remember(&self) {
+    pub fn remember(&self) {
         self.remembered.store();
     }
 
@@ -312,11 +313,11 @@ impl NodePlan {
             insecure: sources.settle("insecure", insecure.filter(|_| was_typed), file.insecure, false),
         };
         plan.check()?;
-        crate::cli::submit::warnings::of_memory("memory", plan.memory.value.unwrap_or_default());
-        crate::cli::submit::warnings::of_memory("log_limit", plan.log_limit.value);
-        crate::cli::submit::warnings::of_memory("cache_limit", plan.cache_limit.value);
-        crate::cli::submit::warnings::of_duration("retention", plan.retention.value);
-        crate::cli::submit::warnings::of_duration("forget_after", plan.forget_after.value);
+        crate::submit::warnings::of_memory("memory", plan.memory.value.unwrap_or_default());
+        crate::submit::warnings::of_memory("log_limit", plan.log_limit.value);
+        crate::submit::warnings::of_memory("cache_limit", plan.cache_limit.value);
+        crate::submit::warnings::of_duration("retention", plan.retention.value);
+        crate::submit::warnings::of_duration("forget_after", plan.forget_after.value);
         Ok(plan)
     }
 
@@ -359,13 +360,13 @@ impl NodePlan {
     }
 
     /// Returns all host names from the settings that clients may use for this node.
-    pub(crate) fn host_names(&self) -> Vec<String> {
+    pub fn host_names(&self) -> Vec<String> {
         self.allow_hosts.value.iter().chain(&self.own_hosts).chain(&self.advertise.value).cloned().collect()
     }
 
     /// Returns the options to start the node. `machine` is the capacity of the machine, `gpus` are the GPUs that the node
     /// offers, and `http_addr` is the address on which the HTTP server listens.
-    pub(crate) fn options(
+    pub fn options(
         &self,
         machine: Resources,
         gpus: Option<Vec<Gpu>>,
@@ -407,7 +408,7 @@ impl NodePlan {
             log_limit_bytes: self.log_limit.value.bytes,
             cache_limit_bytes: self.cache_limit.value.bytes,
             docker: docker_socket(&self.docker)?,
-            faults: flockwork::io::faults::Faults::disarmed(),
+            faults: flockwork_io::faults::Faults::disarmed(),
             starts_open: self.only_when.value.is_none(),
         })
     }
@@ -487,7 +488,7 @@ fn default_docker() -> String {
 }
 
 /// Returns the path of the Docker socket, or `None` if the node does not run containers.
-pub(super) fn docker_socket(setting: &Setting<String>) -> Result<Option<PathBuf>, Failure> {
+pub fn docker_socket(setting: &Setting<String>) -> Result<Option<PathBuf>, Failure> {
     let text = setting.value.as_str();
     match text.strip_prefix("unix://") {
         _ if text == "off" => Ok(None),
@@ -555,7 +556,7 @@ mod tests {
 
     fn plan(arguments: &[&str]) -> Result<NodePlan, Failure> {
         let all = ["flockwork", "node", "--config", "/dev/null", "--data-dir", "/tmp/x"].iter().chain(arguments);
-        let matches = crate::cli::Cli::command().try_get_matches_from(all).unwrap();
+        let matches = crate::Cli::command().try_get_matches_from(all).unwrap();
         let matches = matches.subcommand_matches("node").unwrap();
         let flags = NodeFlags::from_arg_matches(matches).unwrap();
         let sources = Sources::read(matches, Some("/dev/null".as_ref())).unwrap();
@@ -575,7 +576,7 @@ mod tests {
 
     #[test]
     fn invite_names_the_members_to_call_and_the_address_to_listen_on() {
-        let invite = flockwork::io::keys::found_cluster(vec!["127.0.0.1:9".to_owned()]);
+        let invite = flockwork_io::keys::found_cluster(vec!["127.0.0.1:9".to_owned()]);
         let joining = plan(&["--join", &invite.to_string(), "--seed", "127.0.0.1:8"]).unwrap();
         assert_eq!(joining.listen.value, "127.0.0.1:7071".parse().unwrap());
         let options =
@@ -608,7 +609,7 @@ mod tests {
         let config = options(&["--slots", "3", "--label", "disk=ssd", "--resource", "license=3"]).config;
         assert_eq!(
             (config.capacity.slots, config.capacity.memory.bytes, config.weight),
-            (3, 1 << 30, flockwork::model::config::MAX_WEIGHT)
+            (3, 1 << 30, flockwork_model::config::MAX_WEIGHT)
         );
         assert_eq!((config.labels["disk"].as_str(), config.capacity.named["license"]), ("ssd", 3));
         let half = options(&["--cpus", "0.5"]).config;

@@ -10,14 +10,14 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use flockwork::io::store::LastAddresses;
-use flockwork::model::reach::node_of_alias;
+use flockwork_io::store::LastAddresses;
+use flockwork_model::reach::node_of_alias;
 
 use super::options::NodePlan;
-use crate::cli::access::invites::own_address_towards;
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::note;
-use crate::cli::settings::config::{Setting, Source};
+use crate::access::invites::own_address_towards;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
+use crate::settings::config::{Setting, Source};
 
 /// Changes the addresses in `plan` where that is needed, and tells the user.
 pub(super) fn adapt(plan: &mut NodePlan) -> Result<(), Failure> {

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
-use flockwork::io::private;
+use flockwork_io::private;
 use serde::{Deserialize, Serialize};
 
 use super::options::NodeFlags;
-use crate::cli::local::node_process::quoted;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
-use crate::cli::settings::config::Sources;
+use crate::local::node_process::quoted;
+use crate::output::error::Failure;
+use crate::output::render::note;
+use crate::settings::config::Sources;
 
 const FILE_NAME: &str = "options.json";
 const VERSION: u32 = 1;

@@ -3,10 +3,10 @@
 use serde_json::{Map, Value, json};
 
 use super::options::NodePlan;
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::{OutputForm, Tone, printable};
-use crate::cli::session::Session;
-use crate::cli::settings::config::{Setting, Source, Sources};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::{OutputForm, Tone, printable};
+use crate::session::Session;
+use crate::settings::config::{Setting, Source, Sources};
 
 pub(crate) fn show(session: &Session, output: &Setting<OutputForm>, plan: &NodePlan, sources: &Sources<'_>) -> Outcome {
     let addresses = &session.addresses;

@@ -9,8 +9,8 @@ use std::{fmt, io};
 use super::render::{printable, write_stderr};
 
 /// The exit codes of the program. `run` and `wait` also return the exit code of the job.
-pub(crate) mod exit {
-    pub(crate) const SUCCESS: u8 = 0;
+pub mod exit {
+    pub const SUCCESS: u8 = 0;
     pub(crate) const FAILED: u8 = 1;
     pub(crate) const USAGE: u8 = 2;
     pub(crate) const NOT_FOUND: u8 = 3;
@@ -19,13 +19,13 @@ pub(crate) mod exit {
     pub(crate) const LESS_DURABLE: u8 = 6;
     pub(crate) const TIMED_OUT: u8 = 124;
     pub(crate) const INTERNAL: u8 = 125;
-    pub(crate) const CANCELLED: u8 = 130;
+    pub const CANCELLED: u8 = 130;
     pub(crate) const DISCONNECTED: u8 = 255;
 }
 
 /// The cause of a failure. It decides the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// The command was valid, but its operation failed.
     Failed,
     /// The command line, the environment or the settings file is invalid. Nothing was done.
@@ -48,7 +48,7 @@ pub(crate) enum Kind {
 
 /// An error that ends a command.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     /// The cause.
     pub(crate) kind: Kind,
     /// The error, on one line.
@@ -60,11 +60,11 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn new(kind: Kind, message: impl Into<String>) -> Self {
+    pub fn new(kind: Kind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), hint: None, field: None }
     }
 
-    pub(crate) fn usage(message: impl Into<String>) -> Self {
+    pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Kind::Usage, message)
     }
 
@@ -73,7 +73,7 @@ impl Failure {
     }
 
     #[must_use]
-    pub(crate) fn with_hint(self, hint: impl Into<String>) -> Self {
+    pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
 
@@ -122,7 +122,7 @@ impl From<anyhow::Error> for Failure {
 }
 
 /// The result of a command: its exit code, or a failure.
-pub(crate) type Outcome = Result<u8, Failure>;
+pub type Outcome = Result<u8, Failure>;
 
 /// Prints the message and the hint of a failure to standard error.
 pub(crate) fn print_failure(failure: &Failure) {

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::error::{Failure, Outcome};
 use super::render::{OutputForm, Printer};
-use crate::cli::client::{Client, Request};
+use crate::client::{Client, Request};
 
 /// How often a list on a terminal is printed again without any change, because the ages in it grow.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(5);

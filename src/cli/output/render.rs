@@ -10,10 +10,10 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use console::{Term, measure_text_width, truncate_str};
-pub(crate) use flockwork::io::clock::wall as now;
-use flockwork::model::attempt::Phase;
-use flockwork::model::job::JobState;
-use flockwork::model::time::Timestamp;
+pub(crate) use flockwork_io::clock::wall as now;
+use flockwork_model::attempt::Phase;
+use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
 use indicatif::{MultiProgress, ProgressBar};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -21,7 +21,7 @@ use serde_json::Value;
 /// The format of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum OutputForm {
+pub enum OutputForm {
     /// Tables for people
     #[default]
     Table,
@@ -37,9 +37,9 @@ pub(crate) enum OutputForm {
 
 /// Writes results to standard output in the requested format.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Printer {
+pub struct Printer {
     /// The requested format.
-    pub(crate) form: OutputForm,
+    pub form: OutputForm,
     colour: bool,
     /// The width of the terminal. `None`: unlimited, for pipes and `-o wide`.
     columns: Option<usize>,
@@ -129,7 +129,7 @@ impl Printer {
     }
 
     /// True if the format is for people.
-    pub(crate) fn is_for_people(self) -> bool {
+    pub fn is_for_people(self) -> bool {
         match self.form {
             OutputForm::Table | OutputForm::Wide => true,
             OutputForm::Json | OutputForm::Jsonl | OutputForm::Id => false,
@@ -137,7 +137,7 @@ impl Printer {
     }
 
     /// Prints one or several lines. Progress bars are hidden meanwhile.
-    pub(crate) fn line(self, text: &str) -> io::Result<()> {
+    pub fn line(self, text: &str) -> io::Result<()> {
         BARS.suspend(|| {
             let mut out = io::stdout().lock();
             out.write_all(printable_json(text).as_bytes())?;
@@ -147,7 +147,7 @@ impl Printer {
     }
 
     /// Returns sentences for people, broken between words at the width of the terminal.
-    pub(crate) fn wrapped(self, text: &str) -> Cow<'_, str> {
+    pub fn wrapped(self, text: &str) -> Cow<'_, str> {
         wrap_lines(text, self.columns)
     }
 
@@ -335,7 +335,7 @@ pub(crate) fn beside_bars<T>(print: impl FnOnce() -> T) -> T {
 }
 
 /// Prints a note for the user to standard error.
-pub(crate) fn note(text: &str) {
+pub fn note(text: &str) {
     write_stderr(&format!("flockwork: {}\n", printable(text)));
 }
 
@@ -370,7 +370,7 @@ fn printable_json(json: &str) -> Cow<'_, str> {
 }
 
 /// Returns `text` with control characters escaped.
-pub(crate) fn printable(text: &str) -> Cow<'_, str> {
+pub fn printable(text: &str) -> Cow<'_, str> {
     if !text.chars().any(is_control) {
         return Cow::Borrowed(text);
     }

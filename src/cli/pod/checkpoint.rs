@@ -5,15 +5,15 @@ use std::io::{self, Cursor};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use flockwork::model::blob::MAX_CHECKPOINT_BYTES;
-use flockwork::model::file::{MAX_DIRECTORY_FILES, MAX_FILE_BYTES, TOP, Tree, check_path, link_destination};
+use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
+use flockwork_model::file::{MAX_DIRECTORY_FILES, MAX_FILE_BYTES, TOP, Tree, check_path, link_destination};
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::io::ReaderStream;
 
 use super::{Answer, PodApi};
-use crate::cli::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind};
 
 /// The number of files of a directory that are sent at the same time.
 const MAX_PARALLEL_FILES: usize = 8;

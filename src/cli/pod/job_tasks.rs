@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use flockwork::model::array::{numbers_of, range_text, task_spec};
-use flockwork::model::spec::Spec;
+use flockwork_model::array::{numbers_of, range_text, task_spec};
+use flockwork_model::spec::Spec;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use signal_hook::consts::SIGTERM;
 use tokio_util::sync::CancellationToken;
 
 use super::PodApi;
-use crate::cli::json::spec_of;
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::note;
+use crate::json::spec_of;
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::note;
 
 /// How often the progress and the checkpoint are sent, if tasks have ended. Jobs that are shorter send none.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,9 +12,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Subcommand;
-use flockwork::io::executor::TASKS_ARGUMENT;
-use flockwork::model::blob::MAX_RESULT_BYTES;
-use flockwork::model::file::FileRef;
+use flockwork_model::blob::MAX_RESULT_BYTES;
+use flockwork_model::file::FileRef;
+use flockwork_model::pod::TASKS_ARGUMENT;
 use serde::Deserialize;
 use serde_json::json;
 

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
-use flockwork::io::tunnel::{Message, PROTOCOL, Tunnel};
+use flockwork_io::tunnel::{Message, PROTOCOL, Tunnel};
 use reqwest::StatusCode;
 use reqwest::header::{CONNECTION, UPGRADE};
 use serde_json::json;
 
 use super::{PodApi, unreachable};
-use crate::cli::compat::slurm::{CaughtSignals, DEVICE_VARIABLES};
-use crate::cli::output::error::{Failure, Outcome};
-use crate::cli::tunnels::remote_process::show_output;
+use crate::compat::slurm::{CaughtSignals, DEVICE_VARIABLES};
+use crate::output::error::{Failure, Outcome};
+use crate::tunnels::remote_process::show_output;
 
 /// Enters the directory in `$0`, which may be relative to that of the job, and runs the other arguments.
 const ENTER_AND_RUN: &str = r#"cd "$FLOCKWORK_TMPDIR" && cd "$0" && exec "$@""#;

@@ -26,18 +26,18 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use flockwork::io::gpus::GpuList;
-use flockwork::model::config::{Profile, Timing};
-use flockwork::model::resources::{Cpus, Memory};
-use flockwork::model::time::duration;
-use flockwork::node::options::DEFAULT_HTTP_PORT;
+use flockwork_io::gpus::GpuList;
+use flockwork_io::node_options::DEFAULT_HTTP_PORT;
+use flockwork_model::config::{Profile, Timing};
+use flockwork_model::resources::{Cpus, Memory};
+use flockwork_model::time::duration;
 use serde::{Deserialize, Serialize};
 
 use super::login::Login;
 use super::state::{StateFolder, user_folder};
 use super::text::{self, one_line};
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::{OutputForm, note};
+use crate::output::error::Failure;
+use crate::output::render::{OutputForm, note};
 
 /// The settings file.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -136,8 +136,8 @@ impl fmt::Display for Source {
 
 /// A value and its source.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Setting<T> {
-    pub(crate) value: T,
+pub struct Setting<T> {
+    pub value: T,
     pub(crate) source: Source,
 }
 

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use flockwork::model::invite::Token;
+use flockwork_model::invite::Token;
 
 use super::state::StateFolder;
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The environment variable with the token.
 pub(crate) const TOKEN_VARIABLE: &str = "FLOCKWORK_TOKEN";

@@ -11,8 +11,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use flockwork::io::machine::hostname;
-use flockwork::io::private::{self, Access};
+use flockwork_io::machine::hostname;
+use flockwork_io::private::{self, Access};
 use serde::{Deserialize, Serialize};
 
 const OWNER_FILE: &str = "machine";

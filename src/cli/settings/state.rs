@@ -15,14 +15,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flockwork::io::keys::found_cluster;
-use flockwork::io::private::{self, Access};
-use flockwork::model::id::ObjectId;
-use flockwork::model::invite::{Invite, Token};
+use flockwork_io::keys::found_cluster;
+use flockwork_io::private::{self, Access};
+use flockwork_model::id::ObjectId;
+use flockwork_model::invite::{Invite, Token};
 use serde::{Deserialize, Serialize};
 
 use super::shared_home;
-use crate::cli::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind};
 
 const LAST_JOB: &str = "last";
 const LAST_LIST: &str = "last-list.json";
@@ -54,7 +54,7 @@ pub(crate) struct ListPart {
 
 /// The state directory of the user. `None` if neither XDG_STATE_HOME nor HOME is set.
 #[derive(Debug, Clone)]
-pub(crate) struct StateFolder(Option<PathBuf>);
+pub struct StateFolder(Option<PathBuf>);
 
 impl StateFolder {
     /// Returns the state directory that the environment defines.
@@ -92,7 +92,7 @@ impl StateFolder {
 
     /// Returns the invite with which nodes of this user found clusters on this machine. Creates it if there is none. So
     /// these nodes admit each other, and those of other users do not. `None` without a state directory.
-    pub(crate) fn local_invite(&self) -> io::Result<Option<Invite>> {
+    pub fn local_invite(&self) -> io::Result<Option<Invite>> {
         let Some(folder) = &self.0 else { return Ok(None) };
         let path = folder.join(INVITE);
         if !path.exists() {

@@ -6,10 +6,10 @@
 
 use std::io::{self, Read};
 
-use flockwork::model::resources::Memory;
-use flockwork::model::spec::MAX_SPEC_BYTES;
+use flockwork_model::resources::Memory;
+use flockwork_model::spec::MAX_SPEC_BYTES;
 
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The size of the parts in which a file is read.
 const PART_BYTES: u64 = 64 << 10;

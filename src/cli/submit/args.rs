@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use flockwork::model::schedule::{Missed, Overlap, Schedule};
-use flockwork::model::spec::Spec;
-use flockwork::model::time::duration;
+use flockwork_model::schedule::{Missed, Overlap, Schedule};
+use flockwork_model::spec::Spec;
+use flockwork_model::time::duration;
 
 use super::file_defaults::FileDefaults;
 use super::job_options::JobOptions;
-use crate::cli::output::error::Failure;
-use crate::cli::output::json_array::JsonArrayOption;
+use crate::output::error::Failure;
+use crate::output::json_array::JsonArrayOption;
 
 /// `flockwork submit`.
 #[derive(Debug, Clone, Args)]

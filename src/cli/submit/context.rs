@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use flockwork::model::spec::{Driver, SUBMITTER_VARIABLES};
+use flockwork_model::spec::{Driver, SUBMITTER_VARIABLES};
 
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// The fields of a spec that come from the submitting shell.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::cli::client::Client;
-use crate::cli::client::jobs::cancel_request;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::client::Client;
+use crate::client::jobs::cancel_request;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// How long `run` waits for a second Ctrl-C, which leaves the job running, before it cancels the job.
 const SECOND_CTRL_C_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,12 +10,12 @@
 //!
 //! A field gets its earlier value only if the job with the key has exactly that value. So no new job gets one.
 
-use flockwork::model::id::ObjectId;
+use flockwork_model::id::ObjectId;
 use serde_json::Value;
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind};
+use crate::client::answers::Job;
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind};
 
 /// Reads the job that has this key. The key decides the first digits of the job's id.
 pub(super) async fn job_with_key(client: &Client, key: &str) -> Result<Option<Job>, Failure> {

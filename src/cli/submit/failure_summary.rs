@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::for_each_job;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::{printable, shortened, write_stderr};
+use crate::client::answers::Job;
+use crate::client::jobs::for_each_job;
+use crate::client::{Client, Request};
+use crate::output::error::Failure;
+use crate::output::render::{printable, shortened, write_stderr};
 
 /// How many failed jobs the summary lists.
 const MAX_LISTED: usize = 10;

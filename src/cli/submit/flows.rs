@@ -5,9 +5,9 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use flockwork::model::flow::fits_one_flow;
-use flockwork::model::job::JobState;
-use flockwork::model::spec::Spec;
+use flockwork_model::flow::fits_one_flow;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 use serde_json::Value;
 
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
@@ -17,14 +17,14 @@ use super::job_options::check;
 use super::replace::Replaced;
 use super::report::report_many;
 use super::send::{accepted, dry_run, submit_all};
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::wait_once;
-use crate::cli::client::{Client, Request, random_key};
-use crate::cli::jobs::flow_steps::knows_flows;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{note, printable, short_id};
-use crate::cli::session::Session;
-use crate::cli::settings::text;
+use crate::client::answers::Job;
+use crate::client::jobs::wait_once;
+use crate::client::{Client, Request, random_key};
+use crate::jobs::flow_steps::knows_flows;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{note, printable, short_id};
+use crate::session::Session;
+use crate::settings::text;
 
 /// How often the command submits a flow whose steps are not stored yet. Each answer waits for them for a while.
 const MAX_SUBMITS: usize = 4;
@@ -56,7 +56,7 @@ fn whole(session: &Session, flow: &Flow, options: &Spec) -> Result<Spec, Failure
 fn fits(spec: &Spec) -> bool {
     // The names of the steps count too, in `after` and `files_from`.
     fits_one_flow(spec.steps.iter().map(|step| &step.spec))
-        && serde_json::to_vec(spec).is_ok_and(|text| text.len() < flockwork::model::spec::MAX_SPEC_BYTES - (1 << 10))
+        && serde_json::to_vec(spec).is_ok_and(|text| text.len() < flockwork_model::spec::MAX_SPEC_BYTES - (1 << 10))
 }
 
 /// Returns the spec of a schedule that runs the flow. `--key` and `--after` apply to the schedule, and not to its steps.

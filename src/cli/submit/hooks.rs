@@ -3,12 +3,12 @@
 //! The settings apply to work that runs unattended: one job, array, flow or schedule of `submit` or `run --detach`.
 
 use clap::Args;
-use flockwork::model::hook::Trigger;
-use flockwork::model::spec::Spec;
+use flockwork_model::hook::Trigger;
+use flockwork_model::spec::Spec;
 use serde_json::Value;
 
-use crate::cli::output::render::note;
-use crate::cli::settings::config::SettingsFile;
+use crate::output::render::note;
+use crate::settings::config::SettingsFile;
 
 // The commands from one source. An empty text turns off the command of a weaker source.
 #[derive(Debug, Clone, Default, Args)]

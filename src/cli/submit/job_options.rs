@@ -10,26 +10,26 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use flockwork::model::dependency::Dependency;
-use flockwork::model::file::{plain_path, plain_pattern};
-use flockwork::model::id::ObjectId;
-use flockwork::model::queue::Queue;
-use flockwork::model::resources::{Cpus, Gpus, Memory};
-use flockwork::model::service::{Check, Service, parse_name};
-use flockwork::model::spec::{
+use flockwork_model::dependency::Dependency;
+use flockwork_model::file::{plain_path, plain_pattern};
+use flockwork_model::id::ObjectId;
+use flockwork_model::queue::Queue;
+use flockwork_model::resources::{Cpus, Gpus, Memory};
+use flockwork_model::service::{Check, Service, parse_name};
+use flockwork_model::spec::{
     Backoff, Driver, Durability, InvalidField, Limit, MAX_SPEC_BYTES, OnPartition, Pull, Spec, Stdin, is_mpi_launcher,
 };
-use flockwork::model::time::duration;
+use flockwork_model::time::duration;
 use serde_json::Value;
 
 use super::context::SubmitContext;
 use super::earlier_specs::EarlierField;
 use super::hooks::Hooks;
 use super::input_files::{self, InputFile, LocalInputs, Project, TakenOut, Task};
-use crate::cli::client::Client;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::shortened;
-use crate::cli::session::Session;
+use crate::client::Client;
+use crate::output::error::Failure;
+use crate::output::render::shortened;
+use crate::session::Session;
 
 /// The options that describe a job.
 #[derive(Debug, Clone, Args)]
@@ -102,7 +102,7 @@ pub(crate) struct JobOptions {
     keep_output: Option<String>,
     /// Run the command on N nodes at once. Resources are for each node. If it fails on one node, it is stopped on all
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=flockwork::model::round::MAX_RANKS as i64))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=flockwork_model::round::MAX_RANKS as i64))]
     nodes: Option<u32>,
     /// With --nodes: run the command only on the first node, from which it starts processes on the others [default: only
     /// for mpirun and mpiexec]

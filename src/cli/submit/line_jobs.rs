@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
-use flockwork::model::array::{fill_text, task_spec};
-use flockwork::model::spec::{Spec, Stdin};
+use flockwork_model::array::{fill_text, task_spec};
+use flockwork_model::spec::{Spec, Stdin};
 use futures_util::future::join_all;
 use serde_json::Value;
 
 use super::lines::has_line_in_option;
-use crate::cli::client::Client;
-use crate::cli::client::answers::Job;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
-use crate::cli::submit::earlier_specs::job_with_key;
-use crate::cli::submit::job_options::check;
+use crate::client::Client;
+use crate::client::answers::Job;
+use crate::output::error::Failure;
+use crate::output::render::note;
+use crate::submit::earlier_specs::job_with_key;
+use crate::submit::job_options::check;
 
 /// The maximum number of lines whose jobs are searched. Each takes one request. A single line is too few, because the
 /// first jobs may have expired, and the last lines may be new.

@@ -2,19 +2,19 @@
 //!
 //! With `--parallel` or `--halt`, each array waits for the one before it. The nodes then keep the limits without the client.
 
-use flockwork::model::array::Halt;
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::id::ObjectId;
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Halt;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::spec::Spec;
 use serde_json::Value;
 
 use super::send::{SubmittedJob, accepted, print_submitted, submit_all};
-use crate::cli::client::Client;
-use crate::cli::json::spec_of;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
-use crate::cli::session::Session;
-use crate::cli::settings::state::ListPart;
+use crate::client::Client;
+use crate::json::spec_of;
+use crate::output::error::Failure;
+use crate::output::render::note;
+use crate::session::Session;
+use crate::settings::state::ListPart;
 
 /// Returns how each array must end before the next one starts. `None` if the arrays may run at once.
 ///

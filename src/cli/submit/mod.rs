@@ -26,7 +26,7 @@ mod task_dirs;
 mod terminal_job;
 pub(super) mod warnings;
 
-use flockwork::model::array::fill_text;
+use flockwork_model::array::fill_text;
 
 use self::args::{SubmitArgs, schedule};
 use self::lines::{

@@ -2,13 +2,13 @@
 //!
 //! A coordinator of this version refuses them itself. One of version 0.2.0 sees no new field, and accepts the array.
 
-use flockwork::model::array::has_newer_placeholders;
+use flockwork_model::array::has_newer_placeholders;
 use serde_json::Value;
 
-use crate::cli::client::Client;
-use crate::cli::cluster::nodes::{Node, members};
-use crate::cli::json::spec_of;
-use crate::cli::output::error::{Failure, Kind};
+use crate::client::Client;
+use crate::cluster::nodes::{Node, members};
+use crate::json::spec_of;
+use crate::output::error::{Failure, Kind};
 
 /// The beginnings of the versions that replace `{}` in fewer fields, and know no `{braces}`.
 const OLD_VERSIONS: [&str; 2] = ["0.1.", "0.2."];

@@ -6,19 +6,19 @@
 //! A new schedule waits for the end of the old one, which ends after its runs. So no runs of both overlap, and the old
 //! schedule continues if this command is interrupted.
 
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::features::SCHEDULE_ACTIONS_LEVEL;
-use flockwork::model::id::ObjectId;
-use flockwork::model::schedule::Overlap;
-use flockwork::model::spec::Spec;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::features::SCHEDULE_ACTIONS_LEVEL;
+use flockwork_model::id::ObjectId;
+use flockwork_model::schedule::Overlap;
+use flockwork_model::spec::Spec;
 use serde_json::Value;
 
-use crate::cli::client::answers::{Job, JobsPage};
-use crate::cli::client::jobs::cancel_request;
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::{note, short_id};
-use crate::cli::session::Session;
+use crate::client::answers::{Job, JobsPage};
+use crate::client::jobs::cancel_request;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::{note, short_id};
+use crate::session::Session;
 
 /// A job that another one replaces.
 #[derive(Debug)]

@@ -1,16 +1,16 @@
 //! Reports how submitted jobs have ended, and chooses the exit code of the command.
 
-use flockwork::model::job::JobState;
+use flockwork_model::job::JobState;
 
 use super::failure_summary::Failures;
-use crate::cli::client::answers::{Job, ListedJob};
-use crate::cli::client::jobs::for_each_job;
-use crate::cli::client::waiting::{EndedJobs, Wanted, wait_for_all, wait_for_array};
-use crate::cli::client::{Client, Request};
-use crate::cli::jobs::fetch::show_notes_of_tasks;
-use crate::cli::jobs::flow_steps::is_skipped_within;
-use crate::cli::output::error::{Outcome, exit};
-use crate::cli::output::render::{note, short_id};
+use crate::client::answers::{Job, ListedJob};
+use crate::client::jobs::for_each_job;
+use crate::client::waiting::{EndedJobs, Wanted, wait_for_all, wait_for_array};
+use crate::client::{Client, Request};
+use crate::jobs::fetch::show_notes_of_tasks;
+use crate::jobs::flow_steps::is_skipped_within;
+use crate::output::error::{Outcome, exit};
+use crate::output::render::{note, short_id};
 
 /// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed, and the note of the
 /// executor otherwise.

@@ -4,9 +4,9 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::array::Array;
-use flockwork::model::job::JobState;
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Array;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 
 use super::ctrl_c::CtrlC;
 use super::failure_summary::Failures;
@@ -14,16 +14,16 @@ use super::job_options::{JobOptions, check};
 use super::report::report_end;
 use super::send::{SubmittedJob, accepted, dry_run, print_submitted, submit_all};
 use super::{stdin_hint, task_dirs, terminal_job, warnings};
-use crate::cli::client::Request;
-use crate::cli::client::job_status::{show_status, spinner_text};
-use crate::cli::client::jobs::wait_once;
-use crate::cli::client::waiting::wait_for_array;
-use crate::cli::cluster::nodes::{Node, NodeList};
-use crate::cli::jobs::logs::{LogReader, show_output_with_tags};
-use crate::cli::json::spec_of;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::cli::output::render::{OutputForm, add_bar, note, short_id};
-use crate::cli::session::Session;
+use crate::client::Request;
+use crate::client::job_status::{show_status, spinner_text};
+use crate::client::jobs::wait_once;
+use crate::client::waiting::wait_for_array;
+use crate::cluster::nodes::{Node, NodeList};
+use crate::jobs::logs::{LogReader, show_output_with_tags};
+use crate::json::spec_of;
+use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::output::render::{OutputForm, add_bar, note, short_id};
+use crate::session::Session;
 
 /// How long a task of `run --each-node` waits for its node by default.
 const EACH_NODE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use flockwork::model::id::ObjectId;
+use flockwork_model::id::ObjectId;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::old_nodes;
-use crate::cli::client::answers::{Receipt, Submitted};
-use crate::cli::client::{Client, Request, RetrySafety, random_key};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::{OutputForm, add_bar, note, short_id};
-use crate::cli::session::Session;
+use crate::client::answers::{Receipt, Submitted};
+use crate::client::{Client, Request, RetrySafety, random_key};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::{OutputForm, add_bar, note, short_id};
+use crate::session::Session;
 
 /// The maximum number of jobs in one request. With so many, the cost of the request itself does not matter.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;

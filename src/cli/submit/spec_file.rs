@@ -1,13 +1,13 @@
 //! Recognizes the format of the file of `submit -f`, and reads its specs with errors that name line and field.
 
-use flockwork::model::spec::Spec;
+use flockwork_model::spec::Spec;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::warnings;
-use crate::cli::json::{cause, spec_and_unknown_fields};
-use crate::cli::output::error::Failure;
-use crate::cli::settings::text::{self, SizeLimit};
+use crate::json::{cause, spec_and_unknown_fields};
+use crate::output::error::Failure;
+use crate::settings::text::{self, SizeLimit};
 
 /// An array of many specs can be one line.
 const LIMIT: SizeLimit = SizeLimit::Line(256 << 20);

@@ -6,8 +6,8 @@ use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
 use super::job_options::check;
 use super::replace::Replaced;
 use super::{spec_file, warnings};
-use crate::cli::json::spec_of;
-use crate::cli::output::error::Failure;
+use crate::json::spec_of;
+use crate::output::error::Failure;
 
 /// Returns the spec of one job or schedule with the command of the arguments.
 pub(super) fn spec_of_command(args: &SubmitArgs, replaced: Option<&mut Replaced>) -> Result<Value, Failure> {

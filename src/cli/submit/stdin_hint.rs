@@ -11,7 +11,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::time::Duration;
 
-use crate::cli::output::render::note;
+use crate::output::render::note;
 
 /// How often the pipe is checked for data. Its writer may be slower than this command.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use flockwork::model::array::{COLUMN_PREFIX, differs_between_tasks, fill_text, with_literal_braces};
-use flockwork::model::spec::Spec;
+use flockwork_model::array::{COLUMN_PREFIX, differs_between_tasks, fill_text, with_literal_braces};
+use flockwork_model::spec::Spec;
 
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::{note, printable};
+use crate::output::error::Failure;
+use crate::output::render::{note, printable};
 
 /// Warns if tasks in one directory keep files with the same names: each would get those of the others. With `is_strict`,
 /// this is an error.

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use flockwork::io::tunnel::{Message, Tunnel};
-use flockwork::model::job::JobState;
+use flockwork_io::tunnel::{Message, Tunnel};
+use flockwork_model::job::JobState;
 use serde_json::json;
 
 use super::ctrl_c::CtrlC;
 use super::report::report_end;
-use crate::cli::client::Client;
-use crate::cli::client::job_status::show_status;
-use crate::cli::client::jobs::{cancel_request, wait_once};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{add_bar, note, short_id};
-use crate::cli::tunnels::remote_process::{Ending, Streams, connect, lost_connection};
-use crate::cli::tunnels::terminal::own_terminal;
+use crate::client::Client;
+use crate::client::job_status::show_status;
+use crate::client::jobs::{cancel_request, wait_once};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{add_bar, note, short_id};
+use crate::tunnels::remote_process::{Ending, Streams, connect, lost_connection};
+use crate::tunnels::terminal::own_terminal;
 
 /// The first and the longest time between two looks at a pending job.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));

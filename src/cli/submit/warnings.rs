@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use flockwork::model::array::{Row, columns_in};
-use flockwork::model::resources::Memory;
-use flockwork::model::spec::Spec;
+use flockwork_model::array::{Row, columns_in};
+use flockwork_model::resources::Memory;
+use flockwork_model::spec::Spec;
 use parking_lot::Mutex;
 
-use crate::cli::output::render::{note, shortened};
+use crate::output::render::{note, shortened};
 
 /// The length of the unit `M` in a duration, in seconds.
 const MONTH_SECONDS: u64 = 2_630_016;

@@ -5,8 +5,8 @@ use serde_json::json;
 
 use super::remote_process::{Ending, Streams, connect};
 use super::terminal::own_terminal;
-use crate::cli::output::error::Outcome;
-use crate::cli::session::Session;
+use crate::output::error::Outcome;
+use crate::session::Session;
 
 /// `flockwork exec`.
 #[derive(Debug, Args)]

@@ -3,18 +3,18 @@
 use std::net::Ipv4Addr;
 
 use clap::Args;
-use flockwork::io::socket_user::user_of_sender;
+use flockwork_io::socket_user::user_of_sender;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::wait_once;
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, print_failure};
-use crate::cli::output::render::note;
-use crate::cli::session::Session;
+use crate::client::answers::Job;
+use crate::client::jobs::wait_once;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, print_failure};
+use crate::output::render::note;
+use crate::session::Session;
 
 /// Further connections wait to be accepted. A job has no more tunnels than this.
 const MAX_CONNECTIONS: usize = 64;

@@ -2,12 +2,12 @@
 
 use std::convert::Infallible;
 
-use flockwork::io::tunnel::{Message, Tunnel, TunnelReceiver, TunnelSender};
+use flockwork_io::tunnel::{Message, Tunnel, TunnelReceiver, TunnelSender};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::terminal::{EscapeKeys, RESTORE_SCREEN, RawMode, window_size};
-use crate::cli::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind};
 
 /// The streams of a process in a job.
 #[derive(Debug, Clone, Copy)]

@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal, stderr, stdin, stdout};
 
-use flockwork::model::tunnel::{Terminal, WindowSize};
+use flockwork_model::tunnel::{Terminal, WindowSize};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
 /// Cleans up after a program that could not: leaves the alternate screen, shows the cursor, resets colours, and begins a line.

@@ -8,6 +8,8 @@
 //!
 //! A release build ignores both.
 
+use crate::log::warn;
+
 /// A step in the life of an attempt on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CrashPoint {
@@ -52,7 +54,7 @@ impl CrashPoint {
 /// Kills or stops this process if an environment variable names `step`.
 #[cfg(debug_assertions)]
 #[expect(clippy::disallowed_methods, reason = "the thread must not continue")]
-pub(crate) fn pass(step: CrashPoint) {
+pub fn pass(step: CrashPoint) {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use rustix::process::{Signal, getpid, kill_process};
@@ -61,11 +63,11 @@ pub(crate) fn pass(step: CrashPoint) {
     let is_requested = |variable| std::env::var_os(variable).is_some_and(|requested| requested == step.as_str());
     // If this fails, the node continues to run, and the test that waits for its end reports that.
     if is_requested("FLOCKWORK_DIE_AT") {
-        tracing::warn!(step = step.as_str(), "ending the process at this step, as FLOCKWORK_DIE_AT requests");
+        warn!(step = step.as_str(), "ending the process at this step, as FLOCKWORK_DIE_AT requests");
         let _ = kill_process(getpid(), Signal::KILL);
     }
     if is_requested("FLOCKWORK_FREEZE_AT") && !HAS_STOPPED.swap(true, Ordering::Relaxed) {
-        tracing::warn!(step = step.as_str(), "stopping the process at this step, as FLOCKWORK_FREEZE_AT requests");
+        warn!(step = step.as_str(), "stopping the process at this step, as FLOCKWORK_FREEZE_AT requests");
         let mut last = std::time::Instant::now();
         let mut still_runs = kill_process(getpid(), Signal::STOP).is_ok();
         // Another thread may receive the signal first, so this thread may run on for a moment. The pause is over when a

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::membership::Protocol;
+use crate::log::warn;
+use flockwork_model::reach::Protocol;
 
 /// The faults that a node simulates. By default there are none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, utoipa::ToSchema)]
@@ -77,7 +78,7 @@ impl Faults {
     pub fn set(&self, plan: FaultPlan) -> bool {
         match self.lock() {
             Some(mut current) => {
-                tracing::warn!(?plan, "this node now simulates faults");
+                warn!(?plan, "this node now simulates faults");
                 *current = plan;
                 true
             }

@@ -12,22 +12,22 @@ use super::per_client::Semaphores;
 
 /// The user ids of isolated attempts: the first one, and their number. As many ids follow for the helpers that kill
 /// the processes of an attempt. systemd lists this range as unused (<https://systemd.io/UIDS-GIDS>).
-pub(crate) const ISOLATED_USERS: (u32, u32) = (0x7000_0000, 1 << 27);
+pub const ISOLATED_USERS: (u32, u32) = (0x7000_0000, 1 << 27);
 
 /// The same for a container in which the first range does not exist. systemd uses this range for services with
 /// `DynamicUser=`.
-pub(crate) const FEW_ISOLATED_USERS: (u32, u32) = (61_184, 2_168);
+pub const FEW_ISOLATED_USERS: (u32, u32) = (61_184, 2_168);
 
 /// The owners of the running attempts, by user id. User ids belong to the machine, so all nodes of a process share this.
 static OWNERS: Mutex<BTreeMap<u32, Owner>> = Mutex::new(BTreeMap::new());
 
 /// Returns the range of isolated users that contains this user id.
-pub(crate) fn range_of(uid: u32) -> Option<(u32, u32)> {
+pub fn range_of(uid: u32) -> Option<(u32, u32)> {
     [ISOLATED_USERS, FEW_ISOLATED_USERS].into_iter().find(|(first, count)| (*first..first + count).contains(&uid))
 }
 
 /// Returns whether an isolated attempt can have this user id.
-pub(crate) fn is_isolated_user(uid: u32) -> bool {
+pub fn is_isolated_user(uid: u32) -> bool {
     range_of(uid).is_some()
 }
 
@@ -42,11 +42,11 @@ enum Owner {
 
 /// An isolated user has an owner as long as this exists.
 #[derive(Debug)]
-pub(crate) struct RunningUser(u32);
+pub struct RunningUser(u32);
 
 impl RunningUser {
     /// `submitted_by` is the field of the job's spec.
-    pub(crate) fn new(uid: u32, submitted_by: Option<String>) -> Self {
+    pub fn new(uid: u32, submitted_by: Option<String>) -> Self {
         owners().insert(uid, Owner::Person(submitted_by));
         Self(uid)
     }
@@ -60,7 +60,7 @@ impl Drop for RunningUser {
 
 /// Limits the connections that the isolated jobs of each person have to one server.
 #[derive(Debug)]
-pub(crate) struct JobConnections {
+pub struct JobConnections {
     max_of_person: usize,
     /// The limit for all isolated users without a running attempt.
     max_of_unknown: usize,
@@ -68,13 +68,13 @@ pub(crate) struct JobConnections {
 }
 
 impl JobConnections {
-    pub(crate) fn new(max_of_person: usize, max_of_unknown: usize) -> Self {
+    pub fn new(max_of_person: usize, max_of_unknown: usize) -> Self {
         Self { max_of_person, max_of_unknown, free: Semaphores::default() }
     }
 
     /// Reserves a connection of an isolated user. Returns `None` if its owner has too many. The reservation counts for that owner
     /// also after the attempt.
-    pub(crate) fn try_reserve(&self, uid: u32) -> Option<OwnedSemaphorePermit> {
+    pub fn try_reserve(&self, uid: u32) -> Option<OwnedSemaphorePermit> {
         let owner = owners().get(&uid).cloned().unwrap_or(Owner::Unknown);
         let limit = if owner == Owner::Unknown { self.max_of_unknown } else { self.max_of_person };
         self.free.get(owner, limit).try_acquire_owned().ok()

@@ -8,10 +8,10 @@ use tokio::sync::Semaphore;
 
 /// The limits of each client that has something open. They are dropped with the last reference to them.
 #[derive(Debug)]
-pub(crate) struct PerClient<Client, Limits>(Mutex<BTreeMap<Client, Weak<Limits>>>);
+pub struct PerClient<Client, Limits>(Mutex<BTreeMap<Client, Weak<Limits>>>);
 
 /// A semaphore for each client. A permit keeps its semaphore in use.
-pub(crate) type Semaphores<Client> = PerClient<Client, Semaphore>;
+pub type Semaphores<Client> = PerClient<Client, Semaphore>;
 
 impl<Client, Limits> Default for PerClient<Client, Limits> {
     fn default() -> Self {
@@ -21,7 +21,7 @@ impl<Client, Limits> Default for PerClient<Client, Limits> {
 
 impl<Client: Ord, Limits> PerClient<Client, Limits> {
     /// Returns the limits of `client`. They are created if nothing uses them yet.
-    pub(crate) fn get_or_create(&self, client: Client, create: impl FnOnce() -> Arc<Limits>) -> Arc<Limits> {
+    pub fn get_or_create(&self, client: Client, create: impl FnOnce() -> Arc<Limits>) -> Arc<Limits> {
         let mut in_use = self.0.lock();
         in_use.retain(|_, limits| limits.strong_count() > 0);
         in_use.get(&client).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -34,7 +34,7 @@ impl<Client: Ord, Limits> PerClient<Client, Limits> {
 
 impl<Client: Ord> Semaphores<Client> {
     /// Returns the semaphore of `client`. It is created with this number of permits if nothing uses it yet.
-    pub(crate) fn get(&self, client: Client, permits: usize) -> Arc<Semaphore> {
+    pub fn get(&self, client: Client, permits: usize) -> Arc<Semaphore> {
         self.get_or_create(client, || Arc::new(Semaphore::new(permits)))
     }
 }

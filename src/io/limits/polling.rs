@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const LONG_RUN: Duration = Duration::from_millis(1);
 
 /// Runs `task`, and holds the result of `take_turn` during each of its polls. The result is `None` if no turn is needed.
-pub(crate) async fn poll_with_turns<T, Turn, Taking: Future<Output = Option<Turn>>>(
+pub async fn poll_with_turns<T, Turn, Taking: Future<Output = Option<Turn>>>(
     task: impl Future<Output = T>,
     take_turn: impl Fn() -> Taking,
 ) -> T {

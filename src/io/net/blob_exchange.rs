@@ -24,12 +24,13 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 
 use super::transport::Transport;
-use crate::io::store::{BlobError, BlobReader, parts_of};
-use crate::model::blob::{Blob, BlobId, BlobRef, MAX_CHECKPOINT_BYTES};
-use crate::model::id::{Generation, NodeId};
-use crate::model::wire::{BLOB_PART_BYTES, BlobPart, Frame};
-use crate::protocol::effect::BlobFetchResult;
-use crate::protocol::sequence_numbers::SequenceNumbers;
+use crate::log::warn;
+use crate::store::{BlobError, BlobReader, parts_of};
+use flockwork_model::blob::BlobFetchResult;
+use flockwork_model::blob::{Blob, BlobId, BlobRef, MAX_CHECKPOINT_BYTES};
+use flockwork_model::id::{Generation, NodeId};
+use flockwork_model::sequence_numbers::SequenceNumbers;
+use flockwork_model::wire::{BLOB_PART_BYTES, BlobPart, Frame};
 
 /// The number of parts of one blob that are requested at a time.
 const MAX_PARALLEL_PARTS: usize = 4;
@@ -96,7 +97,7 @@ impl BlobExchange {
                 match hashing.await {
                     Ok(found) if found.reference() == blob => BlobFetchResult::Found(found),
                     Ok(found) => {
-                        tracing::warn!(
+                        warn!(
                             node = %from.0, blob = %blob.id, received = %found.id(),
                             "rejected a fetched blob: its hash differs from the requested id"
                         );

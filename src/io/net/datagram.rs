@@ -22,18 +22,19 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::model::encoding;
-use crate::model::member::WIRE_VERSION;
-use crate::model::time::Timestamp;
-use crate::model::wire::{Probe, ProbeBody};
-use crate::protocol::membership::Protocol;
+use flockwork_model::encoding;
+use flockwork_model::member::WIRE_VERSION;
+use flockwork_model::reach::Protocol;
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::{Probe, ProbeBody};
 
 use super::skew::Skews;
 use super::unanswered::Unanswered;
-use crate::io::clock::Clock;
-use crate::io::credentials::Credentials;
-use crate::io::faults::Faults;
-use crate::io::limits::throttle::Throttle;
+use crate::clock::Clock;
+use crate::credentials::Credentials;
+use crate::faults::Faults;
+use crate::limits::throttle::Throttle;
+use crate::log::{debug, error, trace};
 
 /// The longest payload that is sent, in bytes. It fits into one packet on any network, including the headers of
 /// tunnels.
@@ -167,7 +168,7 @@ impl Datagrams {
             Ok(payload) => self.send(addr, Kind::Probe, &payload),
             Err(error) => {
                 count(&self.shared.counters.unsent);
-                tracing::error!(%addr, %error, "cannot encode a probe");
+                error!(%addr, %error, "cannot encode a probe");
                 true
             }
         }
@@ -202,7 +203,7 @@ impl Datagrams {
             }
             Err(error) => {
                 count(&counters.unsent);
-                tracing::trace!(%addr, %error, "a datagram was not sent");
+                trace!(%addr, %error, "a datagram was not sent");
             }
         }
         true
@@ -225,12 +226,12 @@ impl Datagrams {
     }
 
     /// Whether the last question to `addr` got no answer, so that a copy of each datagram should take the link.
-    pub(crate) fn are_in_doubt(&self, addr: SocketAddr) -> bool {
+    pub fn are_in_doubt(&self, addr: SocketAddr) -> bool {
         self.shared.unanswered.is_in_doubt(addr, Instant::now())
     }
 
     /// Whether datagrams to `addr` have got no answer for some seconds.
-    pub(crate) fn are_blocked(&self, addr: SocketAddr) -> bool {
+    pub fn are_blocked(&self, addr: SocketAddr) -> bool {
         self.shared.unanswered.is_blocked(addr)
     }
 
@@ -272,7 +273,7 @@ async fn receive(shared: &Shared, probes: &mpsc::Sender<(SocketAddr, Probe)>, go
                 Err(error) => {
                     // Usually the error reports an earlier datagram to a closed port. The pause prevents a busy loop if
                     // the error is permanent.
-                    tracing::debug!(%error, "the UDP socket reports an error");
+                    debug!(%error, "the UDP socket reports an error");
                     tokio::time::sleep(Duration::from_millis(10)).await;
                     continue;
                 }
@@ -308,7 +309,7 @@ async fn receive(shared: &Shared, probes: &mpsc::Sender<(SocketAddr, Probe)>, go
             Err(reason) => {
                 count(&shared.counters.garbage);
                 if let Some(left_out) = shared.garbage.admit() {
-                    tracing::debug!(%from, length, reason, left_out, "ignored an unreadable datagram");
+                    debug!(%from, length, reason, left_out, "ignored an unreadable datagram");
                 }
                 continue;
             }
@@ -350,8 +351,8 @@ fn read(datagram: &[u8]) -> Result<Datagram<'_>, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{Generation, NodeId};
-    use crate::model::wire::ProbeBody;
+    use flockwork_model::id::{Generation, NodeId};
+    use flockwork_model::wire::ProbeBody;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 

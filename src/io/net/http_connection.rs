@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 /// The bytes of a connection, with or without encryption.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
@@ -26,14 +26,14 @@ pub(crate) type Handler = dyn Fn(Request) -> BoxFuture<'static, Result<Response,
 
 /// The limits for the headers of each request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct HeaderLimits {
+pub struct HeaderLimits {
     /// Longest time in which a client sends the headers, and longest idle time between two requests.
-    pub(crate) timeout: Duration,
-    pub(crate) max_bytes: usize,
+    pub timeout: Duration,
+    pub max_bytes: usize,
 }
 
 /// Answers requests until the connection ends. When `stop` is cancelled, the open request is still answered.
-pub(crate) async fn serve(
+pub async fn serve(
     stream: Box<dyn Stream>,
     limits: HeaderLimits,
     handler: Box<Handler>,

@@ -3,7 +3,7 @@
 pub mod blob_exchange;
 pub mod datagram;
 pub mod gossip;
-pub(crate) mod http_connection;
+pub mod http_connection;
 mod pause;
 pub mod reserved_ports;
 mod skew;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::model::time::{Moment, Now, Timestamp};
+use flockwork_model::time::{Moment, Now, Timestamp};
 
 /// How long a measurement counts. Clocks drift by at most a few milliseconds in this time.
 const WINDOW: Duration = Duration::from_secs(60);

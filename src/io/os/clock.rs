@@ -11,9 +11,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::time::ClockId;
 
-use crate::io::faults::Faults;
-use crate::model::id::Generation;
-use crate::model::time::{Moment, Now, Timestamp};
+use crate::faults::Faults;
+use flockwork_model::id::Generation;
+use flockwork_model::time::{Moment, Now, Timestamp};
 
 /// A clock whose moments count from its creation.
 #[derive(Debug, Clone)]
@@ -60,23 +60,24 @@ impl Clock {
 
 /// The time since the machine has started, including suspends (`CLOCK_BOOTTIME`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BootTime(Duration);
+#[doc(hidden)]
+pub struct BootTime(Duration);
 
 impl BootTime {
-    pub(crate) fn now() -> Self {
+    pub fn now() -> Self {
         Self(rustix::time::clock_gettime(ClockId::Boottime).try_into().unwrap_or_default())
     }
 
     /// The time since `earlier`, or zero if `earlier` is later.
-    pub(crate) fn since(self, earlier: Self) -> Duration {
+    pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
-    pub(crate) fn plus(self, duration: Duration) -> Self {
+    pub fn plus(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(duration))
     }
 
-    pub(crate) fn minus(self, duration: Duration) -> Self {
+    pub fn minus(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(duration))
     }
 }

@@ -7,7 +7,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::model::activity::GpuSample;
+use flockwork_model::activity::GpuSample;
 
 /// How long an answer is used again. The absence of an answer is too.
 const MAX_AGE: Duration = Duration::from_secs(2);
@@ -17,11 +17,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The last output of `nvidia-smi`, with its time.
 #[derive(Debug, Default)]
-pub(crate) struct GpuLoad(Mutex<Option<(Instant, String)>>);
+pub struct GpuLoad(Mutex<Option<(Instant, String)>>);
 
 impl GpuLoad {
     /// Sets the figures of these GPUs, as far as the driver tells them.
-    pub(crate) async fn measure(&self, gpus: Vec<&mut GpuSample>) {
+    pub async fn measure(&self, gpus: Vec<&mut GpuSample>) {
         if gpus.is_empty() {
             return;
         }

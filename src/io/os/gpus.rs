@@ -19,7 +19,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
-use crate::model::gpu::{Gpu, MAX_GPU_TEXT_BYTES, MAX_GPUS};
+use crate::log::{debug, info};
+use flockwork_model::gpu::{Gpu, MAX_GPU_TEXT_BYTES, MAX_GPUS};
 
 /// How long all tries of `nvidia-smi` may take. It can hang if a GPU or its driver has failed.
 const NVIDIA_SMI_TIMEOUT: Duration = Duration::from_secs(15);
@@ -176,7 +177,7 @@ async fn ask_nvidia_smi() -> Result<Vec<FoundGpu>, Option<String>> {
     let tries = async {
         for _ in 1..NVIDIA_SMI_TRIES {
             match run_nvidia_smi().await {
-                Err(Some(reason)) => tracing::debug!(reason, "nvidia-smi has failed; trying again"),
+                Err(Some(reason)) => debug!(reason, "nvidia-smi has failed; trying again"),
                 answer => return answer,
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -185,7 +186,7 @@ async fn ask_nvidia_smi() -> Result<Vec<FoundGpu>, Option<String>> {
     };
     let overdue = async {
         tokio::time::sleep(NOTICE_DELAY).await;
-        tracing::info!("waiting for nvidia-smi to list the GPUs");
+        info!("waiting for nvidia-smi to list the GPUs");
         tokio::time::sleep(NVIDIA_SMI_TIMEOUT - NOTICE_DELAY).await;
         // The GPUs are counted only now, because `nvidia-smi` may have loaded the driver.
         let gpus = u32::try_from(read_driver_files(Path::new("/")).len()).unwrap_or(u32::MAX);
@@ -257,7 +258,7 @@ fn printable(model: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::resources::Memory;
+    use flockwork_model::resources::Memory;
 
     #[test]
     fn list_has_indexes_or_uuids() {

@@ -10,6 +10,7 @@
 use std::fs::File;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 
+use crate::log::warn;
 use rustix::io::FdFlags;
 
 /// Signals whose settings stay as they are. The first two cannot be changed. Rust resets `SIGPIPE` in the programs that
@@ -30,7 +31,7 @@ pub fn close_on_exec() {
     let listed = match std::fs::read_dir("/proc/self/fd") {
         Ok(listed) => listed,
         Err(error) => {
-            tracing::warn!(%error, "cannot list the open files of this process, so jobs may inherit some of them");
+            warn!(%error, "cannot list the open files of this process, so jobs may inherit some of them");
             return;
         }
     };

@@ -15,8 +15,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Component, Path, PathBuf};
 
 use super::procfs::Stat;
-use crate::model::resources::{Cpus, Memory, Resources};
-use crate::model::time::Timestamp;
+use flockwork_model::resources::{Cpus, Memory, Resources};
+use flockwork_model::time::Timestamp;
 
 /// The load of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -366,7 +366,8 @@ impl DiskSpace {
 
     /// The bytes that must be freed before a cache may take `bytes` more. Caches leave twice as much free as stored files do,
     /// so they give way first.
-    pub(crate) fn bytes_missing_for_cache(self, bytes: u64) -> u64 {
+    #[doc(hidden)]
+    pub fn bytes_missing_for_cache(self, bytes: u64) -> u64 {
         bytes.saturating_add(2 * self.kept_bytes()).saturating_sub(self.free_bytes)
     }
 

@@ -1,10 +1,10 @@
 //! Reads clocks, hardware and users from the operating system, and keeps files private.
 
 pub mod clock;
-pub(crate) mod gpu_load;
+pub mod gpu_load;
 pub mod gpus;
 pub mod inherited;
 pub mod machine;
 pub mod private;
-pub(crate) mod procfs;
+pub mod procfs;
 pub mod socket_user;

@@ -6,6 +6,7 @@
 //! - If the mode cannot be corrected, the node logs a warning and uses the directory. This happens on a file system
 //!   without modes, or if the directory belongs to another user.
 
+use crate::log::{info, warn};
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -47,11 +48,11 @@ pub fn create_dir(dir: &Path, access: Access) -> io::Result<()> {
     }
     match fs::set_permissions(dir, Permissions::from_mode(mode)) {
         Ok(()) if found & !mode & 0o077 != 0 => {
-            tracing::info!(dir = %dir.display(), "changed the mode of this directory from {found:o} to {mode:o}");
+            info!(dir = %dir.display(), "changed the mode of this directory from {found:o} to {mode:o}");
         }
         Ok(()) => {}
         Err(error) => {
-            tracing::warn!(dir = %dir.display(), %error, "cannot change its mode from {found:o} to {mode:o}");
+            warn!(dir = %dir.display(), %error, "cannot change its mode from {found:o} to {mode:o}");
         }
     }
     Ok(())

@@ -9,15 +9,15 @@ use std::str::FromStr;
 use rustix::process::Pid;
 
 /// A process, with the inode of its directory in `/proc`. A later process with the same id gets another inode.
-pub(crate) type ListedProcess = (Pid, u64);
+pub type ListedProcess = (Pid, u64);
 
 /// Lists the processes of this machine.
-pub(crate) fn processes() -> impl Iterator<Item = ListedProcess> {
+pub fn processes() -> impl Iterator<Item = ListedProcess> {
     ids_in("/proc".to_owned())
 }
 
 /// Lists the threads of a process, including its first one.
-pub(crate) fn threads_of(process: Pid) -> impl Iterator<Item = Pid> {
+pub fn threads_of(process: Pid) -> impl Iterator<Item = Pid> {
     ids_in(format!("/proc/{process}/task")).map(|(thread, _)| thread)
 }
 
@@ -28,31 +28,31 @@ fn ids_in(dir: String) -> impl Iterator<Item = ListedProcess> {
 
 /// Returns the text of `/proc/PID/FILE`, or `None` if the process has ended. A process chooses its own name, so the file can
 /// contain bytes that are not UTF-8.
-pub(crate) fn read(process: Pid, file: &str) -> Option<String> {
+pub fn read(process: Pid, file: &str) -> Option<String> {
     let bytes = fs::read(format!("/proc/{}/{file}", process.as_raw_nonzero())).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// The text of `/proc/PID/stat`, see proc_pid_stat(5). A read takes a lock that the process can hold.
 #[derive(Debug)]
-pub(crate) struct Stat(pub(crate) String);
+pub struct Stat(pub String);
 
 impl Stat {
-    pub(crate) fn of(process: Pid) -> Option<Self> {
+    pub fn of(process: Pid) -> Option<Self> {
         read(process, "stat").map(Self)
     }
 
     /// Whether the process has ended, and is not reaped yet.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         matches!(self.field(3), Some('Z' | 'X'))
     }
 
-    pub(crate) fn parent(&self) -> Option<u32> {
+    pub fn parent(&self) -> Option<u32> {
         self.field(4)
     }
 
     /// The process group. It is 0 for a group outside of the reader's pid namespace.
-    pub(crate) fn group(&self) -> Option<u32> {
+    pub fn group(&self) -> Option<u32> {
         self.field(5)
     }
 
@@ -62,16 +62,16 @@ impl Stat {
     }
 
     /// The same, with the time of the children that the process has reaped.
-    pub(crate) fn cpu_ticks_with_children(&self) -> Option<u64> {
+    pub fn cpu_ticks_with_children(&self) -> Option<u64> {
         Some(self.cpu_ticks()? + self.field::<u64>(16)? + self.field::<u64>(17)?)
     }
 
     /// The time from the start of the machine to the start of the process, in clock ticks.
-    pub(crate) fn start_ticks(&self) -> Option<u64> {
+    pub fn start_ticks(&self) -> Option<u64> {
         self.field(22)
     }
 
-    pub(crate) fn resident_pages(&self) -> Option<u64> {
+    pub fn resident_pages(&self) -> Option<u64> {
         self.field(24)
     }
 
@@ -84,28 +84,28 @@ impl Stat {
 
 /// The text of `/proc/PID/status`, see proc_pid_status(5).
 #[derive(Debug)]
-pub(crate) struct Status(pub(crate) String);
+pub struct Status(pub String);
 
 impl Status {
-    pub(crate) fn of(process: Pid) -> Option<Self> {
+    pub fn of(process: Pid) -> Option<Self> {
         read(process, "status").map(Self)
     }
 
     /// The letter of the state, such as `R` for runnable.
-    pub(crate) fn state(&self) -> Option<char> {
+    pub fn state(&self) -> Option<char> {
         self.field("State:")?.chars().next()
     }
 
-    pub(crate) fn real_user(&self) -> Option<u32> {
+    pub fn real_user(&self) -> Option<u32> {
         self.field("Uid:")?.split_whitespace().next()?.parse().ok()
     }
 
-    pub(crate) fn peak_resident_bytes(&self) -> Option<u64> {
+    pub fn peak_resident_bytes(&self) -> Option<u64> {
         Some(self.field("VmHWM:")?.strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
     }
 
     /// The process that traces this one, if there is one.
-    pub(crate) fn tracer(&self) -> Option<Pid> {
+    pub fn tracer(&self) -> Option<Pid> {
         Pid::from_raw(self.field("TracerPid:")?.parse().ok()?)
     }
 
@@ -116,13 +116,13 @@ impl Status {
 
 /// A line of `/proc/PID/uid_map`: `count` ids that begin at `inside` in the user namespace, and at `outside` in its parent.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct IdRange {
-    pub(crate) inside: u64,
-    pub(crate) outside: u64,
-    pub(crate) count: u64,
+pub struct IdRange {
+    pub inside: u64,
+    pub outside: u64,
+    pub count: u64,
 }
 
-pub(crate) fn id_ranges(uid_map: &str) -> impl Iterator<Item = IdRange> {
+pub fn id_ranges(uid_map: &str) -> impl Iterator<Item = IdRange> {
     uid_map.lines().filter_map(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
         Some(IdRange { inside: numbers.next()??, outside: numbers.next()??, count: numbers.next()?? })

@@ -71,7 +71,7 @@ pub fn user_of_listener(address: SocketAddr) -> io::Result<Option<u32>> {
 }
 
 /// Returns the inode of the socket that accepts connections at an address of this machine.
-pub(crate) fn inode_of_listener(address: SocketAddr) -> Option<u32> {
+pub fn inode_of_listener(address: SocketAddr) -> Option<u32> {
     Some(find_listener(address).ok()??.inode)
 }
 

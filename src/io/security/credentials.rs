@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::model::encoding;
-use crate::model::id::{KeyId, NodeId};
-use crate::model::invite::{Invite, Secret, Token};
-use crate::model::job::Version;
-use crate::model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Role, Roster, Statement};
-use crate::model::scale::Scale;
-use crate::model::time::Timestamp;
-use crate::model::wire::{Credential, MAX_PROOF_STATEMENTS};
+use flockwork_model::encoding;
+use flockwork_model::id::{KeyId, NodeId};
+use flockwork_model::invite::{Invite, Secret, Token};
+use flockwork_model::job::Version;
+use flockwork_model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Role, Roster, Statement};
+use flockwork_model::scale::Scale;
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::{Credential, MAX_PROOF_STATEMENTS};
 
 use tokio::sync::watch;
 
@@ -30,7 +30,8 @@ use super::datagram_keys::DatagramKeys;
 use super::https::Https;
 use super::keys::{FileKey, Key, KeyError, is_genuine};
 use super::tls::Tls;
-use crate::io::private;
+use crate::log::warn;
+use crate::private;
 
 /// The reason why a node has no credentials.
 #[derive(Debug, thiserror::Error)]
@@ -205,7 +206,8 @@ impl Credentials {
     }
 
     /// Whether an administrator has created this token. The tokens of attempts are not in the roster.
-    pub(crate) fn is_in_roster(&self, token: &Token) -> bool {
+    #[doc(hidden)]
+    pub fn is_in_roster(&self, token: &Token) -> bool {
         self.roster().permission(token.id()).is_some()
     }
 
@@ -386,14 +388,16 @@ impl Credentials {
     /// Makes a token for an attempt that runs on this node. Only this node accepts it, until
     /// [`forget_attempt`](Self::forget_attempt), or until the owner of the job has no valid token any more. `is_for_owner`
     /// is false if the job was submitted without one.
-    pub(crate) fn admit_attempt(&self, permission: Permission, is_for_owner: bool) -> Token {
+    #[doc(hidden)]
+    pub fn admit_attempt(&self, permission: Permission, is_for_owner: bool) -> Token {
         let token = Token { cluster: self.roster().cluster(), secret: Secret(rand::random()), addresses: Vec::new() };
         self.attempts().insert(token.id(), AttemptToken { permission, is_for_owner });
         token
     }
 
     /// Ends the token of an attempt.
-    pub(crate) fn forget_attempt(&self, token: &Token) {
+    #[doc(hidden)]
+    pub fn forget_attempt(&self, token: &Token) {
         self.attempts().remove(&token.id());
     }
 
@@ -426,22 +430,26 @@ impl Credentials {
     }
 
     /// The value of a secret.
-    pub(crate) fn secret(&self, name: &str) -> Option<Vec<u8>> {
+    #[doc(hidden)]
+    pub fn secret(&self, name: &str) -> Option<Vec<u8>> {
         self.roster().secret(name).map(<[u8]>::to_vec)
     }
 
     /// The permissions of all tokens, also of those that have ended. Their jobs and files may still exist.
-    pub(crate) fn tokens_ever_made(&self) -> Vec<Permission> {
+    #[doc(hidden)]
+    pub fn tokens_ever_made(&self) -> Vec<Permission> {
         self.roster().tokens_ever_made().map(|(_, permission)| permission.clone()).collect()
     }
 
     /// Whether this token was revoked.
-    pub(crate) fn was_revoked(&self, token: KeyId) -> bool {
+    #[doc(hidden)]
+    pub fn was_revoked(&self, token: KeyId) -> bool {
         self.roster().was_revoked(token)
     }
 
     /// Returns the names that have a token which is not revoked, each with its number of revoked tokens.
-    pub(crate) fn revocations_by_name(&self) -> BTreeMap<String, usize> {
+    #[doc(hidden)]
+    pub fn revocations_by_name(&self) -> BTreeMap<String, usize> {
         let roster = self.roster();
         let mut counts: BTreeMap<String, usize> = roster.tokens().map(|(_, token)| (token.name.clone(), 0)).collect();
         for (_, token) in roster.tokens_ever_made().filter(|(key, _)| roster.was_revoked(*key)) {
@@ -452,7 +460,8 @@ impl Credentials {
 
     /// Returns the token to which an imported job belongs: its `old` one if that is of this cluster, else a token with the
     /// role `submit` and this name. A revoked one counts only if there is no other. With `os_user`, the token must name it.
-    pub(crate) fn token_in_place_of(&self, old: KeyId, name: &str, os_user: Option<&str>) -> Option<KeyId> {
+    #[doc(hidden)]
+    pub fn token_in_place_of(&self, old: KeyId, name: &str, os_user: Option<&str>) -> Option<KeyId> {
         let roster = self.roster();
         let fitting = roster.tokens_ever_made().filter(|(key, token)| {
             let has_user = os_user.is_none() || token.os_user.as_deref() == os_user;
@@ -530,7 +539,7 @@ fn read_roster(path: &Path, key: &FileKey) -> Result<Option<Roster>, Credentials
     // The first builds of version 0.2.0 did not encrypt the file.
     let content = key.open(&content).unwrap_or(content);
     let Ok((cluster, statements)) = rmp_serde::from_slice::<(KeyId, Vec<Statement>)>(&content) else {
-        tracing::warn!(path = %path.display(), "ignored the roster, because the file is damaged");
+        warn!(path = %path.display(), "ignored the roster, because the file is damaged");
         return Ok(None);
     };
     let mut roster = Roster::new(cluster);
@@ -541,7 +550,7 @@ fn read_roster(path: &Path, key: &FileKey) -> Result<Option<Roster>, Credentials
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::keys::found_cluster;
+    use crate::keys::found_cluster;
 
     const NOW: Timestamp = Timestamp(1_000_000);
     const HOUR: Duration = Duration::from_secs(3_600);

@@ -19,7 +19,7 @@ use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, Unb
 use parking_lot::{Mutex, MutexGuard};
 
 use super::tls::ExportedKey;
-use crate::model::id::KeyId;
+use flockwork_model::id::KeyId;
 
 /// The bytes of the key's id and of the counter.
 const HEADER_BYTES: usize = 16;

@@ -1,7 +1,7 @@
 //! Encrypts the connections of clients, and lets clients check that a server belongs to their cluster.
 //!
 //! - A node has a certificate for its key, because browsers and `curl` need one. No authority has signed it.
-//! - The certificate contains the statements of the [roster](crate::model::roster) that lead from the founder of the
+//! - The certificate contains the statements of the [roster](flockwork_model::roster) that lead from the founder of the
 //!   cluster to the key of the node. A token contains the id of the founder. So a client with a token can check every
 //!   node, also those that have joined later, and needs no list of keys.
 //!
@@ -24,10 +24,10 @@ use tokio_rustls::server::TlsStream;
 
 use super::keys::{Key, is_genuine};
 use super::tls::{SCHEMES, no_tls12};
-use crate::io::private;
-use crate::model::encoding;
-use crate::model::id::KeyId;
-use crate::model::roster::{Roster, Statement};
+use crate::private;
+use flockwork_model::encoding;
+use flockwork_model::id::KeyId;
+use flockwork_model::roster::{Roster, Statement};
 
 /// The id of the certificate extension with the statements: a random UUID in seven parts, below an arc that Microsoft
 /// keeps for such ids. Programs in Go refuse a certificate if one of these numbers has more than 31 bits.
@@ -195,8 +195,8 @@ mod tests {
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::model::id::NodeId;
-    use crate::model::roster::Content;
+    use flockwork_model::id::NodeId;
+    use flockwork_model::roster::Content;
 
     /// The key of a node, and its proof that it belongs to the cluster of `founder`.
     fn member_of(founder: &Key) -> (Key, Vec<Statement>) {

@@ -12,9 +12,9 @@ use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, UnparsedPublicKey,
 };
 
-use crate::model::id::KeyId;
-use crate::model::invite::{Invite, Secret};
-use crate::model::roster::{Content, Statement};
+use flockwork_model::id::KeyId;
+use flockwork_model::invite::{Invite, Secret};
+use flockwork_model::roster::{Content, Statement};
 
 /// Separates these signatures from all others that the same key makes, for instance in TLS.
 const SIGNATURE_CONTEXT: &[u8] = b"flockwork statement 1\0";
@@ -135,7 +135,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::model::id::NodeId;
+    use flockwork_model::id::NodeId;
 
     #[test]
     fn statement_is_genuine_only_unchanged_and_in_its_cluster() {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::credentials::Credentials;
 use super::keys::KeyError;
-use crate::io::clock;
-use crate::model::id::NodeId;
-use crate::model::invite::{Invite, Token};
-use crate::model::roster::{MAX_SECRETS, Permission, Statement};
-use crate::model::time::Timestamp;
+use crate::clock;
+use flockwork_model::id::NodeId;
+use flockwork_model::invite::{Invite, Token};
+use flockwork_model::roster::{MAX_SECRETS, Permission, Statement};
+use flockwork_model::time::Timestamp;
 
 /// The reason why this node cannot change the roster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

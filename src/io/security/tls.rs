@@ -2,7 +2,7 @@
 //!
 //! - Both ends prove that they have a private key. They send the plain public keys (RFC 7250), because no authority
 //!   issues certificates here.
-//! - TLS accepts every key. The handshake of the transport then asks the [roster](crate::model::roster) whether the key
+//! - TLS accepts every key. The handshake of the transport then asks the [roster](flockwork_model::roster) whether the key
 //!   belongs to the cluster, because only there a refusal can have a reason.
 //! - Connections are never resumed, so each of them is checked anew.
 //!
@@ -25,11 +25,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::keys::{Key, KeyError};
-use crate::model::id::KeyId;
+use flockwork_model::id::KeyId;
 
 /// The first byte of every TLS connection. No HTTP request begins with it, and a plain connection between nodes
 /// begins with the length of a short frame, so with 0.
-pub(crate) const FIRST_TLS_BYTE: u8 = 0x16;
+pub const FIRST_TLS_BYTE: u8 = 0x16;
 
 /// The label for keys that are derived from a connection (RFC 8446, section 7.5).
 const EXPORT_LABEL: &[u8] = b"EXPORTER-flockwork-datagram-1";

@@ -29,19 +29,20 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi, params};
 use serde::{Deserialize, Serialize};
 
-use crate::io::private::{self, Access};
-use crate::model::blob::{BlobId, BlobRef};
-use crate::model::id::{Generation, NodeId, ObjectId};
-use crate::model::member::NodeInfo;
-use crate::model::packed::PackedRecord;
-use crate::model::time::Timestamp;
-use crate::model::wire::BLOB_PART_BYTES;
-use crate::protocol::effect::Commit;
+use crate::private::{self, Access};
+use flockwork_model::blob::{BlobId, BlobRef};
+use flockwork_model::commit::Commit;
+use flockwork_model::id::{Generation, NodeId, ObjectId};
+use flockwork_model::member::NodeInfo;
+use flockwork_model::packed::PackedRecord;
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::BLOB_PART_BYTES;
 
 use super::disk_reserve::DiskReserve;
 use super::envelope;
 use super::unpacking::{self, StoredRow, UnpackedRow};
 use super::{BlobRead, CommitError, DamagedRecord, Identity, LastAddresses, Loaded, StoreError};
+use crate::log::{error, warn};
 
 const DATABASE_FILE: &str = "node.db";
 const LOCK_FILE: &str = "node.lock";
@@ -153,7 +154,7 @@ pub(super) struct Database {
 /// Locks the directory for this process. The file is unlocked explicitly: a process that is being started at that
 /// moment has a copy of the open file, and would otherwise keep the lock.
 #[derive(Debug)]
-pub(crate) struct Lock(File);
+pub struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
@@ -342,7 +343,7 @@ impl Database {
             return CommitError::Full(error.to_string());
         }
         let reason = error.to_string();
-        tracing::error!(%reason, dir = %self.dir.display(), "writing has failed, so the node stops: check the disk");
+        error!(%reason, dir = %self.dir.display(), "writing has failed, so the node stops: check the disk");
         self.failed = Some(reason.clone());
         CommitError::Fatal(reason)
     }
@@ -427,7 +428,7 @@ impl Database {
             .and_then(|()| checkpoint(&self.connection, Log::Emptied))
             .and_then(|()| self.connection.close().map_err(|(_, error)| error));
         if let Err(error) = closed {
-            tracing::warn!(%error, "the database was not closed properly; the next start will check it");
+            warn!(%error, "the database was not closed properly; the next start will check it");
         }
     }
 
@@ -461,7 +462,7 @@ impl Database {
             None => Vec::new(),
             Some(Ok(members)) => members,
             Some(Err(error)) => {
-                tracing::warn!(%error, "cannot read the stored list of members: this node starts without it");
+                warn!(%error, "cannot read the stored list of members: this node starts without it");
                 Vec::new()
             }
         })
@@ -595,7 +596,7 @@ impl Database {
             Ok(None) => "a part is missing".to_owned(),
             Err(error) => error.to_string(),
         };
-        tracing::error!(blob = %id, reason, "a stored blob is damaged and is fetched again from another node");
+        error!(blob = %id, reason, "a stored blob is damaged and is fetched again from another node");
         self.blobs.remove(&id);
         self.damaged_blobs.push(rows);
         BlobRead::Damaged
@@ -606,7 +607,7 @@ impl Database {
         let now = i64::try_from(now.unix_ms()).unwrap_or(i64::MAX);
         let transaction = self.connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         for QuarantinedRow { row, damaged: DamagedRecord { id, reason } } in &unreadable {
-            tracing::error!(?id, reason, "quarantined a stored record that cannot be read");
+            error!(?id, reason, "quarantined a stored record that cannot be read");
             transaction.execute(
                 "INSERT INTO quarantine (id, value, reason, set_aside_at_unix_ms)
                  SELECT id, value, ?2, ?3 FROM record WHERE row = ?1",
@@ -633,7 +634,7 @@ pub(super) fn last_addresses(dir: &Path) -> Option<LastAddresses> {
 }
 
 /// Creates the directory if it is missing, and locks it for this process.
-pub(crate) fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
+pub fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
     let refused = |doing, path: &Path| {
         let path = path.to_owned();
         move |error: std::io::Error| {

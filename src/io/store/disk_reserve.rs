@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use crate::log::{debug, warn};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
 /// The reserved space of each file is the size of the disk divided by `RESERVED_SHARE`, but at most `MAX_RESERVED_BYTES`.
@@ -34,7 +35,7 @@ impl DiskReserve {
         for path in [self.database.clone(), self.database.with_extension("db-wal")] {
             match File::options().write(true).open(&path) {
                 Ok(file) => self.files.push(file),
-                Err(error) => tracing::warn!(path = %path.display(), %error, "cannot reserve disk space"),
+                Err(error) => warn!(path = %path.display(), %error, "cannot reserve disk space"),
             }
         }
         self.renew();
@@ -46,7 +47,7 @@ impl DiskReserve {
             let (Ok(disk), Ok(found)) = (fstatvfs(file), file.metadata()) else { continue };
             let bytes = (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVED_SHARE).min(MAX_RESERVED_BYTES);
             if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, found.len(), bytes) {
-                tracing::debug!(%error, "cannot reserve disk space for the database");
+                debug!(%error, "cannot reserve disk space for the database");
             }
         }
     }

@@ -35,16 +35,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use crate::model::blob::{Blob, BlobId, BlobRef};
-use crate::model::id::{Generation, NodeId, ObjectId};
-use crate::model::member::NodeInfo;
-use crate::model::packed::PackedRecord;
-use crate::model::time::Timestamp;
-use crate::model::wire::BLOB_PART_BYTES;
-use crate::protocol::effect::Commit;
+use flockwork_model::blob::{Blob, BlobId, BlobRef};
+use flockwork_model::commit::Commit;
+use flockwork_model::id::{Generation, NodeId, ObjectId};
+use flockwork_model::member::NodeInfo;
+use flockwork_model::packed::PackedRecord;
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::BLOB_PART_BYTES;
 
+use crate::log::{error, warn};
 use database::Database;
-pub(crate) use database::lock_dir;
+pub use database::lock_dir;
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -185,7 +186,7 @@ impl LastAddresses {
 const MAX_WAITING_COMMITS: usize = 4;
 
 /// The largest blob. At most this much memory is reserved before a blob is read.
-const MAX_BLOB_BYTES: usize = crate::model::blob::MAX_CHECKPOINT_BYTES as usize;
+const MAX_BLOB_BYTES: usize = flockwork_model::blob::MAX_CHECKPOINT_BYTES as usize;
 
 /// How long the store waits without a commit before it shortens the log and frees disk space.
 const IDLE_DELAY: Duration = Duration::from_secs(1);
@@ -306,7 +307,7 @@ impl Store {
     }
 
     /// Stores the name of the node. The next start finds it in its [`Identity`].
-    pub(crate) fn set_name(&self, name: String) {
+    pub fn set_name(&self, name: String) {
         // Called at most twice in a run, and the queue has room for that. If the store is closed, the name is not needed.
         let _ = self.work.try_send(StoreTask::SetName(name));
     }
@@ -334,7 +335,7 @@ impl Drop for Store {
         // Without a thread, there is nothing to close.
         let _ = self.work.send(StoreTask::Close);
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the store's thread panicked; the next start will check the database");
+            error!("the store's thread panicked; the next start will check the database");
         }
     }
 }
@@ -402,7 +403,7 @@ fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(
                 let result = database.commit(&commit);
                 let took = begun.elapsed();
                 if took > SLOW_COMMIT {
-                    tracing::warn!(number = commit.number, records = commit.put.len(), ?took, "a commit was slow");
+                    warn!(number = commit.number, records = commit.put.len(), ?took, "a commit was slow");
                 }
                 done(CommitDone { number: commit.number, result });
                 database.after_commit();

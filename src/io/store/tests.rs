@@ -16,14 +16,14 @@ use tempfile::TempDir;
 
 use self::skip::skip;
 use super::*;
-use crate::model::blob::Blob;
-use crate::model::features::FEATURE_LEVEL;
-use crate::model::id::{Actor, Dot, Incarnation};
-use crate::model::job::{Job, Submission};
-use crate::model::member::{ClusterSettings, Fingerprint, Load, PartitionSet, Status, WIRE_VERSION};
-use crate::model::resources::Resources;
-use crate::model::spec::Spec;
-use crate::model::wire::BLOB_PART_BYTES;
+use flockwork_model::blob::Blob;
+use flockwork_model::features::FEATURE_LEVEL;
+use flockwork_model::id::{Actor, Dot, Incarnation};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::member::{ClusterSettings, Fingerprint, Load, PartitionSet, Status, WIRE_VERSION};
+use flockwork_model::resources::Resources;
+use flockwork_model::spec::Spec;
+use flockwork_model::wire::BLOB_PART_BYTES;
 
 const START_TIME: Timestamp = Timestamp(1_700_000_000_000);
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -174,7 +174,7 @@ fn other_users_cannot_read_the_data_directory() {
     let (mut store, _) = TestStore::open(&data);
     store.put(vec![record(1, "private")]);
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(mode(&data), crate::io::private::Access::Passage.mode());
+    assert_eq!(mode(&data), crate::private::Access::Passage.mode());
     for entry in fs::read_dir(&data).unwrap() {
         assert_eq!(mode(&entry.unwrap().path()), 0o600);
     }
@@ -398,12 +398,7 @@ fn run_committing(launcher: &str, dir: &Path, kill_at: u128) -> (u128, bool) {
     let mut child = Command::new("sh")
         .args(["-c", launcher])
         .arg(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            "io::store::tests::child_process_that_commits_until_it_is_killed",
-            "--ignored",
-            "--nocapture",
-        ])
+        .args(["--exact", "store::tests::child_process_that_commits_until_it_is_killed", "--ignored", "--nocapture"])
         .env("FLOCKWORK_TEST_STORE", dir)
         .stdout(Stdio::piped())
         .spawn()
@@ -531,7 +526,7 @@ fn commits_fail_on_a_full_disk_and_succeed_when_space_is_free() {
 }
 
 /// Reads a blob as the rest of the program does.
-fn read_blob(reader: &super::BlobReader, blob: crate::model::blob::BlobRef) -> Result<Blob, super::BlobError> {
+fn read_blob(reader: &super::BlobReader, blob: flockwork_model::blob::BlobRef) -> Result<Blob, super::BlobError> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(reader.read(blob))
 }

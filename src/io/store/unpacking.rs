@@ -7,9 +7,9 @@
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{ScopedJoinHandle, available_parallelism, scope};
 
-use crate::model::id::ObjectId;
-use crate::model::job::Job;
-use crate::model::packed::{PackedRecord, Packer};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
+use flockwork_model::packed::{PackedRecord, Packer};
 
 use super::envelope::{self, Unreadable};
 

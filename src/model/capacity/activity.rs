@@ -4,9 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::array::TaskOf;
-use crate::model::encoding::at_most;
-use crate::model::id::ObjectId;
+use crate::array::TaskOf;
+use crate::encoding::at_most;
+use crate::id::ObjectId;
 
 /// The most attempts in one answer of a node.
 pub const MAX_ACTIVE_ATTEMPTS: usize = 1_024;

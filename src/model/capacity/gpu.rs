@@ -9,7 +9,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::resources::{Gpus, Memory};
-use crate::model::encoding::at_most;
+use crate::encoding::at_most;
 
 /// The maximum number of GPUs that a node offers, and that a job can need.
 pub const MAX_GPUS: usize = 64;

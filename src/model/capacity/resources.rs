@@ -213,9 +213,10 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// The need of a [hook](crate::model::hook): the one extra slot of a node. It counts as port 0, because each node has
+    /// The need of a [hook](crate::hook): the one extra slot of a node. It counts as port 0, because each node has
     /// each port once, and no service can have this one.
-    pub(crate) fn hook_slot() -> Self {
+    #[doc(hidden)]
+    pub fn hook_slot() -> Self {
         Self { ports: Ports::needed([0]), ..Self::default() }
     }
 

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::resources::Resources;
-use crate::model::features::{CHANGES_LEVEL, HOOKS_LEVEL, required_level};
-use crate::model::job::Job;
-use crate::model::member::{ClusterView, Member, MemberState, NodeInfo, Status};
-use crate::model::spec::{Driver, Spec};
+use crate::features::{CHANGES_LEVEL, HOOKS_LEVEL, required_level};
+use crate::job::Job;
+use crate::member::{ClusterView, Member, MemberState, NodeInfo, Status};
+use crate::spec::{Driver, Spec};
 
 /// The requirements of a job on the node that runs it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ pub struct Shape {
     pub require: BTreeMap<String, String>,
     /// Resources that the job reserves.
     pub need: Resources,
-    /// The lowest feature level that the node must have, see [`features`](crate::model::features).
+    /// The lowest feature level that the node must have, see [`features`](crate::features).
     pub feature_level: u16,
 }
 
@@ -43,7 +43,7 @@ pub enum Obstacle {
 impl Shape {
     /// The shape of a job with this spec. For an array, it lacks the labels that differ between the tasks.
     pub fn of(spec: &Spec) -> Self {
-        let is_common = |text: &str| spec.array.is_none() || !crate::model::array::has_placeholder(text);
+        let is_common = |text: &str| spec.array.is_none() || !crate::array::has_placeholder(text);
         let require = spec.require.iter().filter(|(label, value)| is_common(label) && is_common(value));
         Self {
             driver: spec.driver,
@@ -177,7 +177,8 @@ impl Shape {
 
 /// Whether the node has a label with this value. Each node also has the label `node`, with its name and with its id. For
 /// `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`.
-pub(crate) fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
+#[doc(hidden)]
+pub fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
     info.labels.get(label).is_some_and(|own| own == value)
         || label == "gpu.model" && info.labels.get(label).is_some_and(|own| own.split('-').any(|word| word == value))
         || label == "node" && (info.name == value || info.node.to_string() == value)

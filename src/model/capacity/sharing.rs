@@ -10,9 +10,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::resources::Resources;
-use crate::model::encoding::{at_most, is_default};
-use crate::model::jobs::driver::Driver;
-use crate::model::time::Timestamp;
+use crate::encoding::{at_most, is_default};
+use crate::jobs::driver::Driver;
+use crate::time::Timestamp;
 
 /// The time after which past use counts half.
 pub const HALF_LIFE: Duration = Duration::from_secs(24 * 3_600);
@@ -152,7 +152,7 @@ pub fn weight_of(need: &Resources, capacity: &Resources) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::resources::Memory;
+    use crate::resources::Memory;
 
     #[test]
     fn job_counts_as_its_largest_part_of_the_node() {

@@ -10,10 +10,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::member::ClusterSettings;
-use crate::model::gpu::{Gpu, MAX_GPU_TEXT_BYTES, MAX_GPUS};
-use crate::model::invalid_field::InvalidField;
-use crate::model::jobs::driver::Driver;
-use crate::model::resources::{Resources, invalid_named_resources};
+use crate::gpu::{Gpu, MAX_GPU_TEXT_BYTES, MAX_GPUS};
+use crate::invalid_field::InvalidField;
+use crate::jobs::driver::Driver;
+use crate::resources::{Resources, invalid_named_resources};
 
 /// The distance between the nodes. It sets the default of every timing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -40,73 +40,73 @@ pub struct Timing {
     ///
     /// - Higher: load figures are older, and lost gossip takes longer to arrive.
     /// - Lower: more CPU time and traffic, even when the cluster is idle.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub gossip_interval: Duration,
     /// The time between two probes (the protocol period of SWIM). Each probe tests one member. Must be longer than
     /// `probe_timeout`.
     ///
     /// - Higher: the first suspicion of a failed node comes later, by the same amount.
     /// - Lower: more datagrams and wake-ups, and less time for the other nodes that help with a probe.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub probe_interval: Duration,
     /// How long a direct probe may stay unanswered before the node asks others to probe the same member. Members with a
     /// longer measured round trip get more time.
     ///
     /// - Higher: every suspicion comes later.
     /// - Lower than a few round trips: needless requests to other nodes, of up to ten packets each.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub probe_timeout: Duration,
     /// The grace period of a suspicion that many nodes confirm. In a cluster of N > 32 members, this period and
     /// `suspicion_max` are log₃₂ N times as long.
     ///
     /// - Higher: other nodes take over the jobs of a failed node later.
     /// - Lower: more slow nodes are declared down, because a refutation needs time to spread.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub suspicion_min: Duration,
     /// The grace period of a suspicion that no other node confirms. Must be at least `suspicion_min`.
     ///
     /// - Higher: failures are detected later in very small clusters, where no node is left to confirm. A node starts
     ///   later if all members that it knows are down.
     /// - Lower: a node that is disconnected or slow has less time to notice that the fault is its own.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub suspicion_max: Duration,
     /// The grace period if the member's machine refuses connections. The node's process has then ended, so only a quick
     /// restart could refute the suspicion.
     ///
     /// - Higher: other nodes take over the jobs of a crashed node later.
     /// - Lower: other nodes take over the jobs even if the node restarts at once.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub suspicion_refused: Duration,
     /// How long a starting node looks for its seed addresses before it serves alone.
     ///
     /// - Higher: the first node of a cluster starts later.
     /// - Lower: a node whose network comes up late serves alone until it finds the others.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub join_grace: Duration,
     /// How long a node may be down before its records are copied to temporary replicas. Until then, temporary replicas
     /// get only new writes, as long as a majority of a partition's replicas is up.
     ///
     /// - Higher: these records have one copy less for longer.
     /// - Lower than the time of a restart: every restart moves the records away and back.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub repair_after: Duration,
     /// The time between two comparisons of a replica with another one.
     ///
     /// - Higher: copies differ for longer after messages were lost.
     /// - Lower: more traffic, 18 bytes for each shared partition and comparison.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub compare_interval: Duration,
     /// How long to wait for the answer of a peer before the message is sent again, or to another peer.
     ///
     /// - Higher: recovery from lost messages is slower.
     /// - Lower than a usual answer, which includes a disk sync: every message is sent twice.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub resend_after: Duration,
     /// How long a submit waits for its copies before it is accepted with fewer.
     ///
     /// - Higher: clients wait longer while replicas do not answer.
     /// - Lower: more jobs are accepted with fewer copies than requested.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub acknowledge_within: Duration,
 }
 
@@ -315,7 +315,7 @@ impl Config {
                 "must be at least 10m, because a delayed copy could otherwise start the job again",
             );
         }
-        if self.retention > crate::model::time::MAX_DURATION {
+        if self.retention > crate::time::MAX_DURATION {
             return wrong("retention", "must be at most 100 years");
         }
         if self.capacity.slots == 0 {

@@ -5,8 +5,8 @@
 //! - A new feature adds one line to `FEATURES`. [`FEATURE_LEVEL`] is raised once for each release.
 
 use super::member::{ClusterView, MemberState, NodeInfo};
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::spec::{ISOLATED_USER, Spec};
+use crate::request::{ErrorCode, RequestError};
+use crate::spec::{ISOLATED_USER, Spec};
 
 /// The feature level of this program. Version 0.1.0 gossips none, which counts as 0.
 pub const FEATURE_LEVEL: u16 = 2;
@@ -14,20 +14,20 @@ pub const FEATURE_LEVEL: u16 = 2;
 /// The lowest feature level of nodes that keep the order in which an attempt wrote its two outputs.
 pub const OUTPUT_ORDER_LEVEL: u16 = 1;
 
-/// The lowest feature level of nodes that know [protected](crate::model::attempt::Attempt::is_protected) attempts.
+/// The lowest feature level of nodes that know [protected](crate::attempt::Attempt::is_protected) attempts.
 pub const PROTECTED_ATTEMPTS_LEVEL: u16 = 2;
 
 /// The lowest feature level of nodes that answer requests about tasks which their array has not created.
 pub const UNCREATED_TASKS_LEVEL: u16 = 2;
 
-/// The lowest feature level of nodes that run [flows](crate::model::flow), and keep the jobs that others need.
+/// The lowest feature level of nodes that run [flows](crate::flow), and keep the jobs that others need.
 pub const FLOWS_LEVEL: u16 = 2;
 
 /// The lowest feature level of nodes that call through [hubs](super::reach), and serve as one.
 #[doc(hidden)]
 pub const RELAYS_LEVEL: u16 = 2;
 
-/// The lowest feature level of nodes that tell [what their attempts use](crate::model::activity).
+/// The lowest feature level of nodes that tell [what their attempts use](crate::activity).
 #[doc(hidden)]
 pub const ACTIVITY_LEVEL: u16 = 2;
 
@@ -35,7 +35,7 @@ pub const ACTIVITY_LEVEL: u16 = 2;
 #[doc(hidden)]
 pub const TUNNELS_LEVEL: u16 = 2;
 
-/// The lowest feature level of nodes that create and run [hooks](crate::model::hook).
+/// The lowest feature level of nodes that create and run [hooks](crate::hook).
 pub(crate) const HOOKS_LEVEL: u16 = 2;
 
 /// A field of a spec that some older versions do not support.
@@ -96,20 +96,20 @@ const FEATURES: &[Feature] = &[
     Feature {
         level: 2,
         name: "this spelling of the unit in keep_output",
-        is_used: |spec| spec.keep_output.as_deref().is_some_and(crate::model::resources::Memory::has_newer_unit),
+        is_used: |spec| spec.keep_output.as_deref().is_some_and(crate::resources::Memory::has_newer_unit),
         leave_out: None,
     },
     Feature { level: 2, name: "`.` in files_in", is_used: fills_working_directory, leave_out: None },
     Feature {
         level: 2,
         name: "lines with `./` or pattern characters in files_in and files_out",
-        is_used: crate::model::array::has_lines_to_quote,
+        is_used: crate::array::has_lines_to_quote,
         leave_out: None,
     },
     Feature {
         level: 2,
         name: "columns, `{braces}`, or `{}` in cwd, image, user, files_from, a check or the name of a variable or label",
-        is_used: crate::model::array::has_newer_placeholders,
+        is_used: crate::array::has_newer_placeholders,
         leave_out: None,
     },
     // An older node ignores `cwd_optional` and would fail a job whose directory is missing.
@@ -129,14 +129,14 @@ pub fn require_files(view: &ClusterView) -> Result<(), RequestError> {
     live.find(|info| info.feature_level < FILES_LEVEL).map_or(Ok(()), |old| Err(unsupported(old, "stored files")))
 }
 
-/// The lowest feature level of nodes that store the [attributes](crate::model::file::Attributes) of directories.
+/// The lowest feature level of nodes that store the [attributes](crate::file::Attributes) of directories.
 const ATTRIBUTES_LEVEL: u16 = 2;
 
 /// Checks that all live members can store this content.
 ///
 /// # Errors
 /// As [`require_files`]. If the directory can be stored without its attributes, the code is `Conflict`.
-pub fn require_content(content: &crate::model::file::FileContent, view: &ClusterView) -> Result<(), RequestError> {
+pub fn require_content(content: &crate::file::FileContent, view: &ClusterView) -> Result<(), RequestError> {
     require_files(view)?;
     let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
     let old = live.find(|info| info.feature_level < ATTRIBUTES_LEVEL && content.needs_attributes_level());
@@ -145,7 +145,7 @@ pub fn require_content(content: &crate::model::file::FileContent, view: &Cluster
     old.map(refusal).map_or(Ok(()), Err)
 }
 
-/// The lowest feature level of nodes that know a [`ScheduleAction`](crate::model::schedule::ScheduleAction).
+/// The lowest feature level of nodes that know a [`ScheduleAction`](crate::schedule::ScheduleAction).
 pub const SCHEDULE_ACTIONS_LEVEL: u16 = 2;
 
 /// Checks that all live members can trigger and retire schedules.
@@ -158,7 +158,7 @@ pub fn require_schedule_actions(view: &ClusterView) -> Result<(), RequestError> 
     live.find(|info| info.feature_level < SCHEDULE_ACTIONS_LEVEL).map(refusal).map_or(Ok(()), Err)
 }
 
-/// The lowest feature level of nodes that store an [imported](crate::model::export) job with its state.
+/// The lowest feature level of nodes that store an [imported](crate::export) job with its state.
 const IMPORTS_LEVEL: u16 = 2;
 
 /// Checks that all live members can store imported jobs. An older node would run the ended ones again.
@@ -171,7 +171,7 @@ pub fn require_imports(view: &ClusterView) -> Result<(), RequestError> {
     live.find(|info| info.feature_level < IMPORTS_LEVEL).map(refusal).map_or(Ok(()), Err)
 }
 
-/// The lowest feature level of nodes that obey the [changes](crate::model::job::Changes) of a job.
+/// The lowest feature level of nodes that obey the [changes](crate::job::Changes) of a job.
 pub(crate) const CHANGES_LEVEL: u16 = 2;
 
 /// Checks that all members obey the changes of a job. A member that is down may return as its owner or executor.
@@ -248,9 +248,9 @@ fn fit(features: &[Feature], spec: &mut Spec, view: &ClusterView) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::member::{Member, NodeInfo};
-    use crate::model::resources::Gpus;
-    use crate::model::time::Moment;
+    use crate::member::{Member, NodeInfo};
+    use crate::resources::Gpus;
+    use crate::time::Moment;
 
     fn info(node: u32, feature_level: u16) -> NodeInfo {
         NodeInfo { version: format!("0.{feature_level}.9"), feature_level, ..NodeInfo::sample(node) }

@@ -10,7 +10,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::model::id::KeyId;
+use crate::id::KeyId;
 
 const INVITE_PREFIX: &str = "fwi_";
 const TOKEN_PREFIX: &str = "fwt_";

@@ -8,18 +8,23 @@ use std::time::Duration;
 use serde::de::{self, IntoDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::model::encoding::at_most;
-use crate::model::gpu::{Gpu, MAX_GPUS};
-use crate::model::id::{Generation, Incarnation, NodeId, Partition};
-use crate::model::jobs::driver::Driver;
-use crate::model::messages::limits::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS};
-use crate::model::resources::Resources;
-use crate::model::service::ServiceInstance;
-use crate::model::sharing::Sharing;
-use crate::model::time::{Moment, Timestamp};
+use crate::encoding::at_most;
+use crate::gpu::{Gpu, MAX_GPUS};
+use crate::id::{Generation, Incarnation, NodeId, Partition};
+use crate::jobs::driver::Driver;
+use crate::messages::limits::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS};
+use crate::resources::Resources;
+use crate::service::ServiceInstance;
+use crate::sharing::Sharing;
+use crate::time::{Moment, Timestamp};
 
 /// The version of the wire format between nodes.
 pub const WIRE_VERSION: u16 = 1;
+
+/// A node does not vote against a member that already has this many votes. Further votes would change nothing: in a
+/// cluster of a thousand nodes, they would only be traffic.
+#[doc(hidden)]
+pub const MAX_VOTES_PER_SUSPECT: usize = 8;
 
 /// Settings that must be equal on all nodes of a cluster. A node that differs does not join, and names the difference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +37,7 @@ pub struct ClusterSettings {
     pub replicas: u32,
     /// How long a member is down before the other members forget it. They do so only if they reach a majority of the
     /// members.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub forget_after: Duration,
 }
 
@@ -216,7 +221,7 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// Whether other machines can connect to the node. They cannot if it is behind NAT or a firewall.
     pub fn can_be_dialled(&self) -> bool {
-        !self.hides_alias && crate::model::reach::node_of_alias(self.cluster_addr).is_none()
+        !self.hides_alias && crate::reach::node_of_alias(self.cluster_addr).is_none()
     }
 
     /// The resources that no job uses or has reserved.
@@ -225,10 +230,10 @@ impl NodeInfo {
     }
 }
 
-#[cfg(test)]
 impl NodeInfo {
     /// A serving node without resources, for unit tests.
-    pub(crate) fn sample(node: u32) -> Self {
+    #[doc(hidden)]
+    pub fn sample(node: u32) -> Self {
         Self {
             node: NodeId(node),
             name: format!("n{node}"),
@@ -411,7 +416,7 @@ pub struct AbsentMember {
     #[serde(rename = "facts")]
     pub info: NodeInfo,
     /// How long the member has been down.
-    #[serde(with = "crate::model::time::duration")]
+    #[serde(with = "crate::time::duration")]
     pub gone_for: Duration,
 }
 

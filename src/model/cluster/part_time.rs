@@ -42,7 +42,8 @@ pub fn complaint(view: &ClusterView, me: &NodeInfo) -> Option<String> {
 }
 
 /// Says why the part-time node `me` cannot answer requests about jobs.
-pub(crate) fn no_replica(me: &NodeInfo) -> String {
+#[doc(hidden)]
+pub fn no_replica(me: &NodeInfo) -> String {
     format!("node {} is part-time, and reaches no node that stores jobs", me.name)
 }
 
@@ -55,10 +56,10 @@ fn older_member(view: &ClusterView) -> Option<&NodeInfo> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{NodeId, ObjectId};
-    use crate::model::member::majority_in_reach;
-    use crate::model::ring::Placement;
-    use crate::model::time::Moment;
+    use crate::id::{NodeId, ObjectId};
+    use crate::member::majority_in_reach;
+    use crate::ring::Placement;
+    use crate::time::Moment;
 
     use MemberState::{Alive, Down, Left};
 

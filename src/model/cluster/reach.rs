@@ -10,8 +10,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::encoding::at_most;
-use crate::model::id::NodeId;
+use crate::encoding::at_most;
+use crate::id::NodeId;
 
 /// The number of members to which a node that cannot be dialled keeps its links open.
 pub const MAX_HUBS: usize = 3;
@@ -83,6 +83,24 @@ pub struct PathReport {
     pub path: Path,
     /// Whether the member has a [`Reach`], so that clients may be unable to dial it too.
     pub is_indirect: bool,
+}
+
+/// A protocol between nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protocol {
+    /// Gossip and probes.
+    Udp,
+    /// Everything else.
+    Tcp,
+}
+
+impl std::fmt::Display for Protocol {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Udp => "UDP",
+            Self::Tcp => "TCP",
+        })
+    }
 }
 
 #[cfg(test)]

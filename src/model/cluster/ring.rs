@@ -21,7 +21,7 @@ use hashring::{DefaultHashBuilder, HashRing};
 use super::config::{MAX_WEIGHT, default_weight};
 use super::member::{ClusterView, Fingerprint, Member, MemberState, Status};
 use super::part_time::is_part_time_in;
-use crate::model::id::{NodeId, ObjectId, Partition};
+use crate::id::{NodeId, ObjectId, Partition};
 
 /// The number of virtual nodes for each unit of weight. With 32, the shares of equal nodes differ by about a fifth.
 const VIRTUAL_NODES_PER_WEIGHT: u16 = 32;
@@ -279,8 +279,8 @@ fn fingerprint_of(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::member::NodeInfo;
-    use crate::model::time::Moment;
+    use crate::member::NodeInfo;
+    use crate::time::Moment;
 
     /// The ids and weights of five nodes.
     const NODES: [(u32, u16); 5] = [(1, 1), (0x0d3f_fc68, 1), (0x7306_68ba, 2), (0x994c_55c6, 1), (u32::MAX, 4)];

@@ -34,10 +34,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::encoding;
-use crate::model::id::{KeyId, NodeId};
-use crate::model::time::Timestamp;
-use crate::model::version::Version;
+use crate::encoding;
+use crate::id::{KeyId, NodeId};
+use crate::time::Timestamp;
+use crate::version::Version;
 
 /// A signed statement, as it is stored and sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -85,8 +85,8 @@ pub fn timing_for(configured: &Timing, view: &ClusterView) -> Timing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::member::NodeInfo;
-    use crate::model::time::Moment;
+    use crate::member::NodeInfo;
+    use crate::time::Moment;
 
     fn view(members: u32, feature_level_of_first: u16) -> ClusterView {
         let member = |node| {

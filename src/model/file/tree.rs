@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     ATTRIBUTES_FILE, FileContent, FileRef, MAX_INPUT_FILES, MAX_PATH_BYTES, PIECE_BYTES, TOP, check_path, is_within,
 };
-use crate::model::blob::Blob;
-use crate::model::invalid_field::InvalidField;
+use crate::blob::Blob;
+use crate::invalid_field::InvalidField;
 
 /// The bits of a mode that are stored. Setuid, setgid and the sticky bit are left out.
 pub const MODE_BITS: u32 = 0o777;

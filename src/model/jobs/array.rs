@@ -22,9 +22,9 @@ use serde_json::Value;
 use super::dependency::{Condition, Dependency};
 use super::spec::{Driver, InvalidField, MAX_NAME_BYTES, MAX_SPEC_BYTES, Spec};
 use super::state::JobState;
-use crate::model::id::ObjectId;
-use crate::model::time::Timestamp;
-use crate::model::unknown::Extensible;
+use crate::id::ObjectId;
+use crate::time::Timestamp;
+use crate::unknown::Extensible;
 pub(crate) use placeholders::has_lines_to_quote;
 use placeholders::newer_texts;
 pub use placeholders::{
@@ -470,7 +470,8 @@ pub struct ArrayProgress {
 
 impl ArrayProgress {
     /// Returns the count that follows `stored`, for a schedule or a flow.
-    pub(crate) fn following(stored: Option<Self>, at: Timestamp, tasks: TaskCounts) -> Self {
+    #[doc(hidden)]
+    pub fn following(stored: Option<Self>, at: Timestamp, tasks: TaskCounts) -> Self {
         let revision = stored.map_or(1, |stored| stored.revision.saturating_add(1));
         Self { revision, at, started_at: stored.map_or(at, |stored| stored.started_at), is_halted: false, tasks }
     }
@@ -810,7 +811,7 @@ mod tests {
 
     #[test]
     fn line_is_text_in_the_paths_of_files() {
-        let file = crate::model::file::FileContent::Pieces(Vec::new()).reference();
+        let file = crate::file::FileContent::Pieces(Vec::new()).reference();
         let spec = |line: &str| Spec {
             files_in: [("{}".into(), file), ("all/".into(), file)].into(),
             files_out: vec!["{}/*.gz".into()],

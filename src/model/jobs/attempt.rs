@@ -12,16 +12,17 @@ use serde::{Deserialize, Serialize};
 
 use super::report::{LogTails, Progress, ResultRef};
 use super::round::Round;
-use crate::model::blob::BlobRef;
-use crate::model::file::FileRef;
-use crate::model::id::{Actor, Clock, Dot, Fence};
-use crate::model::time::Timestamp;
-use crate::model::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
+use crate::blob::BlobRef;
+use crate::file::FileRef;
+use crate::id::{Actor, Clock, Dot, Fence};
+use crate::time::Timestamp;
+use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
 /// The beginning of a reason that names a circumstance of a failure, and not its cause.
 pub const NOTE_PREFIX: &str = "note: ";
 /// The beginning of the reason of a running attempt that its executor returns.
-pub(crate) const STOPPING_PREFIX: &str = "stopping: ";
+#[doc(hidden)]
+pub const STOPPING_PREFIX: &str = "stopping: ";
 
 /// The phase of an attempt.
 ///
@@ -346,7 +347,8 @@ impl Attempt {
     }
 
     /// The blobs to which the attempt refers.
-    pub(crate) fn blobs(&self) -> impl Iterator<Item = BlobRef> {
+    #[doc(hidden)]
+    pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
         self.result.map(|result| result.blob()).into_iter().chain(self.tails.blobs())
     }
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::model::id::ObjectId;
+use crate::id::ObjectId;
 
 /// The maximum number of jobs for which one job can wait.
 pub const MAX_DEPENDENCIES: usize = 1_000;
@@ -76,7 +76,7 @@ impl FromStr for Dependency {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (job, condition) = text.split_once(':').unwrap_or((text, "ok"));
-        let job = job.parse().map_err(|error: crate::model::id::ParseIdError| error.to_string())?;
+        let job = job.parse().map_err(|error: crate::id::ParseIdError| error.to_string())?;
         Ok(Self { job, condition: condition.parse()? })
     }
 }

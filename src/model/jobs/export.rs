@@ -16,10 +16,10 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use self::records::ExportedJob;
-use crate::model::blob::{Blob, BlobId};
-use crate::model::encoding::{self, read_untrusted};
-use crate::model::file::FileContent;
-use crate::model::time::Timestamp;
+use crate::blob::{Blob, BlobId};
+use crate::encoding::{self, read_untrusted};
+use crate::file::FileContent;
+use crate::time::Timestamp;
 
 /// The first bytes of every export. The version of the format and a line end follow.
 pub const SIGNATURE: &str = "flockwork export ";

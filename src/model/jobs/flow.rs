@@ -12,8 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
 use super::spec::{InvalidField, MAX_SPEC_BYTES, Spec};
-use crate::model::file::check_path;
-use crate::model::id::ObjectId;
+use crate::file::check_path;
+use crate::id::ObjectId;
 
 /// The maximum number of steps of a flow.
 pub const MAX_STEPS: usize = 2_000;
@@ -192,9 +192,9 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::id::{Actor, Dot, Generation, NodeId};
-    use crate::model::job::{Job, Submission};
-    use crate::model::time::Timestamp;
+    use crate::id::{Actor, Dot, Generation, NodeId};
+    use crate::job::{Job, Submission};
+    use crate::time::Timestamp;
 
     /// A flow of the step `a` and of a step `b` with these further fields.
     fn flow(mut second: Value) -> Spec {

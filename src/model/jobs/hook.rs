@@ -4,17 +4,18 @@
 //! - Only an owner sets [`HookOf`]. It is no part of the spec, so a client cannot ask for the slot of hooks.
 //! - The ended job lists its hooks in [`Reported`] when their replicas have them. It is not sealed before that.
 
-pub(crate) mod spec;
+#[doc(hidden)]
+pub mod spec;
 
 use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
 use super::job::{Job, JobState, Version};
 use super::spec::Spec;
-use crate::model::blob::BlobRef;
-use crate::model::encoding;
-use crate::model::id::{Dot, ObjectId};
-use crate::model::resources::Resources;
+use crate::blob::BlobRef;
+use crate::encoding;
+use crate::id::{Dot, ObjectId};
+use crate::resources::Resources;
 
 pub use self::spec::{OUTPUT_VARIABLE, output_text};
 
@@ -128,7 +129,8 @@ impl Job {
     /// Derives the id of a hook for the present state. It lies in the same one of the cluster's `partitions` as the job.
     ///
     /// The time of the submit counts, because an idempotency key can be free again while its last hook is still kept.
-    pub(crate) fn hook_id(&self, trigger: Trigger, partitions: u32) -> ObjectId {
+    #[doc(hidden)]
+    pub fn hook_id(&self, trigger: Trigger, partitions: u32) -> ObjectId {
         let (state, submitted) = (self.state().as_str(), self.submission.submitted_at.unix_ms());
         let hash = Version::of(format!("{} {submitted} {state} {}", self.id, trigger.field()).as_bytes()).0;
         let own_bits = u128::MAX >> partitions.trailing_zeros();
@@ -136,7 +138,8 @@ impl Job {
     }
 
     /// The log tails that the job gets as a hook.
-    pub(crate) fn hook_tails(&self) -> impl Iterator<Item = BlobRef> + '_ {
+    #[doc(hidden)]
+    pub fn hook_tails(&self) -> impl Iterator<Item = BlobRef> + '_ {
         self.submission.hook_of.iter().flat_map(|hook| hook.tails).flatten()
     }
 
@@ -156,14 +159,16 @@ impl Job {
     }
 
     /// Whether this schedule reports the state of the run with this number: it is a first failure, or a recovery.
-    pub(crate) fn reports_run(&self, run: u32, state: JobState) -> bool {
+    #[doc(hidden)]
+    pub fn reports_run(&self, run: u32, state: JobState) -> bool {
         let last = self.reported.as_ref().map_or((0, bit_of(JobState::Succeeded)), |last| (last.run, last.states));
         let new = (run, bit_of(state));
         state != JobState::Cancelled && (new == last || new > last && new.1 != last.1)
     }
 
     /// Records in a schedule that `hook` reports the state of a run.
-    pub(crate) fn note_reported_run(&mut self, dot: Dot, run: u32, state: JobState, hook: ObjectId) {
+    #[doc(hidden)]
+    pub fn note_reported_run(&mut self, dot: Dot, run: u32, state: JobState, hook: ObjectId) {
         self.write_reported(dot, &Reported { run, states: bit_of(state), hooks: vec![hook] });
     }
 

@@ -35,17 +35,17 @@ use super::attempt::Attempt;
 use super::hook::{HookOf, Reported};
 use super::report::Checkpoint;
 use super::spec::Spec;
-use crate::model::encoding::{self, at_most, is_default, shared};
-use crate::model::file::FileContent;
-use crate::model::id::{Clock, Dot, NodeId, ObjectId};
-use crate::model::messages::limits::MAX_NODES;
-use crate::model::time::Timestamp;
-use crate::model::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
+use crate::encoding::{self, at_most, is_default, shared};
+use crate::file::FileContent;
+use crate::id::{Clock, Dot, NodeId, ObjectId};
+use crate::messages::limits::MAX_NODES;
+use crate::time::Timestamp;
+use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::changes::{Changes, Update};
 pub use self::reuse::{CacheKey, EqualJob, Reuse};
 pub use super::state::JobState;
-pub use crate::model::version::Version;
+pub use crate::version::Version;
 
 /// The part of a record that never changes after the submit.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

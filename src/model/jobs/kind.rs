@@ -76,11 +76,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::model::array::TaskOf;
-    use crate::model::file::FileContent;
-    use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
-    use crate::model::job::Submission;
-    use crate::model::time::Timestamp;
+    use crate::array::TaskOf;
+    use crate::file::FileContent;
+    use crate::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use crate::job::Submission;
+    use crate::time::Timestamp;
 
     #[test]
     fn kind_follows_from_the_submission() {

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use crate::model::stream::Stream;
-use crate::model::time::Timestamp;
+use crate::stream::Stream;
+use crate::time::Timestamp;
 
 /// The maximum number of marks in an order: 384 KiB in memory. Beyond it, neighbouring pieces are joined.
 const MAX_MARKS: usize = 1 << 14;

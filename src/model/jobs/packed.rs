@@ -20,10 +20,10 @@ use std::time::Duration;
 use super::attempt::{Attempt, AttemptOutcome, Exit, Phase, Usage};
 use super::job::{Job, JobState, Seal, StopKind, StopRequest, Submission, Version};
 use super::spec::{Driver, Spec};
-use crate::model::encoding::memory_for;
-use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
-use crate::model::request::JobFilter;
-use crate::model::time::Timestamp;
+use crate::encoding::memory_for;
+use crate::id::{Actor, Dot, Generation, NodeId, ObjectId};
+use crate::request::JobFilter;
+use crate::time::Timestamp;
 
 /// The values of a record that can be read without unpacking it. A summary takes six bytes, because there may be
 /// millions.

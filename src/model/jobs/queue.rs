@@ -2,7 +2,7 @@
 //!
 //! - A queue exists as long as jobs name it in their spec. Users do not create it.
 //! - The ids of all jobs of a queue begin with the same 16 bits
-//!   ([`ObjectId::in_queue`](crate::model::id::ObjectId::in_queue)). So one owner has all of them, and can count them.
+//!   ([`ObjectId::in_queue`](crate::id::ObjectId::in_queue)). So one owner has all of them, and can count them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::model::id::ObjectId;
-use crate::model::invalid_field::InvalidField;
-use crate::model::time::{Timestamp, duration};
+use crate::id::ObjectId;
+use crate::invalid_field::InvalidField;
+use crate::time::{Timestamp, duration};
 
 /// The maximum length of a queue's name, in bytes.
 const MAX_NAME_BYTES: usize = 128;

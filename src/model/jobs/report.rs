@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::blob::{BlobId, BlobRef, MAX_CHECKPOINT_BYTES};
-use crate::model::file::FileRef;
-use crate::model::id::{Dot, NodeId};
-use crate::model::invalid_field::InvalidField;
-use crate::model::stream::Stream;
-use crate::model::time::Timestamp;
-use crate::model::unknown::Extensible;
+use crate::blob::{BlobId, BlobRef, MAX_CHECKPOINT_BYTES};
+use crate::file::FileRef;
+use crate::id::{Dot, NodeId};
+use crate::invalid_field::InvalidField;
+use crate::stream::Stream;
+use crate::time::Timestamp;
+use crate::unknown::Extensible;
 
 /// The maximum length of a progress message, in bytes.
 pub const MAX_MESSAGE_BYTES: usize = 256;
@@ -255,7 +255,7 @@ impl LogTails {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::blob::Blob;
+    use crate::blob::Blob;
 
     #[test]
     fn final_result_is_encoded_as_in_older_versions() {

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use super::attempt::{Attempt, Exit, LostMark, Phase};
 use super::job::Job;
 use super::spec::OnPartition;
-use crate::model::id::{Dot, Fence};
+use crate::id::{Dot, Fence};
 
 /// The maximum number of attempts. A job that reaches it has failed, because so many attempts indicate a fault.
 pub(super) const MAX_ATTEMPTS: usize = 100_000;
@@ -160,11 +160,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::attempt::AttemptOutcome;
-    use crate::model::id::{Actor, Generation, NodeId, ObjectId};
-    use crate::model::job::{JobState, Submission};
-    use crate::model::spec::Spec;
-    use crate::model::time::Timestamp;
+    use crate::attempt::AttemptOutcome;
+    use crate::id::{Actor, Generation, NodeId, ObjectId};
+    use crate::job::{JobState, Submission};
+    use crate::spec::Spec;
+    use crate::time::Timestamp;
 
     const NOW: Timestamp = Timestamp(1);
 

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::attempt::{Attempt, Exit, Usage};
 use super::report::Checkpoint;
-use crate::model::encoding::{at_most, is_default};
-use crate::model::file::FileRef;
-use crate::model::id::{Actor, Dot, NodeId, ObjectId};
-use crate::model::time::Timestamp;
+use crate::encoding::{at_most, is_default};
+use crate::file::FileRef;
+use crate::id::{Actor, Dot, NodeId, ObjectId};
+use crate::time::Timestamp;
 
 /// The maximum number of nodes of one job.
 pub const MAX_RANKS: usize = 256;
@@ -231,7 +231,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::id::Generation;
+    use crate::id::Generation;
 
     const PHASES: [RankPhase; 5] =
         [RankPhase::Succeeded, RankPhase::Stopped, RankPhase::Failed, RankPhase::Returned, RankPhase::Lost];

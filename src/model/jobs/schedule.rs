@@ -13,7 +13,7 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde::{Deserialize, Serialize};
 
 use super::spec::{InvalidField, MAX_DURATION, Spec};
-use crate::model::time::{Timestamp, duration};
+use crate::time::{Timestamp, duration};
 
 /// The shortest time between two runs.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -271,9 +271,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::array::{ArrayProgress, TaskCounts};
-    use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
-    use crate::model::job::{Job, Submission};
+    use crate::array::{ArrayProgress, TaskCounts};
+    use crate::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use crate::job::{Job, Submission};
 
     fn cron(pattern: &str, zone: &str) -> Schedule {
         Schedule { cron: Some(pattern.into()), time_zone: Some(zone.into()), ..Schedule::default() }

@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::model::id::ObjectId;
-use crate::model::invalid_field::InvalidField;
+use crate::id::ObjectId;
+use crate::invalid_field::InvalidField;
 
 /// The maximum number of services of one job.
 pub const MAX_SERVICES: usize = 16;

@@ -20,23 +20,23 @@ use super::headline::TitleParts;
 use super::queue::Queue;
 use super::schedule::Schedule;
 use super::service::Service;
-use crate::model::encoding::{self, is_default, memory_for};
-use crate::model::file::FileRef;
-use crate::model::gpu::GpuShares;
-use crate::model::id::{KeyId, ObjectId};
-use crate::model::ports::Ports;
-use crate::model::resources::{Cpus, Gpus, Memory, Resources};
-use crate::model::roster::Role;
-use crate::model::time::{Timestamp, duration};
-use crate::model::unknown::{Extensible, UnknownFields, keep_unknown_fields};
+use crate::encoding::{self, is_default, memory_for};
+use crate::file::FileRef;
+use crate::gpu::GpuShares;
+use crate::id::{KeyId, ObjectId};
+use crate::ports::Ports;
+use crate::resources::{Cpus, Gpus, Memory, Resources};
+use crate::roster::Role;
+use crate::time::{Timestamp, duration};
+use crate::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::backoff::Backoff;
 #[doc(hidden)]
 pub use self::nodes::is_mpi_launcher;
 pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
 pub use super::driver::{Driver, Pull};
-pub use crate::model::invalid_field::InvalidField;
-pub use crate::model::time::MAX_DURATION;
+pub use crate::invalid_field::InvalidField;
+pub use crate::time::MAX_DURATION;
 
 /// The variables that [`Spec::submitter_env`] may hold.
 pub const SUBMITTER_VARIABLES: [&str; 3] = ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX"];
@@ -499,14 +499,16 @@ impl Spec {
     }
 
     /// Derives the id of the job from an idempotency key and this spec.
-    pub(crate) fn id_with_key(&self, key: &str) -> ObjectId {
+    #[doc(hidden)]
+    pub fn id_with_key(&self, key: &str) -> ObjectId {
         let compared = self.without_submitter_context();
         let canonical = encoding::to_vec(&compared).expect("MessagePack can write every spec");
         ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), blake3::hash(&canonical).as_bytes())
     }
 
     /// Moves an id to the partition of the job's queue, if it has one.
-    pub(crate) fn in_its_queue(&self, id: ObjectId) -> ObjectId {
+    #[doc(hidden)]
+    pub fn in_its_queue(&self, id: ObjectId) -> ObjectId {
         self.queue.as_ref().map_or(id, |queue| id.in_queue(&queue.name))
     }
 

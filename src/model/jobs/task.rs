@@ -4,7 +4,7 @@ use std::fmt::{self, Display, Formatter};
 
 use super::array::TaskOf;
 use super::job::Job;
-use crate::model::request::{ErrorCode, RequestError};
+use crate::request::{ErrorCode, RequestError};
 
 /// Writes `ARRAY.NUMBER`, which every command accepts.
 impl Display for TaskOf {

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::model::id::ObjectId;
+use crate::id::ObjectId;
 
 /// A place in a trace, as the standard *W3C Trace Context* defines it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

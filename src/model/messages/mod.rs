@@ -2,5 +2,6 @@
 
 pub(super) mod limits;
 pub mod request;
+pub mod sequence_numbers;
 pub mod tunnel;
 pub mod wire;

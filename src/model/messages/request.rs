@@ -10,18 +10,18 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::limits::{MAX_EVENTS, MAX_LIST_RECORDS, MAX_NODES, MAX_SUBMIT_JOBS, TYPICAL_RECORD_BYTES};
-use crate::model::array::TaskOf;
-use crate::model::blob::Blob;
-use crate::model::encoding::{at_most, read_untrusted};
-use crate::model::export::records::ExportedJob;
-use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
-use crate::model::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version};
-use crate::model::member::{DrainOrder, DrainProgress};
-use crate::model::member::{MemberState, PartitionSet, Status};
-use crate::model::queue::QueueStatus;
-use crate::model::schedule::ScheduleAction;
-use crate::model::spec::{InvalidField, Spec};
-use crate::model::time::Timestamp;
+use crate::array::TaskOf;
+use crate::blob::Blob;
+use crate::encoding::{at_most, read_untrusted};
+use crate::export::records::ExportedJob;
+use crate::id::{JobIdPrefix, NodeId, ObjectId};
+use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version};
+use crate::member::{DrainOrder, DrainProgress};
+use crate::member::{MemberState, PartitionSet, Status};
+use crate::queue::QueueStatus;
+use crate::schedule::ScheduleAction;
+use crate::spec::{InvalidField, Spec};
+use crate::time::Timestamp;
 
 /// A job that a client submits, before it has an id.
 #[derive(Debug, Clone, PartialEq)]
@@ -75,7 +75,7 @@ pub enum Request {
         /// The version that the client knows.
         known: Option<Version>,
         /// How long the node may wait for a change before it answers.
-        #[serde(with = "crate::model::time::duration")]
+        #[serde(with = "crate::time::duration")]
         patience: Duration,
     },
     /// Cancel a job. The answer is [`Response::Job`] with the changed record.
@@ -148,7 +148,7 @@ pub enum Request {
         /// The sequence number of the last event that the client knows. `None` only asks for the newest number.
         after: Option<u64>,
         /// How long the node may wait for an event before it answers.
-        #[serde(with = "crate::model::time::duration")]
+        #[serde(with = "crate::time::duration")]
         patience: Duration,
     },
 }
@@ -821,7 +821,7 @@ pub type Refusal = RequestError;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{Actor, Dot, Generation};
+    use crate::id::{Actor, Dot, Generation};
 
     #[test]
     fn star_matches_any_text_and_question_mark_one_character() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::id::AttemptKey;
+use crate::id::AttemptKey;
 
 /// The first message on a tunnel between two nodes. The executor answers with `Result<(), RequestError>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,27 +13,27 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::request::{Request, Response};
-use crate::model::activity::NodeActivity;
-use crate::model::blob::{Blob, BlobId};
-use crate::model::id::{Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
-use crate::model::job::{Job, Version};
-use crate::model::member::{AbsentMembers, Load};
-use crate::model::resources::Resources;
-use crate::model::roster::Statement;
-use crate::model::sharing::{Head, MAX_HEADS, Ticket};
-use crate::model::time::Timestamp;
+use crate::activity::NodeActivity;
+use crate::blob::{Blob, BlobId};
+use crate::id::{Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
+use crate::job::{Job, Version};
+use crate::member::{AbsentMembers, Load};
+use crate::resources::Resources;
+use crate::roster::Statement;
+use crate::sharing::{Head, MAX_HEADS, Ticket};
+use crate::time::Timestamp;
 
 pub use super::limits::*;
-pub(crate) use crate::model::encoding::read_untrusted;
-pub use crate::model::encoding::{at_most, at_most_shared, memory_for, shared};
-pub use crate::model::stream::Stream;
+pub(crate) use crate::encoding::read_untrusted;
+pub use crate::encoding::{at_most, at_most_shared, memory_for, shared};
+pub use crate::stream::Stream;
 
 /// The first message of both ends of a peer connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The name of the sender's cluster.
     pub cluster: String,
-    /// The version of the wire format, see [`WIRE_VERSION`](crate::model::member::WIRE_VERSION).
+    /// The version of the wire format, see [`WIRE_VERSION`](crate::member::WIRE_VERSION).
     pub wire_version: u16,
     /// The sender.
     pub node: NodeId,

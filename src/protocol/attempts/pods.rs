@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::blob::BlobRef;
-use crate::model::id::{AttemptKey, Dot, ObjectId};
-use crate::model::report::Checkpoint;
-use crate::model::service::{MAX_SERVICES, ServiceInstance};
-use crate::model::time::Moment;
+use flockwork_model::blob::BlobRef;
+use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::report::Checkpoint;
+use flockwork_model::service::{MAX_SERVICES, ServiceInstance};
+use flockwork_model::time::Moment;
 
-use crate::protocol::lifecycle::PodState;
+use crate::lifecycle::PodState;
 
 /// Longest wait of an attempt for its checkpoint. After that it starts without the checkpoint.
 pub const CHECKPOINT_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -183,7 +183,7 @@ impl Pods {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{Actor, Generation, NodeId};
+    use flockwork_model::id::{Actor, Generation, NodeId};
 
     const NOW: Moment = Moment::START;
 

@@ -1,6 +1,6 @@
 //! Decides what a node does about its rank of a round, and which outcome a round has.
 //!
-//! The rules are pure functions of the merged record, like those of [`lifecycle`](crate::protocol::lifecycle). The ranks
+//! The rules are pure functions of the merged record, like those of [`lifecycle`](crate::lifecycle). The ranks
 //! send each other no orders:
 //!
 //! 1. Rank 0 becomes ready when the owner has confirmed the claim. The other ranks follow when they see that.
@@ -12,14 +12,14 @@
 
 use std::time::Duration;
 
-use crate::model::attempt::{Attempt, AttemptOutcome, Exit, NOTE_PREFIX, Phase};
-use crate::model::id::Dot;
-use crate::model::job::Job;
-use crate::model::member::{ClusterView, MemberState};
-use crate::model::round::{Rank, RankEnd, RankPhase, Round};
-use crate::model::time::{Moment, Timestamp};
-use crate::protocol::absences::Absences;
-use crate::protocol::lifecycle::PodState;
+use crate::absences::Absences;
+use crate::lifecycle::PodState;
+use flockwork_model::attempt::{Attempt, AttemptOutcome, Exit, NOTE_PREFIX, Phase};
+use flockwork_model::id::Dot;
+use flockwork_model::job::Job;
+use flockwork_model::member::{ClusterView, MemberState};
+use flockwork_model::round::{Rank, RankEnd, RankPhase, Round};
+use flockwork_model::time::{Moment, Timestamp};
 
 /// How long a rank waits until all are ready. This is longer than a node waits for a checkpoint.
 pub const START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -196,7 +196,7 @@ pub fn outcome_of_round(round: &Round, own: AttemptOutcome, is_over: bool) -> At
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{Actor, Generation, NodeId};
+    use flockwork_model::id::{Actor, Generation, NodeId};
 
     fn outcome(phases: &[Option<RankPhase>]) -> (Phase, String) {
         let executor = Actor { node: NodeId(1), generation: Generation(1) };

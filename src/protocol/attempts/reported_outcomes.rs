@@ -11,12 +11,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::model::attempt::Attempt;
-use crate::model::id::{Dot, NodeId, ObjectId};
-use crate::model::job::{Job, StopRequest};
-use crate::model::report::LogTails;
-use crate::model::time::Timestamp;
-use crate::model::unknown::Extended;
+use flockwork_model::attempt::Attempt;
+use flockwork_model::id::{Dot, NodeId, ObjectId};
+use flockwork_model::job::{Job, StopRequest};
+use flockwork_model::report::LogTails;
+use flockwork_model::time::Timestamp;
+use flockwork_model::unknown::Extended;
 
 /// Maximum number of outcomes that are remembered; the oldest is forgotten first. A higher value covers copies of older
 /// jobs and costs memory.
@@ -104,10 +104,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::attempt::{AttemptOutcome, Phase};
-    use crate::model::id::{Actor, Generation};
-    use crate::model::job::{JobState, Submission};
-    use crate::model::spec::Spec;
+    use flockwork_model::attempt::{AttemptOutcome, Phase};
+    use flockwork_model::id::{Actor, Generation};
+    use flockwork_model::job::{JobState, Submission};
+    use flockwork_model::spec::Spec;
 
     const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
 

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::id::{Dot, ObjectId};
-use crate::model::resources::Resources;
-use crate::model::time::Moment;
+use flockwork_model::id::{Dot, ObjectId};
+use flockwork_model::resources::Resources;
+use flockwork_model::time::Moment;
 
 /// How long capacity stays reserved for an accepted offer without a claim.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -216,9 +216,9 @@ impl Reservations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::gpu::GpuShares;
-    use crate::model::id::{Actor, Generation, NodeId};
-    use crate::model::resources::Gpus;
+    use flockwork_model::gpu::GpuShares;
+    use flockwork_model::id::{Actor, Generation, NodeId};
+    use flockwork_model::resources::Gpus;
 
     fn slots(slots: u32) -> Resources {
         Resources { slots, ..Resources::default() }

@@ -24,24 +24,24 @@ use std::time::Duration;
 
 use rand::Rng;
 
-use crate::model::blob::Blob;
-use crate::model::features::{fit_to_members, require_content};
-use crate::model::file::FileContent;
-use crate::model::id::{Generation, NodeId, ObjectId, Partition};
-use crate::model::job::Submission;
-use crate::model::member::{ClusterView, MemberState, PartitionSet};
-use crate::model::part_time::{full_time_members, no_replica};
-use crate::model::request::{
+use flockwork_model::blob::Blob;
+use flockwork_model::features::{fit_to_members, require_content};
+use flockwork_model::file::FileContent;
+use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
+use flockwork_model::job::Submission;
+use flockwork_model::member::{ClusterView, MemberState, PartitionSet};
+use flockwork_model::part_time::{full_time_members, no_replica};
+use flockwork_model::request::{
     ErrorCode, JobDraft, JobFilter, JobPage, JobToCreate, NodeImpact, Request, RequestError, Response, SubmitOutcome,
 };
-use crate::model::ring::Placement;
-use crate::model::spec::Spec;
-use crate::model::time::{Moment, Now, Timestamp};
-use crate::model::wire::MAX_SUBMIT_JOBS;
+use flockwork_model::ring::Placement;
+use flockwork_model::spec::Spec;
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::MAX_SUBMIT_JOBS;
 
-use crate::protocol::flows::FlowQuestion;
-use crate::protocol::sabotage::{Bug, Sabotage};
-use crate::protocol::sequence_numbers::SequenceNumbers;
+use crate::flows::FlowQuestion;
+use crate::sabotage::{Bug, Sabotage};
+use flockwork_model::sequence_numbers::SequenceNumbers;
 
 /// The number of a client request within this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -54,7 +54,7 @@ pub enum Requester {
     Client(RequestId),
     /// The [`EventFollower`](super::event_follower::EventFollower), which reads the events of this member.
     EventFollower(NodeId),
-    /// The owner of jobs that wait for this job. See [`Dependencies`](crate::protocol::dependencies::Dependencies).
+    /// The owner of jobs that wait for this job. See [`Dependencies`](crate::dependencies::Dependencies).
     Dependency(ObjectId),
     /// The owner of this flow.
     Flow(ObjectId, FlowQuestion),
@@ -179,7 +179,7 @@ struct Call {
 }
 
 impl ClientRequests {
-    /// Plants a bug, see [`crate::protocol::sabotage`].
+    /// Plants a bug, see [`crate::sabotage`].
     #[cfg(feature = "sabotage")]
     pub fn plant(&mut self, sabotage: Sabotage) {
         self.sabotage = sabotage;

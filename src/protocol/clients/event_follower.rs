@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::id::NodeId;
-use crate::model::member::{ClusterView, Member};
-use crate::model::request::{Event, Request, Response};
+use flockwork_model::id::NodeId;
+use flockwork_model::member::{ClusterView, Member};
+use flockwork_model::request::{Event, Request, Response};
 
 /// How long a member may wait for its next event before it answers.
 const PATIENCE: Duration = Duration::from_secs(5);

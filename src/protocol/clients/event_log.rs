@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use crate::model::id::Generation;
-use crate::model::request::{Event, EventKind, Response};
-use crate::model::time::Timestamp;
-use crate::model::wire::MAX_EVENTS;
+use flockwork_model::id::Generation;
+use flockwork_model::request::{Event, EventKind, Response};
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::MAX_EVENTS;
 
-use crate::protocol::sequence_numbers::SequenceNumbers;
+use flockwork_model::sequence_numbers::SequenceNumbers;
 
 const MAX_EVENTS_KEPT: usize = 4_096;
 

@@ -6,9 +6,9 @@
 
 use std::collections::VecDeque;
 
-use crate::model::time::Moment;
+use flockwork_model::time::Moment;
 
-/// The total [weight](crate::model::packed::weight_of) of the requests that one step serves. One page of a list has as much.
+/// The total [weight](flockwork_model::packed::weight_of) of the requests that one step serves. One page of a list has as much.
 pub const MAX_WEIGHT_PER_STEP: usize = 1_024;
 
 /// The requests that wait, and the weight that the present step has served.

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::id::ObjectId;
-use crate::model::request::Request;
-use crate::model::time::Moment;
+use flockwork_model::id::ObjectId;
+use flockwork_model::request::Request;
+use flockwork_model::time::Moment;
 
 /// The maximum time that a request waits.
 const MAX_PATIENCE: Duration = Duration::from_secs(30);

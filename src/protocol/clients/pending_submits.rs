@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::request::SubmitOutcome;
+use flockwork_model::request::SubmitOutcome;
 
 /// The submits that this node serves and has not answered yet. `C` identifies the sender of a submit.
 #[derive(Debug)]

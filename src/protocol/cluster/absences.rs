@@ -14,14 +14,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::attempt::{Attempt, LostMark};
-use crate::model::config::Timing;
-use crate::model::id::{Dot, NodeId};
-use crate::model::job::Job;
-use crate::model::member::{Member, MemberState};
-use crate::model::part_time::full_time_members;
-use crate::model::spec::OnPartition;
-use crate::model::time::{Moment, Now, Timestamp};
+use flockwork_model::attempt::{Attempt, LostMark};
+use flockwork_model::config::Timing;
+use flockwork_model::id::{Dot, NodeId};
+use flockwork_model::job::Job;
+use flockwork_model::member::{Member, MemberState};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::spec::OnPartition;
+use flockwork_model::time::{Moment, Now, Timestamp};
 
 use super::membership::{Membership, Witnesses, wall_time};
 use super::ring::Ring;
@@ -213,9 +213,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::id::{Actor, Generation, ObjectId};
-    use crate::model::job::Submission;
-    use crate::model::spec::Spec;
+    use flockwork_model::id::{Actor, Generation, ObjectId};
+    use flockwork_model::job::Submission;
+    use flockwork_model::spec::Spec;
 
     const SECOND: Duration = Duration::from_secs(1);
 

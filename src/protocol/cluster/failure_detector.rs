@@ -35,20 +35,20 @@ use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use crate::model::config::Timing;
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::scale::Scale;
-use crate::model::time::Moment;
-use crate::model::wire::{Probe, ProbeBody};
-use crate::protocol::counters::DetectorCounters;
+use crate::counters::DetectorCounters;
+use flockwork_model::config::Timing;
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::scale::Scale;
+use flockwork_model::time::Moment;
+use flockwork_model::wire::{Probe, ProbeBody};
 
-pub use self::blocked::Protocol;
 use self::blocked::ProtocolHistory;
 use self::congestion::Congestion;
 use self::local_health::LocalHealth;
 use self::round_trip::RoundTrip;
 use self::successors::successors;
-use crate::protocol::histogram::Histogram;
+use crate::histogram::Histogram;
+pub use flockwork_model::reach::Protocol;
 
 /// How many other members are asked to ping a member that did not answer (k in SWIM).
 const HELPER_COUNT: usize = 3;

@@ -57,18 +57,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::model::config::{Config, Timing};
-use crate::model::id::{Generation, Incarnation, NodeId, Partition};
-use crate::model::member::{
+use crate::counters::MembershipCounters;
+use crate::histogram::Histogram;
+use flockwork_model::config::{Config, Timing};
+use flockwork_model::id::{Generation, Incarnation, NodeId, Partition};
+use flockwork_model::member::{
     AbsentMembers, ClusterSettings, ClusterView, Fingerprint, Load, Member, MemberState, NodeInfo, PartitionSet,
     Status, majority_in_reach,
 };
-use crate::model::part_time;
-use crate::model::scale::{Scale, timing_for};
-use crate::model::time::{Moment, Now, Timestamp};
-use crate::model::wire::{Probe, ProbeBody};
-use crate::protocol::counters::MembershipCounters;
-use crate::protocol::histogram::Histogram;
+use flockwork_model::part_time;
+use flockwork_model::scale::{Scale, timing_for};
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::{Probe, ProbeBody};
 
 use super::failure_detector::FailureDetector;
 pub use super::failure_detector::Protocol;
@@ -81,8 +81,8 @@ use self::duplicate::{Duplicates, Role};
 pub use self::report::{MemberReport, MembershipReport, SuspicionReport, Verdict};
 pub use self::silence::{Contact, Witnesses};
 use self::suspicion::{Cause, Suspicion};
-pub use self::verdicts::MAX_VOTES_PER_SUSPECT;
 use self::votes::{SuspicionVotes, Votes};
+pub use flockwork_model::member::MAX_VOTES_PER_SUSPECT;
 
 /// The shortest delay of a tick that counts as a pause of this process. The limit is `probe_timeout` if that is longer.
 /// Limit and tick interval together are shorter than any grace period. So this node notices each pause that is long

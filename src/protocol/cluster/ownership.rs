@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::id::{NodeId, Partition};
-use crate::model::time::Moment;
+use flockwork_model::id::{NodeId, Partition};
+use flockwork_model::time::Moment;
 
 /// The partitions that the ring gives to this node, and those that it gave up.
 #[derive(Debug, Default)]

@@ -21,13 +21,13 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::config::Config;
-use crate::model::id::{Generation, NodeId, Partition};
-use crate::model::member::{ClusterView, Member, MemberState, PartitionSet, Status, majority_in_reach};
-use crate::model::ring::Placement;
-use crate::model::time::Moment;
+use flockwork_model::config::Config;
+use flockwork_model::id::{Generation, NodeId, Partition};
+use flockwork_model::member::{ClusterView, Member, MemberState, PartitionSet, Status, majority_in_reach};
+use flockwork_model::ring::Placement;
+use flockwork_model::time::Moment;
 
-use crate::protocol::client_requests::Routing;
+use crate::client_requests::Routing;
 
 /// The parts of a member on which the placement depends: ID, state, generation, status and weight.
 type RingMember = (NodeId, MemberState, Generation, Status, u16);
@@ -276,9 +276,9 @@ pub fn majority(of: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::config::Profile;
-    use crate::model::member::NodeInfo;
-    use crate::model::resources::Resources;
+    use flockwork_model::config::Profile;
+    use flockwork_model::member::NodeInfo;
+    use flockwork_model::resources::Resources;
 
     const SECOND: Duration = Duration::from_secs(1);
     const PARTITION: Partition = Partition(0);

@@ -7,13 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::id::{Generation, NodeId, ObjectId};
-use crate::model::job::Version;
-use crate::model::time::Moment;
-use crate::model::wire::{MAX_CHECK_RECORDS, Message};
+use flockwork_model::id::{Generation, NodeId, ObjectId};
+use flockwork_model::job::Version;
+use flockwork_model::time::Moment;
+use flockwork_model::wire::{MAX_CHECK_RECORDS, Message};
 
-use crate::protocol::records::MAX_LIGHT_WEIGHT;
-use crate::protocol::sequence_numbers::SequenceNumbers;
+use crate::records::MAX_LIGHT_WEIGHT;
+use flockwork_model::sequence_numbers::SequenceNumbers;
 
 /// Maximum number of ended records that one round checks. This bounds the cost when a million of them wait for a
 /// replica that is down.

@@ -15,11 +15,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::model::blob::{Blob, BlobId, BlobRef};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::time::Moment;
+use flockwork_model::blob::{Blob, BlobId, BlobRef};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::time::Moment;
 
-use crate::protocol::effect::BlobFetchResult;
+use crate::effect::BlobFetchResult;
 
 const MAX_FETCHES: usize = 16;
 /// No further blob is requested while the requested blobs, and those that wait for the disk, have this many bytes.

@@ -29,14 +29,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::id::{Generation, NodeId, ObjectId, Partition};
-use crate::model::job::Version;
-use crate::model::scale::Scale;
-use crate::model::time::Moment;
-use crate::model::wire::{MAX_COMPARE_PARTITIONS, MAX_FETCH_JOBS, Message};
+use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
+use flockwork_model::job::Version;
+use flockwork_model::scale::Scale;
+use flockwork_model::time::Moment;
+use flockwork_model::wire::{MAX_COMPARE_PARTITIONS, MAX_FETCH_JOBS, Message};
 
-use crate::protocol::records::Records;
-use crate::protocol::sequence_numbers::SequenceNumbers;
+use crate::records::Records;
+use flockwork_model::sequence_numbers::SequenceNumbers;
 
 /// How often a request is sent in one round. The timeout doubles each time. After that a new round begins, with new
 /// digests.

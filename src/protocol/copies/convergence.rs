@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::model::time::{Moment, Now};
+use flockwork_model::time::{Moment, Now};
 
-use crate::protocol::snapshot::Moving;
+use crate::snapshot::Moving;
 
 /// How long all conditions must have held before the cluster counts as converged.
 const CONVERGENCE_DELAY: Duration = Duration::from_millis(500);
@@ -100,7 +100,7 @@ impl Rebalance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::time::Timestamp;
+    use flockwork_model::time::Timestamp;
 
     fn after(ms: u64) -> Now {
         Now { moment: Moment::START + Duration::from_millis(ms), wall: Timestamp(ms) }

@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::id::{NodeId, ObjectId, Partition};
-use crate::model::member::{Fingerprint, PartitionSet};
-use crate::model::time::Moment;
+use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::member::{Fingerprint, PartitionSet};
+use flockwork_model::time::Moment;
 
 /// The progress of a leaving node.
 #[derive(Debug)]

@@ -15,12 +15,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::id::{Actor, NodeId};
-use crate::model::job::Job;
-use crate::model::member::{ClusterView, Member, MemberState};
-use crate::model::part_time::is_part_time_in;
-use crate::model::spec::OnPartition;
-use crate::model::time::Moment;
+use flockwork_model::id::{Actor, NodeId};
+use flockwork_model::job::Job;
+use flockwork_model::member::{ClusterView, Member, MemberState};
+use flockwork_model::part_time::is_part_time_in;
+use flockwork_model::spec::OnPartition;
+use flockwork_model::time::Moment;
 
 /// The number of awaited members that a node gossips. The others follow when these are back.
 const MAX_GOSSIPED: usize = 8;
@@ -71,7 +71,7 @@ impl OldCopies {
         was_holding && self.awaited.is_empty()
     }
 
-    /// The value of [`NodeInfo::awaited`](crate::model::member::NodeInfo::awaited) that this node gossips.
+    /// The value of [`NodeInfo::awaited`](flockwork_model::member::NodeInfo::awaited) that this node gossips.
     pub fn to_gossip(&self) -> Option<BTreeSet<NodeId>> {
         self.own.as_ref().map(|own| own.iter().copied().take(MAX_GOSSIPED).collect())
     }
@@ -111,7 +111,7 @@ impl HoldBack {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::member::NodeInfo;
+    use flockwork_model::member::NodeInfo;
 
     const ME: NodeId = NodeId(1);
 

@@ -20,14 +20,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::id::{Generation, NodeId, ObjectId};
-use crate::model::job::{Job, Version};
-use crate::model::time::Moment;
-use crate::model::wire::{MAX_PUSH_RECORDS, Message};
+use flockwork_model::id::{Generation, NodeId, ObjectId};
+use flockwork_model::job::{Job, Version};
+use flockwork_model::time::Moment;
+use flockwork_model::wire::{MAX_PUSH_RECORDS, Message};
 
 use super::blobs::Blobs;
-use crate::protocol::records::Records;
-use crate::protocol::sequence_numbers::SequenceNumbers;
+use crate::records::Records;
+use flockwork_model::sequence_numbers::SequenceNumbers;
 
 /// A push is full when its records and blobs have this many bytes. It may exceed the limit by its last record.
 pub(crate) const MAX_PUSH_BYTES: usize = 512 << 10;
@@ -584,10 +584,10 @@ impl<W> Spread<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{Actor, Dot, Generation};
-    use crate::model::job::Submission;
-    use crate::model::spec::Spec;
-    use crate::model::time::Timestamp;
+    use flockwork_model::id::{Actor, Dot, Generation};
+    use flockwork_model::job::Submission;
+    use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
 
     const JOB: ObjectId = ObjectId(1);
     const ME: NodeId = NodeId(0xa);

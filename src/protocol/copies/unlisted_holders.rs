@@ -19,9 +19,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::model::id::{Generation, NodeId, Partition};
-use crate::model::member::{ClusterView, MemberState, NodeInfo, PartitionSet, Status};
-use crate::model::time::Moment;
+use flockwork_model::id::{Generation, NodeId, Partition};
+use flockwork_model::member::{ClusterView, MemberState, NodeInfo, PartitionSet, Status};
+use flockwork_model::time::Moment;
 
 /// Number of gossip intervals after which all members have received the node info of a live node.
 const GOSSIP_SPREAD_INTERVALS: u32 = 20;
@@ -117,7 +117,7 @@ impl UnlistedHolders {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::member::Member;
+    use flockwork_model::member::Member;
 
     #[test]
     fn partition_counts_as_held_until_its_holder_has_gossiped() {

@@ -11,15 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::array::{ArrayProgress, Halt, TaskCounts};
-use crate::model::id::ObjectId;
-use crate::model::job::{Changes, Job, StopKind, Submission};
-use crate::model::shape::Shape;
-use crate::model::time::{Moment, Now};
+use flockwork_model::array::{ArrayProgress, Halt, TaskCounts};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Changes, Job, StopKind, Submission};
+use flockwork_model::shape::Shape;
+use flockwork_model::time::{Moment, Now};
 
 use super::autoscale::WaitingJobs;
 use super::task_plan::{ARRAY_HALTED, ARRAY_STOPPED, TaskPlan};
-use crate::protocol::sabotage::{Bug, Sabotage};
+use crate::sabotage::{Bug, Sabotage};
 
 /// The number of unfinished tasks for each slot of the cluster. With two, the next task is ready when one ends.
 const TASKS_PER_SLOT: u32 = 2;
@@ -105,7 +105,7 @@ pub struct TasksToStop {
 }
 
 impl Arrays {
-    /// Plants a bug, see [`crate::protocol::sabotage`].
+    /// Plants a bug, see [`crate::sabotage`].
     #[cfg(feature = "sabotage")]
     pub fn plant(&mut self, sabotage: Sabotage) {
         self.sabotage = sabotage;
@@ -338,11 +338,11 @@ impl RunningArray {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::array::Array;
-    use crate::model::id::{Actor, Dot, Generation, NodeId};
-    use crate::model::job::{JobState, StopRequest};
-    use crate::model::spec::Spec;
-    use crate::model::time::Timestamp;
+    use flockwork_model::array::Array;
+    use flockwork_model::id::{Actor, Dot, Generation, NodeId};
+    use flockwork_model::job::{JobState, StopRequest};
+    use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
 
     const ID: ObjectId = ObjectId(7 << 120);
     const CONTEXT: ArrayContext = ArrayContext { slots: 2, has_majority: true, hold_for: None };

@@ -11,14 +11,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::gpu::GpuShares;
-use crate::model::id::NodeId;
-use crate::model::member::{ClusterView, MAX_DEMANDS, Member, MemberState, Status, WaitingDemand, majority_in_reach};
-use crate::model::part_time::is_part_time_in;
-use crate::model::queue::Queue;
-use crate::model::resources::Resources;
-use crate::model::shape::Shape;
-use crate::model::time::Timestamp;
+use flockwork_model::gpu::GpuShares;
+use flockwork_model::id::NodeId;
+use flockwork_model::member::{
+    ClusterView, MAX_DEMANDS, Member, MemberState, Status, WaitingDemand, majority_in_reach,
+};
+use flockwork_model::part_time::is_part_time_in;
+use flockwork_model::queue::Queue;
+use flockwork_model::resources::Resources;
+use flockwork_model::shape::Shape;
+use flockwork_model::time::Timestamp;
 
 /// Waiting jobs with equal requirements.
 #[derive(Debug, Clone, Copy)]
@@ -251,10 +253,10 @@ fn multiple(resources: &Resources, count: u32) -> Resources {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::Generation;
-    use crate::model::member::{Load, NodeInfo};
-    use crate::model::spec::{Driver, Spec};
-    use crate::model::time::Moment;
+    use flockwork_model::id::Generation;
+    use flockwork_model::member::{Load, NodeInfo};
+    use flockwork_model::spec::{Driver, Spec};
+    use flockwork_model::time::Moment;
 
     const NOW: Timestamp = Timestamp(1_000_000);
     const IDLE: Duration = Duration::from_secs(60);

@@ -10,12 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::array::has_placeholder;
-use crate::model::file::{ATTRIBUTES_FILE, FileContent, FileRef, TOP};
-use crate::model::id::ObjectId;
-use crate::model::job::{CacheKey, EqualJob, Job, JobState};
-use crate::model::kind::Kind;
-use crate::model::request::{MAX_CACHE_KEYS, Request, Response};
+use flockwork_model::array::has_placeholder;
+use flockwork_model::file::{ATTRIBUTES_FILE, FileContent, FileRef, TOP};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{CacheKey, EqualJob, Job, JobState};
+use flockwork_model::kind::Kind;
+use flockwork_model::request::{MAX_CACHE_KEYS, Request, Response};
 
 /// So many directories stay in memory between the tasks that need them. Each can have some MiB.
 const MAX_IDLE_DIRECTORIES: usize = 8;

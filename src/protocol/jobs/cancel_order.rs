@@ -10,10 +10,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::model::dependency::{Condition, Dependency};
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, JobState};
-use crate::model::time::Timestamp;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::time::Timestamp;
 
 /// The properties of a job that decide when it is cancelled.
 #[derive(Debug, Clone)]

@@ -10,10 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::dependency::{Condition, Dependency};
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, Version};
-use crate::model::request::{ErrorCode, Request, Response};
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, Version};
+use flockwork_model::request::{ErrorCode, Request, Response};
 
 /// How long the owner of a job may wait for a change before it answers.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -129,11 +129,11 @@ mod tests {
     use super::*;
     use std::sync::Arc;
 
-    use crate::model::id::{Actor, Dot, Generation, NodeId};
-    use crate::model::job::{StopKind, StopRequest, Submission};
-    use crate::model::request::{JobSnapshot, RequestError};
-    use crate::model::spec::Spec;
-    use crate::model::time::Timestamp;
+    use flockwork_model::id::{Actor, Dot, Generation, NodeId};
+    use flockwork_model::job::{StopKind, StopRequest, Submission};
+    use flockwork_model::request::{JobSnapshot, RequestError};
+    use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
 
     fn job(id: u128, after: &[(u128, Condition)]) -> Job {
         let after = after.iter().map(|(job, condition)| Dependency { job: ObjectId(*job), condition: *condition });

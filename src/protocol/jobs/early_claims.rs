@@ -23,11 +23,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::model::attempt::{Attempt, Phase};
-use crate::model::id::{AttemptKey, Dot, NodeId, ObjectId};
-use crate::model::job::{Job, Submission, Version};
-use crate::model::spec::{Driver, OnPartition, Spec};
-use crate::model::time::Moment;
+use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
+use flockwork_model::job::{Job, Submission, Version};
+use flockwork_model::spec::{Driver, OnPartition, Spec};
+use flockwork_model::time::Moment;
 
 /// The longest run time of a short task. Longer tasks gain little.
 const MAX_SHORT_RUN_TIME: Duration = Duration::from_millis(750);
@@ -285,9 +285,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::id::{Actor, Generation};
-    use crate::model::job::Submission;
-    use crate::model::time::Timestamp;
+    use flockwork_model::id::{Actor, Generation};
+    use flockwork_model::job::Submission;
+    use flockwork_model::time::Timestamp;
 
     const NOW: Moment = Moment::START;
     const ARRAY: ObjectId = ObjectId(7);

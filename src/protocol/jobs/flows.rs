@@ -9,11 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::array::TaskCounts;
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, JobState, Version};
-use crate::model::request::{ErrorCode, JobDraft, Request, Response, SubmitOutcome};
-use crate::model::time::Moment;
+use flockwork_model::array::TaskCounts;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState, Version};
+use flockwork_model::request::{ErrorCode, JobDraft, Request, Response, SubmitOutcome};
+use flockwork_model::time::Moment;
 
 /// How long the owner of a step may wait for a change before it answers.
 const PATIENCE: Duration = Duration::from_secs(30);

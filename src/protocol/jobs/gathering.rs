@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::scheduler::{MAX_RESERVATION, OFFER_TIMEOUT, PATIENCE, PRIORITY_STEP, RESERVATION_INTERVAL};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::member::{ClusterView, Member};
-use crate::model::part_time::PART_TIME_WEIGHT;
-use crate::model::queue::Queue;
-use crate::model::resources::Resources;
-use crate::model::shape::Shape;
-use crate::model::sharing::{Lane, Ticket};
-use crate::model::time::{Moment, Timestamp};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::{ClusterView, Member};
+use flockwork_model::part_time::PART_TIME_WEIGHT;
+use flockwork_model::queue::Queue;
+use flockwork_model::resources::Resources;
+use flockwork_model::shape::Shape;
+use flockwork_model::sharing::{Lane, Ticket};
+use flockwork_model::time::{Moment, Timestamp};
 
 /// How many classes of jobs one pass tries.
 const MAX_CLASSES_PER_PASS: usize = 64;

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::hook::{self, HookOf, Trigger};
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, JobState};
-use crate::model::member::{ClusterView, PartitionSet};
-use crate::model::request::{ErrorCode, JobFilter, Request, Response};
-use crate::model::spec::Spec;
-use crate::model::time::{Moment, Timestamp};
-use crate::protocol::state_reason;
+use crate::state_reason;
+use flockwork_model::hook::{self, HookOf, Trigger};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::{ClusterView, PartitionSet};
+use flockwork_model::request::{ErrorCode, JobFilter, Request, Response};
+use flockwork_model::spec::Spec;
+use flockwork_model::time::{Moment, Timestamp};
 
 /// After this time the hooks start without the output of the failed task or step.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,7 +5,7 @@
 //! delays a decision but cannot corrupt it. Other systems call this level-triggered reconciliation.
 //!
 //! - [`owner_decides`] runs on the owner of the job's partition. It marks attempts as lost when their executor has
-//!   been down for [long enough](crate::protocol::absences), enforces the job's time limits, and requests the next attempt.
+//!   been down for [long enough](crate::absences), enforces the job's time limits, and requests the next attempt.
 //! - [`executor_decides`] runs on the node that an attempt names. It ends pods of jobs that were stopped, and pods of
 //!   attempts that were superseded. It refutes the lost mark of an attempt that may continue.
 //! - All other nodes only store the record.
@@ -16,16 +16,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::model::attempt::{Attempt, LostMark, Phase};
-use crate::model::id::{Actor, Dot, KeyId, NodeId};
-use crate::model::job::{Job, JobState};
-use crate::model::kind::Kind;
-use crate::model::member::{ClusterView, MemberState, majority_in_reach};
-use crate::model::spec::{MAX_DURATION, OnPartition};
-use crate::model::time::Moment;
+use flockwork_model::attempt::{Attempt, LostMark, Phase};
+use flockwork_model::id::{Actor, Dot, KeyId, NodeId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::kind::Kind;
+use flockwork_model::member::{ClusterView, MemberState, majority_in_reach};
+use flockwork_model::spec::{MAX_DURATION, OnPartition};
+use flockwork_model::time::Moment;
 
-use crate::protocol::absences::Absences;
-use crate::protocol::old_copies::HoldBack;
+use crate::absences::Absences;
+use crate::old_copies::HoldBack;
 
 /// The reason for which an executor ends an exclusive job on the small side of a network partition.
 pub(crate) const NO_MAJORITY: &str = "a majority of the members was out of reach";
@@ -436,11 +436,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::attempt::AttemptOutcome;
-    use crate::model::id::{Generation, NodeId, ObjectId};
-    use crate::model::job::Submission;
-    use crate::model::spec::Spec;
-    use crate::model::time::Timestamp;
+    use flockwork_model::attempt::AttemptOutcome;
+    use flockwork_model::id::{Generation, NodeId, ObjectId};
+    use flockwork_model::job::Submission;
+    use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
 
     const HERE: Actor = Actor { node: NodeId(1), generation: Generation(1) };
     const CUT_OFF: Actor = Actor { node: NodeId(2), generation: Generation(1) };

@@ -17,5 +17,5 @@ pub mod review_batch;
 pub mod scheduler;
 pub mod schedules;
 pub mod shares;
-pub(crate) mod state_reason;
+pub mod state_reason;
 pub mod task_plan;

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::shares::ADVANCE;
-use crate::model::id::{Generation, NodeId, ObjectId};
-use crate::model::sharing::{Head, Lane};
-use crate::model::time::Moment;
+use flockwork_model::id::{Generation, NodeId, ObjectId};
+use flockwork_model::sharing::{Head, Lane};
+use flockwork_model::time::Moment;
 
 /// The difference of two ranks that counts as none, in seconds. It covers old gossip and clocks that differ. With a lower
 /// value, all nodes would ask one owner for the jobs of a large submit.
@@ -189,8 +189,8 @@ impl OtherOwners {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::resources::Resources;
-    use crate::model::sharing::Ticket;
+    use flockwork_model::resources::Resources;
+    use flockwork_model::sharing::Ticket;
 
     fn lane(person: &str, urgent: bool, preemptible: bool) -> Lane {
         Lane { person: person.to_owned(), urgent, preemptible }

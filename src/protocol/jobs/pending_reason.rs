@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::model::attempt::{Attempt, Phase};
-use crate::model::id::NodeId;
-use crate::model::job::{Job, JobState};
-use crate::model::member::{ClusterView, Member, majority_in_reach};
-use crate::model::resources::Resources;
-use crate::model::shape::Shape;
-use crate::model::time::{Now, Timestamp};
+use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::id::NodeId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::{ClusterView, Member, majority_in_reach};
+use flockwork_model::resources::Resources;
+use flockwork_model::shape::Shape;
+use flockwork_model::time::{Now, Timestamp};
 
 use super::lifecycle::{must_wait_for_majority, waits_for_jobs};
-use crate::protocol::absences::Absence;
-use crate::protocol::old_copies::HoldBack;
+use crate::absences::Absence;
+use crate::old_copies::HoldBack;
 
 /// The condition that a pending job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::id::{Dot, NodeId, ObjectId};
-use crate::model::resources::Resources;
-use crate::model::sharing::Reclaimable;
-use crate::model::time::Moment;
+use flockwork_model::id::{Dot, NodeId, ObjectId};
+use flockwork_model::resources::Resources;
+use flockwork_model::sharing::Reclaimable;
+use flockwork_model::time::Moment;
 
 /// How long a preemptible job runs at least. A stream of other jobs could otherwise keep it from ever saving work.
 pub const MIN_RUN_TIME: Duration = Duration::from_secs(5);
@@ -164,8 +164,8 @@ impl PreemptionRequests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::{Actor, Generation};
-    use crate::model::resources::Memory;
+    use flockwork_model::id::{Actor, Generation};
+    use flockwork_model::resources::Memory;
 
     fn resources(slots: u32, bytes: u64) -> Resources {
         Resources { slots, memory: Memory { bytes }, ..Resources::default() }

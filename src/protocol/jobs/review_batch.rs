@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
-use crate::model::id::ObjectId;
-use crate::model::time::Moment;
+use flockwork_model::id::ObjectId;
+use flockwork_model::time::Moment;
 
 /// The longest time between two batches while reviews are due.
 const MAX_WAIT: Duration = Duration::from_millis(200);

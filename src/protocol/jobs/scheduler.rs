@@ -20,18 +20,18 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::{Job, Version};
-use crate::model::member::{ClusterView, Member};
-use crate::model::queue::Queue;
-use crate::model::resources::Resources;
-use crate::model::shape::Shape;
-use crate::model::sharing::Lane;
-use crate::model::time::{CoarseMoment, Moment, Now, Timestamp};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, Version};
+use flockwork_model::member::{ClusterView, Member};
+use flockwork_model::queue::Queue;
+use flockwork_model::resources::Resources;
+use flockwork_model::shape::Shape;
+use flockwork_model::sharing::Lane;
+use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
 use self::lanes::{Heads, hash_of};
 use super::autoscale::WaitingJobs;
-use crate::protocol::sabotage::{Bug, Sabotage};
+use crate::sabotage::{Bug, Sabotage};
 
 /// ε: how far above the mean load a node may be after it accepts another offer, in percent.
 const EPSILON_PERCENT: u64 = 25;
@@ -172,7 +172,7 @@ struct Reservation {
 }
 
 impl Scheduler {
-    /// Plants a bug, see [`crate::protocol::sabotage`].
+    /// Plants a bug, see [`crate::sabotage`].
     #[cfg(feature = "sabotage")]
     pub fn plant(&mut self, sabotage: Sabotage) {
         self.sabotage = sabotage;
@@ -651,13 +651,13 @@ impl FairShare {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::attempt::{AttemptOutcome, Exit, Phase};
-    use crate::model::gpu::GpuShares;
-    use crate::model::id::{Actor, Dot, Generation};
-    use crate::model::job::Submission;
-    use crate::model::member::{Load, MemberState, NodeInfo};
-    use crate::model::resources::Gpus;
-    use crate::model::spec::{Driver, Spec};
+    use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+    use flockwork_model::gpu::GpuShares;
+    use flockwork_model::id::{Actor, Dot, Generation};
+    use flockwork_model::job::Submission;
+    use flockwork_model::member::{Load, MemberState, NodeInfo};
+    use flockwork_model::resources::Gpus;
+    use flockwork_model::spec::{Driver, Spec};
 
     const NOW: Moment = Moment::START;
 

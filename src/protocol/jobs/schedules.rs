@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::model::schedule::{Missed, Overlap, Schedule, Times};
-use crate::model::time::Timestamp;
+use flockwork_model::schedule::{Missed, Overlap, Schedule, Times};
+use flockwork_model::time::Timestamp;
 
 /// The age from which a planned time counts as missed. A younger one is only late, for instance because the owner
 /// failed.

@@ -1,14 +1,14 @@
 //! Counts how much of this node each person uses, and adds the counts of all nodes.
 //!
-//! [`sharing`](crate::model::sharing) defines the unit. Capacity counts from the moment at which it is reserved.
+//! [`sharing`](flockwork_model::sharing) defines the unit. Capacity counts from the moment at which it is reserved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::member::ClusterView;
-use crate::model::sharing::{MAX_PEOPLE, PersonUse, left_after};
-use crate::model::time::{Moment, Timestamp};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::member::ClusterView;
+use flockwork_model::sharing::{MAX_PEOPLE, PersonUse, left_after};
+use flockwork_model::time::{Moment, Timestamp};
 
 /// A running job counts as if it had already run for this much longer. So free slots alternate between people with equal
 /// past use. With a higher value, past use needs longer to have an effect.
@@ -132,7 +132,7 @@ impl Shares {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::sharing::HALF_LIFE;
+    use flockwork_model::sharing::HALF_LIFE;
 
     #[test]
     fn running_job_counts_at_once_and_its_time_fades() {

@@ -3,27 +3,27 @@
 //! The sentence depends only on the job record, the time, and the members as this node sees them. Answers that need more,
 //! for instance the length of a queue, come from the owner (`GET /v1/jobs/{id}/explain`).
 
-use crate::model::array::TaskCounts;
-use crate::model::attempt::{Attempt, Exit, NOTE_PREFIX, Phase};
-use crate::model::id::NodeId;
-use crate::model::job::{Job, JobState, StopKind};
-use crate::model::member::ClusterView;
-use crate::model::time::Timestamp;
-use crate::protocol::pending_reason::{PendingReason, obstacle_of_tasks};
+use crate::pending_reason::{PendingReason, obstacle_of_tasks};
+use flockwork_model::array::TaskCounts;
+use flockwork_model::attempt::{Attempt, Exit, NOTE_PREFIX, Phase};
+use flockwork_model::id::NodeId;
+use flockwork_model::job::{Job, JobState, StopKind};
+use flockwork_model::member::ClusterView;
+use flockwork_model::time::Timestamp;
 
 /// Finds the names of nodes in a cluster view.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Names<'a>(pub(crate) &'a ClusterView);
+pub struct Names<'a>(pub &'a ClusterView);
 
 impl Names<'_> {
     /// Returns the name of a node, or its id if the node is not in the view.
-    pub(crate) fn of(self, node: NodeId) -> String {
+    pub fn of(self, node: NodeId) -> String {
         self.0.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone())
     }
 }
 
 /// Returns the reason for the state that the job has at `now`. `pending` says why the job is pending, if it is.
-pub(crate) fn of(record: &Job, pending: Option<&PendingReason>, view: &ClusterView, now: Timestamp) -> String {
+pub fn of(record: &Job, pending: Option<&PendingReason>, view: &ClusterView, now: Timestamp) -> String {
     if let Some(text) = record.flow_text() {
         return text;
     }
@@ -161,7 +161,7 @@ fn end_of(attempt: &Attempt, names: Names<'_>) -> String {
     with_reason(&what, &outcome.reason)
 }
 
-pub(crate) fn with_reason(what: &str, reason: &str) -> String {
+pub fn with_reason(what: &str, reason: &str) -> String {
     match reason {
         "" => what.to_owned(),
         _ if reason.starts_with(NOTE_PREFIX) => format!("{what}; {reason}"),

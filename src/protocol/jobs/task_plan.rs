@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use crate::model::array::{ArrayJobs, TaskOf, template};
-use crate::model::id::{Actor, Clock, Dot, Generation, ObjectId};
-use crate::model::job::{Job, StopKind, StopRequest, Submission};
-use crate::model::spec::Spec;
+use flockwork_model::array::{ArrayJobs, TaskOf, template};
+use flockwork_model::id::{Actor, Clock, Dot, Generation, ObjectId};
+use flockwork_model::job::{Job, StopKind, StopRequest, Submission};
+use flockwork_model::spec::Spec;
 
 /// The reason of a task whose array was cancelled, or reached its time limit.
 pub const ARRAY_STOPPED: &str = "its array was stopped";

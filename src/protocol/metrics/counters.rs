@@ -12,8 +12,7 @@ macro_rules! counters {
         }
 
         impl $counters {
-            #[cfg(feature = "node")]
-            const HELP: &[(&str, &str)] = &[$(($name, $help)),*];
+                        const HELP: &[(&str, &str)] = &[$(($name, $help)),*];
 
             /// Returns the name and the value of each counter.
             pub(crate) fn values(self) -> impl Iterator<Item = (&'static str, u64)> {
@@ -85,8 +84,7 @@ counters! {
 }
 
 /// Returns the help text of the counter with this name.
-#[cfg(feature = "node")]
-pub(crate) fn help_of(name: &str) -> Option<&'static str> {
+pub fn help_of(name: &str) -> Option<&'static str> {
     let mut all = [PeerCounters::HELP, DetectorCounters::HELP, MembershipCounters::HELP].into_iter().flatten();
     all.find(|(known, _)| *known == name).map(|(_, help)| *help)
 }

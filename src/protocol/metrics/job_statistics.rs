@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 
 use super::histogram::Histogram;
-use crate::model::attempt::{Attempt, Phase};
-use crate::model::job::{Job, JobState};
+use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::job::{Job, JobState};
 
 /// Counts and times of the jobs that a node has observed since its start.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -57,11 +57,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::model::attempt::{AttemptOutcome, Exit};
-    use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
-    use crate::model::job::Submission;
-    use crate::model::spec::Spec;
-    use crate::model::time::Timestamp;
+    use flockwork_model::attempt::{AttemptOutcome, Exit};
+    use flockwork_model::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use flockwork_model::job::Submission;
+    use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
 
     fn dot(counter: u64) -> Dot {
         Dot { actor: Actor { node: NodeId(1), generation: Generation(1) }, counter }

@@ -1,5 +1,5 @@
 //! Counts and measures for the metrics of a node.
 
-pub(crate) mod counters;
+pub mod counters;
 pub mod histogram;
 pub mod job_statistics;

@@ -7,24 +7,24 @@
 //!    start.
 //! 4. When the pod ends, the node writes the outcome of the attempt into the job record.
 //!
-//! [`lifecycle`](crate::protocol::lifecycle) decides what an executor does about an attempt. `pod_reports` handles
+//! [`lifecycle`](crate::lifecycle) decides what an executor does about an attempt. `pod_reports` handles
 //! progress, checkpoints and results.
 
 use std::sync::Arc;
 
-use crate::model::attempt::{AttemptOutcome, Exit, Phase, STOPPING_PREFIX};
-use crate::model::id::{AttemptKey, Dot, Fence, Generation, ObjectId};
-use crate::model::job::{Job, JobState};
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase, STOPPING_PREFIX};
+use flockwork_model::id::{AttemptKey, Dot, Fence, Generation, ObjectId};
+use flockwork_model::job::{Job, JobState};
 
-use crate::model::spec::OnPartition;
-use crate::model::time::{Now, Timestamp};
+use flockwork_model::spec::OnPartition;
+use flockwork_model::time::{Now, Timestamp};
 
 use super::super::effect::{Effect, PodEnd, PodEvent, PodStart};
 use super::super::lifecycle::{ExecutorAction, NO_MAJORITY, PodState, executor_decides};
-use super::super::previous_run::PreviousRunEnd;
 use super::super::records::Held;
 use super::super::sabotage::Bug;
 use super::Peer;
+use flockwork_model::previous_run::PreviousRunEnd;
 
 /// Number of gossip intervals for which a node starts no exclusive job after a pause, or after it has reached a
 /// majority again. In this time it learns the recent decisions of other nodes. The owner repeats its request to start.

@@ -9,11 +9,11 @@
 
 use std::time::Duration;
 
-use crate::model::id::{ObjectId, Partition};
-use crate::model::member::{DrainOrder, DrainProgress};
-use crate::model::member::{Member, MemberState, Status};
-use crate::model::part_time::full_time_members;
-use crate::model::time::{Moment, Now};
+use flockwork_model::id::{ObjectId, Partition};
+use flockwork_model::member::{DrainOrder, DrainProgress};
+use flockwork_model::member::{Member, MemberState, Status};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::time::{Moment, Now};
 
 use super::super::comparison::Purpose;
 use super::super::handoff::{Handoff, TooFewCopies};

@@ -1,15 +1,15 @@
 //! `Peer` claims short tasks before a slot is free, and starts each when it gets a slot.
 //!
-//! [`early_claims`](crate::protocol::early_claims) decides how many tasks are claimed, and how long they wait.
+//! [`early_claims`](crate::early_claims) decides how many tasks are claimed, and how long they wait.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::attempt::Phase;
-use crate::model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::member::{Member, MemberState};
-use crate::model::time::Now;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::{Member, MemberState};
+use flockwork_model::time::Now;
 
 use super::super::early_claims::{MAX_SEQUENCE_PODS, fits_into_sequence, group_of, group_of_eligible, run_time};
 use super::super::effect::{Effect, PodStart};

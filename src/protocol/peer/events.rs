@@ -7,13 +7,13 @@
 
 use std::sync::Arc;
 
-use crate::model::attempt::{Attempt, Phase};
-use crate::model::id::{NodeId, ObjectId, Partition};
-use crate::model::job::{Job, JobState};
-use crate::model::member::Status;
-use crate::model::request::{Event, EventKind, Response};
-use crate::model::ring::Placement;
-use crate::model::time::{Moment, Now};
+use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::Status;
+use flockwork_model::request::{Event, EventKind, Response};
+use flockwork_model::ring::Placement;
+use flockwork_model::time::{Moment, Now};
 
 use super::super::client_requests::Requester;
 use super::super::effect::Effect;

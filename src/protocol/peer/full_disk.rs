@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
-use crate::model::member::Status;
-use crate::model::time::Moment;
+use flockwork_model::member::Status;
+use flockwork_model::time::Moment;
 
 /// The pause after the first failure, and the longest one.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -1,21 +1,21 @@
 //! `Peer` offers a job to several nodes at once, and claims its round when all have accepted.
 //!
-//! [`Gathering`](crate::protocol::gathering::Gathering) chooses the jobs and the nodes. The owner treats its own node like
+//! [`Gathering`](crate::gathering::Gathering) chooses the jobs and the nodes. The owner treats its own node like
 //! any other.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use crate::model::id::{Actor, NodeId, ObjectId};
-use crate::model::member::Member;
-use crate::model::queue::Queue;
-use crate::model::reach::node_of_alias;
-use crate::model::resources::Resources;
-use crate::model::round::Rank;
-use crate::model::sharing::Ticket;
-use crate::model::time::Now;
-use crate::model::wire::Message;
-use crate::protocol::gathering::{Answer, Call};
+use crate::gathering::{Answer, Call};
+use flockwork_model::id::{Actor, NodeId, ObjectId};
+use flockwork_model::member::Member;
+use flockwork_model::queue::Queue;
+use flockwork_model::reach::node_of_alias;
+use flockwork_model::resources::Resources;
+use flockwork_model::round::Rank;
+use flockwork_model::sharing::Ticket;
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
 
 use super::Peer;
 

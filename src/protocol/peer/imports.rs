@@ -5,10 +5,10 @@
 //!   ended and expired.
 //! - Delays and time limits count from the first submit, as after an outage.
 
-use crate::model::export::records::ExportedJob;
-use crate::model::id::ObjectId;
-use crate::model::job::Job;
-use crate::model::time::Now;
+use flockwork_model::export::records::ExportedJob;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
+use flockwork_model::time::Now;
 
 use super::Peer;
 use super::serve::CreatedJob;

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::attempt::LostMark;
-use crate::model::features::{PROTECTED_ATTEMPTS_LEVEL, lowest_level_of_all};
-use crate::model::id::{AttemptKey, Dot, NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::member::NodeInfo;
-use crate::model::spec::OnPartition;
-use crate::model::time::Now;
+use flockwork_model::attempt::LostMark;
+use flockwork_model::features::{PROTECTED_ATTEMPTS_LEVEL, lowest_level_of_all};
+use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::NodeInfo;
+use flockwork_model::spec::OnPartition;
+use flockwork_model::time::Now;
 
 use super::super::absences::{Concerned, Evidence};
 use super::super::lifecycle::returned_executors;
@@ -62,7 +62,7 @@ impl Peer {
         members
     }
 
-    /// Returns [`Claim::majority`](crate::model::attempt::Claim::majority) for the next attempt of the job.
+    /// Returns [`Claim::majority`](flockwork_model::attempt::Claim::majority) for the next attempt of the job.
     pub(super) fn majority_for_claim(&self, record: &Job) -> Option<bool> {
         let spec = record.spec();
         let is_protected = spec.on_partition == OnPartition::Run
@@ -82,7 +82,7 @@ impl Peer {
         self.absences.may_have_other_side() && (is_known(job) || array().is_some_and(is_known))
     }
 
-    /// Whether a failure of this attempt would be [one while cut off](crate::model::attempt::Attempt::failed_cut_off).
+    /// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).
     /// A job without any lost attempt to spare must not run again.
     pub(super) fn would_fail_cut_off(&self, key: AttemptKey) -> bool {
         let held = self.records.get(key.job).filter(|_| self.absences.may_have_other_side());

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use rand::Rng;
 
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::member::{Load, Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
-use crate::model::part_time::full_time_members;
-use crate::model::request::{ErrorCode, EventKind, Request, RequestError};
-use crate::model::service::MAX_SERVICES_OF_NODE;
-use crate::model::spec::Driver;
-use crate::model::time::{Now, Timestamp};
-use crate::model::wire::{Message, Probe};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::member::{Load, Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::request::{ErrorCode, EventKind, Request, RequestError};
+use flockwork_model::service::MAX_SERVICES_OF_NODE;
+use flockwork_model::spec::Driver;
+use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::wire::{Message, Probe};
 
 use super::super::autoscale::summarize_waiting_jobs;
 use super::super::effect::Effect;

@@ -9,12 +9,12 @@
 
 use std::sync::Arc;
 
-use crate::model::blob::BlobId;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::report::Checkpoint;
-use crate::model::time::{Moment, Now};
-use crate::model::unknown::Extended;
+use flockwork_model::blob::BlobId;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::report::Checkpoint;
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::unknown::Extended;
 
 use super::super::pods::CHECKPOINT_FETCH_TIMEOUT;
 use super::Peer;

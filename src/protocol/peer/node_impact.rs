@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::id::{NodeId, ObjectId, Partition};
-use crate::model::request::NodeImpact;
-use crate::model::shape::Shape;
+use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::request::NodeImpact;
+use flockwork_model::shape::Shape;
 
 use super::Peer;
 

@@ -4,18 +4,18 @@
 //! - Otherwise it offers the job to another node. That node reserves capacity or declines.
 //! - A node with free capacity and no waiting jobs requests work from a busy node.
 //!
-//! [`Scheduler`](crate::protocol::scheduler::Scheduler) decides the order of the jobs, and which nodes are asked. If
+//! [`Scheduler`](crate::scheduler::Scheduler) decides the order of the jobs, and which nodes are asked. If
 //! jobs of several people or priorities wait, `sharing` first gives the capacity of this node to the best of the cluster.
 
-use crate::model::id::{Actor, Dot, NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::member::Load;
-use crate::model::queue::Queue;
-use crate::model::resources::Resources;
-use crate::model::round::Rank;
-use crate::model::sharing::Ticket;
-use crate::model::time::Now;
-use crate::model::wire::Message;
+use flockwork_model::id::{Actor, Dot, NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::Load;
+use flockwork_model::queue::Queue;
+use flockwork_model::resources::Resources;
+use flockwork_model::round::Rank;
+use flockwork_model::sharing::Ticket;
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
 
 use super::super::early_claims::group_of;
 use super::super::lifecycle::{OwnerAction, owner_decides};

@@ -7,13 +7,13 @@
 //! - Nothing of these is stored for a person who has used up the quota of the disk.
 //! - When a pod ends, its outcome and everything it leaves behind are written in one change.
 
-use crate::model::blob::Blob;
-use crate::model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
-use crate::model::id::{AttemptKey, NodeId, ObjectId};
-use crate::model::member::MemberState;
-use crate::model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
-use crate::model::request::Receipt;
-use crate::model::time::{Now, Timestamp};
+use flockwork_model::blob::Blob;
+use flockwork_model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
+use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
+use flockwork_model::member::MemberState;
+use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
+use flockwork_model::request::Receipt;
+use flockwork_model::time::{Now, Timestamp};
 
 use super::super::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
 use super::super::lifecycle::PodState;

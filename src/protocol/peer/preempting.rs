@@ -1,20 +1,20 @@
 //! `Peer` asks executors to make room for its waiting jobs, and stops its own preemptible pods for the jobs of any owner.
 //!
-//! [`preemption`](crate::protocol::preemption) decides, and this file carries it out.
+//! [`preemption`](crate::preemption) decides, and this file carries it out.
 
 use std::collections::BTreeMap;
 
-use crate::model::attempt::Phase;
-use crate::model::id::{AttemptKey, NodeId, ObjectId};
-use crate::model::job::{Job, JobState};
-use crate::model::resources::Resources;
-use crate::model::sharing::{Reclaimable, weight_of};
-use crate::model::time::{Now, Timestamp};
-use crate::model::wire::Message;
-use crate::protocol::lifecycle::PodState;
-use crate::protocol::pods::Pod;
-use crate::protocol::preemption::{MIN_RUN_TIME, PREEMPTED, REQUEST_INTERVAL, Victim, choose_victims};
-use crate::protocol::sabotage::Bug;
+use crate::lifecycle::PodState;
+use crate::pods::Pod;
+use crate::preemption::{MIN_RUN_TIME, PREEMPTED, REQUEST_INTERVAL, Victim, choose_victims};
+use crate::sabotage::Bug;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::resources::Resources;
+use flockwork_model::sharing::{Reclaimable, weight_of};
+use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::wire::Message;
 
 use super::Peer;
 

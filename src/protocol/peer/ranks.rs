@@ -1,21 +1,21 @@
 //! `Peer` prepares, starts, stops and reports the ranks that run on this node.
 //!
-//! [`ranks`](crate::protocol::ranks) decides. Rank 0 is also the executor of its attempt, so `attempts` applies to it too.
+//! [`ranks`](crate::ranks) decides. Rank 0 is also the executor of its attempt, so `attempts` applies to it too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::attempt::{AttemptOutcome, Usage};
-use crate::model::id::{AttemptKey, Dot, ObjectId};
-use crate::model::job::Job;
-use crate::model::report::Checkpoint;
-use crate::model::round::{RankEnd, Ready, Round, port_of};
-use crate::model::time::{Moment, Now};
-use crate::protocol::effect::{Effect, Host, PodArtifacts, PodEnd, PodStart, RankStart};
-use crate::protocol::lifecycle::PodState;
-use crate::protocol::ranks::{RankAction, RankContext, end_of_rank, lost, outcome_of_round, rank_decides};
-use crate::protocol::sabotage::Bug;
+use crate::effect::{Effect, Host, PodArtifacts, PodEnd, PodStart, RankStart};
+use crate::lifecycle::PodState;
+use crate::ranks::{RankAction, RankContext, end_of_rank, lost, outcome_of_round, rank_decides};
+use crate::sabotage::Bug;
+use flockwork_model::attempt::{AttemptOutcome, Usage};
+use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::report::Checkpoint;
+use flockwork_model::round::{RankEnd, Ready, Round, port_of};
+use flockwork_model::time::{Moment, Now};
 
 use super::Peer;
 use super::attempts::{EndedPod, NO_FREE_CAPACITY, NO_NEW_WORK, attempt_outcome};

@@ -1,6 +1,6 @@
 //! `Peer` carries out the owner's next action for each job, and stores and merges job records.
 //!
-//! - [`lifecycle`](crate::protocol::lifecycle) decides the next action from the record and the cluster view. This file
+//! - [`lifecycle`](crate::lifecycle) decides the next action from the record and the cluster view. This file
 //!   carries it out.
 //! - A record changes in two ways only: this node writes to it (`change`), or this node merges the copy of another node
 //!   (`absorb`).
@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::attempt::{LostMark, Phase};
-use crate::model::id::{Dot, KeyId, NodeId, ObjectId};
-use crate::model::job::{Job, JobState, StopKind, StopRequest, Version};
-use crate::model::request::EventKind;
-use crate::model::time::{Moment, Now, Timestamp};
-use crate::model::wire::Message;
+use flockwork_model::attempt::{LostMark, Phase};
+use flockwork_model::id::{Dot, KeyId, NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState, StopKind, StopRequest, Version};
+use flockwork_model::request::EventKind;
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::Message;
 
 use super::super::blobs::Blobs;
 use super::super::effect::Effect;

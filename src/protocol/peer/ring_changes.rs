@@ -10,10 +10,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::id::{NodeId, ObjectId, Partition};
-use crate::model::member::{PartitionSet, Status};
-use crate::model::ring::Placement;
-use crate::model::time::{Moment, Now};
+use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::member::{PartitionSet, Status};
+use flockwork_model::ring::Placement;
+use flockwork_model::time::{Moment, Now};
 
 use super::super::comparison::Purpose;
 use super::super::ring::FormerRing;

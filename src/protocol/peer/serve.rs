@@ -11,19 +11,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::features::{UNCREATED_TASKS_LEVEL, lowest_level};
-use crate::model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
-use crate::model::job::{Job, JobState, StopKind, Submission};
-use crate::model::member::{Member, Status};
-use crate::model::packed::{JOBS_PER_ARRAY, Submitter};
-use crate::model::request::{
+use flockwork_model::features::{UNCREATED_TASKS_LEVEL, lowest_level};
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
+use flockwork_model::job::{Job, JobState, StopKind, Submission};
+use flockwork_model::member::{Member, Status};
+use flockwork_model::packed::{JOBS_PER_ARRAY, Submitter};
+use flockwork_model::request::{
     ErrorCode, Explanation, JobSnapshot, JobToCreate, Receipt, Request, RequestError, Response, SubmitOutcome,
     Submitted,
 };
-use crate::model::shape::Shape;
-use crate::model::spec::{Durability, InvalidField};
-use crate::model::time::{Now, Timestamp};
-use crate::model::wire::{MAX_LIST_RECORDS, Message};
+use flockwork_model::shape::Shape;
+use flockwork_model::spec::{Durability, InvalidField};
+use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::wire::{MAX_LIST_RECORDS, Message};
 
 use super::super::effect::Effect;
 use super::super::heavy_requests::MAX_WEIGHT_PER_STEP;

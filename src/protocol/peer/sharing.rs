@@ -1,6 +1,6 @@
 //! `Peer` gives its free capacity to the best waiting job of the cluster, and gossips what other nodes need for that.
 //!
-//! - [`order`](crate::protocol::order) compares the jobs, and [`shares`](crate::protocol::shares) the people.
+//! - [`order`](crate::order) compares the jobs, and [`shares`](crate::shares) the people.
 //! - While all known jobs are in one lane and about equally old, no order is computed and no owner is asked.
 //! - The use of a node is gossiped when its load changes anyway. It causes gossip of its own only while several people
 //!   wait, and once a minute while jobs run.
@@ -9,17 +9,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::member::{Load, Member, MemberState, NodeInfo};
-use crate::model::resources::Resources;
-use crate::model::shape::{Shape, has_label};
-use crate::model::sharing::{Head, Lane, MAX_HEADS, PersonUse, Sharing, Ticket, weight_of};
-use crate::model::time::{Moment, Now};
-use crate::model::wire::Message;
-use crate::protocol::order::{self, Candidate, Source, TOLERANCE};
-use crate::protocol::sabotage::Bug;
-use crate::protocol::shares::{score, sum_of_members};
+use crate::order::{self, Candidate, Source, TOLERANCE};
+use crate::sabotage::Bug;
+use crate::shares::{score, sum_of_members};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::{Load, Member, MemberState, NodeInfo};
+use flockwork_model::resources::Resources;
+use flockwork_model::shape::{Shape, has_label};
+use flockwork_model::sharing::{Head, Lane, MAX_HEADS, PersonUse, Sharing, Ticket, weight_of};
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::Message;
 
 use super::Peer;
 

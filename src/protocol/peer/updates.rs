@@ -1,10 +1,10 @@
 //! `Peer` changes jobs after their submit, and passes the changes of an array on to its tasks.
 
-use crate::model::features::require_changes;
-use crate::model::id::ObjectId;
-use crate::model::job::{Changes, Job, JobState, Update};
-use crate::model::request::Response;
-use crate::model::time::Now;
+use flockwork_model::features::require_changes;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Changes, Job, JobState, Update};
+use flockwork_model::request::Response;
+use flockwork_model::time::Now;
 
 use super::Peer;
 

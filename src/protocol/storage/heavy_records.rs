@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::model::job::{Job, Version};
+use flockwork_model::job::{Job, Version};
 
-/// The total [weight](crate::model::packed::weight_of) of the cached records: about 32 MiB.
+/// The total [weight](flockwork_model::packed::weight_of) of the cached records: about 32 MiB.
 const MAX_WEIGHT: usize = 8_192;
 
 /// Unpacked records by their versions. Readers with a shared reference fill it.

@@ -8,14 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::attempt::Phase;
-use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
-use crate::model::job::{Job, JobState};
-use crate::model::queue::{Excess, MAX_RATE_WINDOW, Queue, QueueStatus, Rate};
-use crate::model::request::MAX_QUEUES;
-use crate::model::time::Timestamp;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::{Actor, Dot, Generation, NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::queue::{Excess, MAX_RATE_WINDOW, Queue, QueueStatus, Rate};
+use flockwork_model::request::MAX_QUEUES;
+use flockwork_model::time::Timestamp;
 
-use crate::protocol::lifecycle::exclusive_attempt_may_still_run;
+use crate::lifecycle::exclusive_attempt_may_still_run;
 
 /// Two attempts count as simultaneous only if they overlap for longer than this, because the clocks of two nodes
 /// differ.
@@ -250,9 +250,9 @@ mod tests {
     use super::*;
     use std::sync::Arc;
 
-    use crate::model::attempt::{AttemptOutcome, Exit};
-    use crate::model::job::Submission;
-    use crate::model::spec::{OnPartition, Spec};
+    use flockwork_model::attempt::{AttemptOutcome, Exit};
+    use flockwork_model::job::Submission;
+    use flockwork_model::spec::{OnPartition, Spec};
 
     const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
 

@@ -23,7 +23,7 @@ const FILES_MEMORY_DIVISOR: u64 = 4;
 /// The party for which a record counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuotaHolder {
-    /// The person with this [hash of the name](crate::model::packed::Submitter::name_hash).
+    /// The person with this [hash of the name](flockwork_model::packed::Submitter::name_hash).
     Person(u32),
     Files,
 }
@@ -37,8 +37,8 @@ pub struct QuotaUsage {
     pub large_bytes: u64,
     /// The size of the records and of their blobs on the disk.
     pub disk_bytes: u64,
-    /// The unfinished jobs. One record can count as [several](crate::model::packed::Submitter::jobs), and counts at
-    /// least as its [weight](crate::model::packed::weight_of).
+    /// The unfinished jobs. One record can count as [several](flockwork_model::packed::Submitter::jobs), and counts at
+    /// least as its [weight](flockwork_model::packed::weight_of).
     pub unfinished: u64,
 }
 

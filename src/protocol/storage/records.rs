@@ -26,18 +26,18 @@ use std::time::Duration;
 use self::entry::{Body, ChangeNumber, MAX_UNPACKED_RECORD_BYTES, is_heavy};
 pub use self::entry::{Entry, Held, MAX_LIGHT_WEIGHT};
 use self::lists::{IdHalves, ListPosition, Lists, join_id, split_id};
-use crate::model::array::TaskCounts;
-use crate::model::encoding;
-use crate::model::id::{JobIdPrefix, ObjectId, Partition};
-use crate::model::job::{CacheKey, Job, JobState, Submission, Version};
-use crate::model::member::PartitionSet;
-use crate::model::packed::{PackedRecord, Packer, Summary, weight_of};
-use crate::model::request::ListCursor;
-use crate::model::time::{CoarseMoment, Moment, Timestamp};
-use crate::protocol::chunked_sorted_set::ChunkedSortedSet;
-use crate::protocol::heavy_records::HeavyRecords;
-use crate::protocol::queues::Queues;
-use crate::protocol::quotas::Quotas;
+use crate::chunked_sorted_set::ChunkedSortedSet;
+use crate::heavy_records::HeavyRecords;
+use crate::queues::Queues;
+use crate::quotas::Quotas;
+use flockwork_model::array::TaskCounts;
+use flockwork_model::encoding;
+use flockwork_model::id::{JobIdPrefix, ObjectId, Partition};
+use flockwork_model::job::{CacheKey, Job, JobState, Submission, Version};
+use flockwork_model::member::PartitionSet;
+use flockwork_model::packed::{PackedRecord, Packer, Summary, weight_of};
+use flockwork_model::request::ListCursor;
+use flockwork_model::time::{CoarseMoment, Moment, Timestamp};
 
 /// The maximum number of unpacked records in the cache. Each takes about 2 KiB of memory.
 const MAX_UNPACKED_RECORDS: usize = 8_192;
@@ -602,10 +602,10 @@ impl Records {
 mod tests {
     use super::lists::{MAX_LIST_EFFORT, UNPACKING_EFFORT};
     use super::*;
-    use crate::model::id::{Actor, Dot, Generation, KeyId, NodeId};
-    use crate::model::job::{Seal, StopKind, StopRequest, Submission};
-    use crate::model::request::JobFilter;
-    use crate::model::spec::Spec;
+    use flockwork_model::id::{Actor, Dot, Generation, KeyId, NodeId};
+    use flockwork_model::job::{Seal, StopKind, StopRequest, Submission};
+    use flockwork_model::request::JobFilter;
+    use flockwork_model::spec::Spec;
 
     const NOW: Moment = Moment::START;
     const ME: Actor = Actor { node: NodeId(7), generation: Generation(1) };

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flockwork::model::array::Array;
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::id::{JobIdPrefix, ObjectId};
-use flockwork::model::job::JobState;
-use flockwork::model::request::{Request, RequestError, Response};
-use flockwork::model::service::{Check, Service};
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Array;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::job::JobState;
+use flockwork_model::request::{Request, RequestError, Response};
+use flockwork_model::service::{Check, Service};
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 /// An array whose tasks take `ms` milliseconds.
 fn array(tasks: u32, ms: u64) -> Spec {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use flockwork::model::array::Array;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Array;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster};
-use crate::pods::work;
-use crate::world::World;
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::World;
 
 /// An array with a task for each of these lines.
 fn sweep(lines: impl Iterator<Item = u32>) -> Spec {

@@ -1,10 +1,10 @@
 //! Tests that the checkers of the simulation find damage.
 
-use flockwork::model::job::JobState;
-use flockwork::model::spec::Spec;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, WAIT_TIMEOUT, cluster};
-use crate::pods::work;
+use flockwork_simulation::pods::work;
 
 #[test]
 fn checkers_find_a_job_that_is_lost_on_all_disks() {

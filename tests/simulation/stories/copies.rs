@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use flockwork::model::id::{Actor, Dot, Generation, ObjectId};
-use flockwork::model::job::{JobState, StopKind, StopRequest, Version};
-use flockwork::model::member::Status;
-use flockwork::model::spec::{Durability, Spec};
-use flockwork::model::wire::Message;
+use flockwork_model::id::{Actor, Dot, Generation, ObjectId};
+use flockwork_model::job::{JobState, StopKind, StopRequest, Version};
+use flockwork_model::member::Status;
+use flockwork_model::spec::{Durability, Spec};
+use flockwork_model::wire::Message;
 
 use super::{SECOND, WAIT_TIMEOUT, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 #[test]
 fn replicas_that_differ_become_equal() {

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flockwork::model::attempt::Phase;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::member::Status;
-use flockwork::model::request::{Event, EventKind};
-use flockwork::model::spec::{Durability, Spec};
-use flockwork::protocol::client_requests::RequestId;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::member::Status;
+use flockwork_model::request::{Event, EventKind};
+use flockwork_model::spec::{Durability, Spec};
+use flockwork_protocol::client_requests::RequestId;
 
 use super::{SECOND, cluster, cluster_of, submit_owned_by};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 #[test]
 fn submit_is_acknowledged_although_its_owner_dies() {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::spec::Spec;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 fn after(jobs: &[(ObjectId, Condition)], spec: Spec) -> Spec {
     Spec {

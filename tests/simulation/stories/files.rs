@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use flockwork::model::blob::Blob;
-use flockwork::model::file::{FileContent, FileRef};
-use flockwork::model::job::JobState;
-use flockwork::model::spec::Spec;
+use flockwork_model::blob::Blob;
+use flockwork_model::file::{FileContent, FileRef};
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 
 use super::cluster_of;
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

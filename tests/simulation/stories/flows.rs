@@ -1,14 +1,14 @@
 //! Tests that a flow runs whole, once and in order, whatever happens to its owner.
 
-use flockwork::model::flow::Step;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::schedule::Schedule;
-use flockwork::model::spec::Spec;
+use flockwork_model::flow::Step;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::schedule::Schedule;
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster};
-use crate::pods::work;
-use crate::world::World;
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::World;
 
 /// A flow in which each step waits for the one before it, with this condition.
 fn chain(specs: impl IntoIterator<Item = Spec>, condition: &str) -> Spec {

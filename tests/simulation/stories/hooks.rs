@@ -1,16 +1,16 @@
 //! Tests that an outcome gets its hook once and soon, whatever happens to its owner.
 
-use flockwork::model::array::Array;
-use flockwork::model::flow::Step;
-use flockwork::model::job::{Job, JobState, Update};
-use flockwork::model::request::Request;
-use flockwork::model::schedule::Schedule;
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Array;
+use flockwork_model::flow::Step;
+use flockwork_model::job::{Job, JobState, Update};
+use flockwork_model::request::Request;
+use flockwork_model::schedule::Schedule;
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster};
-use crate::hooks::reported_state;
-use crate::pods::work;
-use crate::world::World;
+use flockwork_simulation::hooks::reported_state;
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::World;
 
 fn alerting(spec: Spec) -> Spec {
     Spec { on_failure: Some("work 1000 0".into()), ..spec }

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::{JobState, StopKind};
-use flockwork::model::member::Status;
-use flockwork::model::request::{ErrorCode, JobDraft, Submitted};
-use flockwork::model::spec::{Durability, Spec};
-use flockwork::protocol::client_requests::RequestId;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{JobState, StopKind};
+use flockwork_model::member::Status;
+use flockwork_model::request::{ErrorCode, JobDraft, Submitted};
+use flockwork_model::spec::{Durability, Spec};
+use flockwork_protocol::client_requests::RequestId;
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 #[test]
 fn job_submitted_to_any_node_runs_once() {
@@ -95,7 +95,10 @@ fn key_used_for_another_spec_is_a_conflict() {
     let mut world = cluster(3);
     let spec = Spec { key: Some("taken".into()), ..work(100, 0) };
     world.submit(0, spec.clone());
-    world.clients.keys.insert("taken".into(), crate::clients::Keyed { spec: spec.clone(), job: None, misused: true });
+    world
+        .clients
+        .keys
+        .insert("taken".into(), flockwork_simulation::clients::Keyed { spec: spec.clone(), job: None, misused: true });
     let ask = world.ask_to_submit(1, Spec { retries: 7, ..spec });
     assert_eq!(world.outcome(ask).unwrap_err().code, ErrorCode::Conflict);
     world.assert_recovers();

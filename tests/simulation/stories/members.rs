@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use flockwork::model::id::ObjectId;
-use flockwork::model::member::MemberState;
-use flockwork::model::request::{ErrorCode, Request, Response};
-use flockwork::model::spec::{Durability, Spec};
+use flockwork_model::id::ObjectId;
+use flockwork_model::member::MemberState;
+use flockwork_model::request::{ErrorCode, Request, Response};
+use flockwork_model::spec::{Durability, Spec};
 
 use super::{SECOND, WAIT_TIMEOUT, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 #[test]
 fn join_under_load_causes_no_overlaps() {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use flockwork::model::attempt::Phase;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::spec::{OnPartition, Spec};
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::{OnPartition, Spec};
 
 use super::{SECOND, WAIT_TIMEOUT, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 /// Whether the node's copy of the job has an attempt in this phase.
 fn has_attempt_in(phase: Phase, world: &World, node: usize, job: ObjectId) -> bool {

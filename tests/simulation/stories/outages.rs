@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use flockwork::model::array::Array;
-use flockwork::model::attempt::Phase;
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::request::{ErrorCode, Request};
-use flockwork::model::spec::{OnPartition, Spec};
+use flockwork_model::array::Array;
+use flockwork_model::attempt::Phase;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::request::{ErrorCode, Request};
+use flockwork_model::spec::{OnPartition, Spec};
 
 use super::{SECOND, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 fn cluster(seed: u64, nodes: usize, slots: u32) -> World {
     cluster_of(Options { slots, skew_ms: 0, ..Options::new(seed, nodes) })

@@ -1,15 +1,15 @@
 //! Tests clusters with part-time nodes: they run jobs, and their absence costs only the work that ran on them.
 
-use flockwork::model::array::Array;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::member::Status;
-use flockwork::model::request::{ErrorCode, Request, Response};
-use flockwork::model::spec::{OnPartition, Spec};
+use flockwork_model::array::Array;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::member::Status;
+use flockwork_model::request::{ErrorCode, Request, Response};
+use flockwork_model::spec::{OnPartition, Spec};
 
 use super::SECOND;
-use crate::pods::work;
-use crate::world::{Options, SHORT_RETENTION, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, SHORT_RETENTION, World};
 
 /// A cluster whose first nodes are full-time.
 fn mixed_cluster(full_time: usize, part_time: usize) -> World {

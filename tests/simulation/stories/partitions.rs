@@ -1,12 +1,12 @@
 //! Tests network partitions: both sides continue, and agree when they reach each other again.
 
-use flockwork::model::job::JobState;
-use flockwork::model::member::MemberState;
-use flockwork::model::spec::{Durability, OnPartition, Spec};
+use flockwork_model::job::JobState;
+use flockwork_model::member::MemberState;
+use flockwork_model::spec::{Durability, OnPartition, Spec};
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 #[test]
 fn one_key_submitted_on_both_sides_of_a_network_partition_gives_one_job() {

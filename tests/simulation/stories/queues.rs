@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::member::PartitionSet;
-use flockwork::model::queue::{Queue, QueueStatus};
-use flockwork::model::request::{Request, Response};
-use flockwork::model::spec::{Backoff, OnPartition, Spec};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::member::PartitionSet;
+use flockwork_model::queue::{Queue, QueueStatus};
+use flockwork_model::request::{Request, Response};
+use flockwork_model::spec::{Backoff, OnPartition, Spec};
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 /// A job of queue `db` that takes `ms` milliseconds. At most `limit` run at once.
 fn queued(limit: u32, ms: u64) -> Spec {
@@ -31,8 +31,7 @@ fn most_at_once(world: &World, jobs: &[ObjectId]) -> usize {
 }
 
 fn status(world: &mut World, node: usize) -> QueueStatus {
-    let all =
-        (0..=u8::MAX).map(|partition| flockwork::model::id::Partition(partition.into())).collect::<PartitionSet>();
+    let all = (0..=u8::MAX).map(|partition| flockwork_model::id::Partition(partition.into())).collect::<PartitionSet>();
     let ask = world.ask(node, Request::Queues { partitions: all }).expect("the node is up");
     match world.answer(ask) {
         Ok(Response::Queues(queues)) => queues.into_iter().next().expect("there is one queue"),

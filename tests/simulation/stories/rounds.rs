@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use flockwork::model::array::Array;
-use flockwork::model::attempt::Phase;
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::{Job, JobState};
-use flockwork::model::request::{Request, Response};
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Array;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::request::{Request, Response};
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster, submit_owned_by};
-use crate::pods::work;
-use crate::world::World;
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::World;
 
 fn on_nodes(nodes: u32, spec: Spec) -> Spec {
     Spec { nodes: Some(nodes), ..spec }

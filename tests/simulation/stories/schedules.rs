@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::{Job, JobState};
-use flockwork::model::request::{Request, Response};
-use flockwork::model::schedule::{Missed, Overlap, Schedule, ScheduleAction};
-use flockwork::model::spec::Spec;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::request::{Request, Response};
+use flockwork_model::schedule::{Missed, Overlap, Schedule, ScheduleAction};
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 /// A schedule whose runs take `ms` milliseconds each.
 fn every(seconds: u32, ms: u64, overlap: Overlap, missed: Missed) -> Spec {

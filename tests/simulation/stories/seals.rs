@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::member::Status;
-use flockwork::model::spec::Spec;
-use flockwork::protocol::client_requests::RequestId;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::member::Status;
+use flockwork_model::spec::Spec;
+use flockwork_protocol::client_requests::RequestId;
 
 use super::{SECOND, WAIT_TIMEOUT, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 #[test]
 fn job_is_not_sealed_while_its_executor_is_down() {

@@ -1,16 +1,16 @@
 //! Tests the order of the cluster, fair shares, changes of jobs and preemption.
 
-use flockwork::model::array::Array;
-use flockwork::model::id::{KeyId, ObjectId};
-use flockwork::model::job::{JobState, Update};
-use flockwork::model::queue::Queue;
-use flockwork::model::request::{ErrorCode, Request, RequestError, Response};
-use flockwork::model::spec::Spec;
+use flockwork_model::array::Array;
+use flockwork_model::id::{KeyId, ObjectId};
+use flockwork_model::job::{JobState, Update};
+use flockwork_model::queue::Queue;
+use flockwork_model::request::{ErrorCode, Request, RequestError, Response};
+use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::sharing;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::sharing;
+use flockwork_simulation::world::{Options, World};
 
 impl World {
     fn update(&mut self, node: usize, job: ObjectId, update: Update) -> Result<Response, RequestError> {

@@ -1,13 +1,13 @@
 //! Tests clusters whose nodes are stopped one after the other, and started again in another order.
 
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::member::Status;
-use flockwork::model::spec::{OnPartition, Spec};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::member::Status;
+use flockwork_model::spec::{OnPartition, Spec};
 
 use super::{SECOND, cluster, cluster_of};
-use crate::pods::work;
-use crate::world::{Options, World};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::world::{Options, World};
 
 impl World {
     pub(super) fn stop(&mut self, node: usize) {

@@ -4,7 +4,7 @@ use std::io;
 
 use serde::Deserialize;
 
-use crate::cli::output::render::{Printer, Tone, printable};
+use crate::output::render::{Printer, Tone, printable};
 
 /// The answer to `GET /v1/nodes/{id}/impact`.
 #[derive(Debug, Deserialize)]

@@ -8,10 +8,10 @@
 
 use std::time::Duration;
 
-use flockwork::model::time::Timestamp;
+use flockwork_model::time::Timestamp;
 use serde::Deserialize;
 
-use crate::cli::output::render::{Printer, Tone, printable, shortened, span};
+use crate::output::render::{Printer, Tone, printable, shortened, span};
 
 /// How many state changes are shown.
 const MAX_CHANGES: usize = 10;
@@ -174,7 +174,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cli::output::render::OutputForm;
+    use crate::output::render::OutputForm;
 
     #[test]
     fn suspicion_shows_its_voters_and_the_time_left() {

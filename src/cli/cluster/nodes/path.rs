@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::cli::output::render::printable;
+use crate::output::render::printable;
 
 /// How the answering node reaches a node. Version 0.2.0 sends none.
 #[derive(Debug, Clone, Default, Deserialize)]

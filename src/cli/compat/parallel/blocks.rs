@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 
 use super::input::TaskInput;
 use super::options::ParallelArgs;
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The default of `--block`.
 const DEFAULT_BLOCK_BYTES: usize = 1 << 20;

@@ -6,8 +6,8 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use super::options::ParallelArgs;
 use super::refusals::refusal;
-use crate::cli::output::error::Failure;
-use crate::cli::settings::text;
+use crate::output::error::Failure;
+use crate::settings::text;
 
 /// The options of the program that may stand before the command, with their value as the next word.
 const GLOBAL_OPTIONS: [&str; 4] = ["--addr", "--config", "--output", "-o"];

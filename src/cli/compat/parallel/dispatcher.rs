@@ -11,11 +11,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork::model::array::MAX_TASKS;
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
-use flockwork::model::spec::Spec;
+use flockwork_model::array::MAX_TASKS;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::follower::{Follower, News};
@@ -25,15 +25,15 @@ use super::report::{OTHER_ERROR, Report};
 use super::specs::Specs;
 use super::task::{Task, TaskBuilder};
 use super::termination::Termination;
-use crate::cli::client::Client;
-use crate::cli::client::waiting::Progress;
-use crate::cli::jobs::cancel_and_retry::cancel_all;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::note;
-use crate::cli::session::Session;
-use crate::cli::submit::ctrl_c::CtrlC;
-use crate::cli::submit::job_options::check;
-use crate::cli::submit::send::{accepted, submit_all};
+use crate::client::Client;
+use crate::client::waiting::Progress;
+use crate::jobs::cancel_and_retry::cancel_all;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::note;
+use crate::session::Session;
+use crate::submit::ctrl_c::CtrlC;
+use crate::submit::job_options::check;
+use crate::submit::send::{accepted, submit_all};
 
 /// How long the command may take to cancel its tasks after a signal of [`Termination`].
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,13 +10,13 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
-use flockwork::model::array::{has_placeholder, with_literal_braces};
-use flockwork::model::spec::{MAX_SPEC_BYTES, SUBMITTER_VARIABLES};
+use flockwork_model::array::{has_placeholder, with_literal_braces};
+use flockwork_model::spec::{MAX_SPEC_BYTES, SUBMITTER_VARIABLES};
 use rustix::fs::Mode;
 
 use super::options::ParallelArgs;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// Variables that describe a machine, its devices or a login on it. A name with `*` stands for all that begin with it.
 const OF_MACHINE: [&str; 22] = [

@@ -9,21 +9,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::JobState;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::task::Task;
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::{for_each_job, wait_once};
-use crate::cli::client::waiting::{EndedJobs, EventItem};
-use crate::cli::client::{Client, Request};
-use crate::cli::jobs::logs::{LogEnd, LogReader, StreamName};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::OutputForm;
+use crate::client::answers::Job;
+use crate::client::jobs::{for_each_job, wait_once};
+use crate::client::waiting::{EndedJobs, EventItem};
+use crate::client::{Client, Request};
+use crate::jobs::logs::{LogEnd, LogReader, StreamName};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::OutputForm;
 
 /// How many outputs are read at once.
 const MAX_READERS: usize = 8;

@@ -9,7 +9,7 @@ use regex::Regex;
 
 use super::options::{InputArgs, ParallelArgs};
 use super::sources::{Items, Source};
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// `-m`, `-X` and `--xargs` fill a command up to this length. It is about the length that GNU parallel uses on Linux.
 const FILLED_COMMAND_BYTES: usize = 60_000;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 
-use flockwork::model::time::Timestamp;
+use flockwork_model::time::Timestamp;
 
 use super::options::ParallelArgs;
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The names of the columns.
 pub(super) const COLUMNS: [&str; 9] =

@@ -44,11 +44,11 @@ use self::report::Report;
 use self::sources::Items;
 use self::specs::Specs;
 use self::task::TaskBuilder;
-use crate::cli::cluster::nodes::members;
-use crate::cli::jobs::logs::{StreamName, write_now};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::note;
-use crate::cli::session::Session;
+use crate::cluster::nodes::members;
+use crate::jobs::logs::{StreamName, write_now};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::note;
+use crate::session::Session;
 
 pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome {
     args.check()?;

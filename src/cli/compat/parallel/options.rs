@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args};
-use flockwork::model::time::duration;
+use flockwork_model::time::duration;
 
 use super::halt::HaltRule;
 use super::results::separator_of;
-use crate::cli::output::error::Failure;
-use crate::cli::submit::input_files::InputFile;
+use crate::output::error::Failure;
+use crate::submit::input_files::InputFile;
 
 /// `flockwork parallel`.
 #[derive(Debug, Clone, Args)]

@@ -7,10 +7,10 @@ use super::joblog::{Entry, JobLog};
 use super::options::ParallelArgs;
 use super::results::ResultTable;
 use super::task::Task;
-use crate::cli::client::answers::Job;
-use crate::cli::jobs::logs::{StreamName, write_now};
-use crate::cli::output::error::{Failure, print_failure};
-use crate::cli::output::render::{beside_bars, note, now};
+use crate::client::answers::Job;
+use crate::jobs::logs::{StreamName, write_now};
+use crate::output::error::{Failure, print_failure};
+use crate::output::render::{beside_bars, note, now};
 
 /// The exit code if output is missing.
 pub(super) const OTHER_ERROR: u8 = 255;

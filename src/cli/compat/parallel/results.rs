@@ -8,7 +8,7 @@ use super::input::Record;
 use super::joblog::{COLUMNS, Entry};
 use super::options::ParallelArgs;
 use super::template::{Quoting, Syntax, Template, Values};
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The longest name of a file on Linux, in bytes.
 const MAX_NAME_BYTES: usize = 255;

@@ -5,11 +5,11 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use flockwork::model::spec::MAX_SPEC_BYTES;
+use flockwork_model::spec::MAX_SPEC_BYTES;
 
 use super::options::InputArgs;
-use crate::cli::output::error::Failure;
-use crate::cli::settings::text::{self, SizeLimit};
+use crate::output::error::Failure;
+use crate::settings::text::{self, SizeLimit};
 
 /// Items that another thread can read.
 pub(super) type Items<T> = Box<dyn Iterator<Item = Result<T, Failure>> + Send>;

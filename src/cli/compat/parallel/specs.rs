@@ -4,18 +4,18 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use flockwork::model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
-use flockwork::model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
+use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
+use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
 
 use super::environment::{Environment, may_hold_function, umask};
 use super::options::ParallelArgs;
 use super::task::Task;
 use super::template::quoted;
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::Failure;
-use crate::cli::session::Session;
-use crate::cli::submit::context::SubmitContext;
-use crate::cli::submit::input_files::{LocalInputs, Project, Stored};
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::Failure;
+use crate::session::Session;
+use crate::submit::context::SubmitContext;
+use crate::submit::input_files::{LocalInputs, Project, Stored};
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];

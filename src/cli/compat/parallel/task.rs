@@ -6,8 +6,8 @@ use super::input::{CommandLength, Record, TaskInput};
 use super::options::{InputArgs, ParallelArgs};
 use super::results::{ResultFiles, ResultPaths};
 use super::template::{Quoting, Syntax, Template, Values};
-use crate::cli::jobs::logs::{StreamName, write_now};
-use crate::cli::output::error::Failure;
+use crate::jobs::logs::{StreamName, write_now};
+use crate::output::error::Failure;
 
 /// Linux refuses an argument or a variable of 128 KiB. The difference is for the name of the variable with the command.
 const MAX_COMMAND_BYTES: usize = (128 << 10) - 32;

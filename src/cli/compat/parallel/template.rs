@@ -1,7 +1,7 @@
 //! Replaces `{}`, `{.}`, `{2/}` and the other replacement strings of GNU parallel.
 
 use super::options::CommandArgs;
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The values for the replacement strings of one task.
 #[derive(Debug, Clone, Copy)]

@@ -2,7 +2,7 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The caught signals, with their numbers.
 pub(super) struct Termination(Vec<(i32, Signal)>);

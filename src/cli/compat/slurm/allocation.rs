@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use flockwork::model::round::MAX_RANKS;
+use flockwork_model::round::MAX_RANKS;
 
 use super::options::JobFlags;
 use super::step_nodes::{per_node_text, spread};
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The resources that a job reserves on each of its nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Allocation {
     /// Returns the variables that describe the resources to a script. Most exist only if their option is given.
     pub(super) fn variables(&self, flags: &JobFlags) -> BTreeMap<String, String> {
         let number = |number: Option<u32>| number.map(|number| number.to_string());
-        let mebibytes = |memory: Option<flockwork::model::resources::Memory>| {
+        let mebibytes = |memory: Option<flockwork_model::resources::Memory>| {
             memory.filter(|memory| memory.bytes > 0).map(|memory| memory.bytes.div_ceil(1 << 20).to_string())
         };
         let variables = [

@@ -25,7 +25,7 @@ use super::numbers::JobNumber;
 use super::signals::{Receivers, relay};
 use super::step_nodes::JobNodes;
 use super::values::EarlySignal;
-use crate::cli::output::error::{Failure, Outcome};
+use crate::output::error::{Failure, Outcome};
 
 /// Signals that end this program by default, although the script may handle them.
 const HANDLED_SIGNALS: [Signal; 5] = [Signal::HUP, Signal::INT, Signal::TERM, Signal::USR1, Signal::USR2];
@@ -305,7 +305,7 @@ pub(super) fn open_output(path: &str, node: &str, appends: bool) -> Result<File,
     created.and_then(|()| options.open(path)).map_err(|error| {
         let path = std::path::absolute(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string());
         Failure::new(
-            crate::cli::output::error::Kind::Failed,
+            crate::output::error::Kind::Failed,
             format!("cannot write the output file {path} on node {node}: {error}"),
         )
     })

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use flockwork::model::spec::Stdin;
+use flockwork_model::spec::Stdin;
 use serde::{Deserialize, Serialize};
 
 use super::values::EarlySignal;

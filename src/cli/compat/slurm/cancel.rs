@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use clap::{CommandFactory, Parser};
-use flockwork::model::job::JobState;
+use flockwork_model::job::JobState;
 use futures_util::{StreamExt, stream};
 
 use super::numbers::{JobName, job_names, split_list, with_numbers};
@@ -15,11 +15,11 @@ use super::queries::listing::user;
 use super::queries::states::SlurmState;
 use super::signals::{self, Receivers};
 use super::values::signal;
-use crate::cli::client::Client;
-use crate::cli::jobs::cancel_and_retry::cancel_all;
-use crate::cli::output::error::{Failure, Kind, exit};
-use crate::cli::output::render::{printable, write_stderr};
-use crate::cli::session::Session;
+use crate::client::Client;
+use crate::jobs::cancel_and_retry::cancel_all;
+use crate::output::error::{Failure, Kind, exit};
+use crate::output::render::{printable, write_stderr};
+use crate::session::Session;
 
 /// How many jobs get a signal at the same time.
 const MAX_CONCURRENT_SIGNALS: usize = 64;

@@ -1,15 +1,15 @@
 //! Turns `--dependency` into the jobs for which a job waits.
 
-use flockwork::model::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
-use flockwork::model::queue::Queue;
+use flockwork_model::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
+use flockwork_model::queue::Queue;
 
 use super::numbers::{JobName, with_numbers};
 use super::queries::listing::user;
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::{for_each_job, note_missing_jobs};
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::Failure;
-use crate::cli::session::Session;
+use crate::client::answers::Job;
+use crate::client::jobs::{for_each_job, note_missing_jobs};
+use crate::client::{Client, Request};
+use crate::output::error::Failure;
+use crate::session::Session;
 
 /// A part of `--dependency`.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use clap::ValueEnum;
 
-use crate::cli::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind};
 
 /// A command of Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

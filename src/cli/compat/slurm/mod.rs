@@ -42,15 +42,15 @@ use self::queries::accounting;
 use self::queries::control;
 use self::queries::listing;
 use self::queries::partitions;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{printable, write_stderr};
-use crate::cli::session::Session;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{printable, write_stderr};
+use crate::session::Session;
 
 /// `flockwork slurm`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SlurmCommand {
     /// Create the commands of Slurm in a directory, as links to this program
-    #[command(after_help = crate::cli::help::SLURM)]
+    #[command(after_help = crate::help::SLURM)]
     Install {
         /// Directory for the links; it is created if it does not exist
         dir: PathBuf,
@@ -97,7 +97,7 @@ pub(crate) async fn slurm(command: SlurmCommand, session: impl FnOnce() -> Resul
             let program = program.map_err(|error| Failure::internal(format!("this program has no path: {error}")))?;
             install_links(&dir, &program)?;
             let dir = std::path::absolute(dir)?;
-            crate::cli::output::render::note(&format!("to use the commands: export PATH={}:$PATH", dir.display()));
+            crate::output::render::note(&format!("to use the commands: export PATH={}:$PATH", dir.display()));
             Ok(exit::SUCCESS)
         }
         SlurmCommand::Batch => batch::run().await,

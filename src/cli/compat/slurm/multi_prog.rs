@@ -1,6 +1,6 @@
 //! Reads the file of `srun --multi-prog`, which gives each task a command of its own.
 
-use flockwork::model::array::numbers_of;
+use flockwork_model::array::numbers_of;
 
 /// Returns the command of each task. A line is `TASKS PROGRAM [ARGUMENT...]`, where `*` stands for all other tasks.
 ///

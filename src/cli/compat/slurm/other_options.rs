@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, ArgMatches, Command, parser::ValueSource};
 
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// Options that flockwork treats in the same way.
 pub(super) struct OptionGroup {
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn manual_lists_every_option() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/coming-from/slurm.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/coming-from/slurm.md");
         let manual = std::fs::read_to_string(path).unwrap();
         let groups = SHARED.iter().chain(OF_SBATCH).chain(OF_SRUN);
         for name in groups.flat_map(|group| group.options.split_whitespace()).map(name_of) {

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use super::allocation::Allocation;
 use super::names::DEFAULT_PARTITION;
 use super::options::JobFlags;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::Failure;
+use crate::client::{Client, Request};
+use crate::output::error::Failure;
 
 const PARTITION: &str = "partition";
 const ANY_PARTITION: &str = "*";
@@ -25,7 +25,7 @@ pub(super) struct Candidate {
     pub(super) name: String,
     state: String,
     labels: Labels,
-    slots: crate::cli::cluster::nodes::Slots,
+    slots: crate::cluster::nodes::Slots,
     capacity: Capacity,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Candidate {
 #[serde(default)]
 struct Capacity {
     cpus: f64,
-    memory: flockwork::model::resources::Memory,
+    memory: flockwork_model::resources::Memory,
     gpus: f64,
     resources: BTreeMap<String, u32>,
 }

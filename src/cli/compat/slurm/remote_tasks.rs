@@ -11,8 +11,8 @@ use super::batch::{JobIdentity, program};
 use super::links::install_links;
 use super::say;
 use super::step::find_program;
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::pod::remote;
+use crate::output::error::{Failure, Outcome, exit};
+use crate::pod::remote;
 
 /// The positions of a task's GPUs among those of the job on its node. Each node has other names for them.
 pub(super) const GPU_POSITIONS: &str = "FLOCKWORK_SLURM_GPUS";

@@ -23,8 +23,8 @@ use super::step_nodes::{JobNodes, per_node_text, spread};
 use super::step_shares::{Need, Reservation, Share, Steps};
 use super::step_streams::Streams;
 use super::{multi_prog, remote_tasks, say};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::settings::text;
+use crate::output::error::{Failure, Outcome, exit};
+use crate::settings::text;
 
 /// The most tasks of one step on one node. Slurm has the same limit by default.
 const MAX_TASKS: u32 = 512;

@@ -1,7 +1,7 @@
 //! Knows the nodes of the running job, and spreads tasks over nodes as Slurm does.
 
 use super::queries::host_lists::host_names;
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The nodes of a job that has several, in the order of their ranks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl JobNodes {
 
     /// Returns a host file for Open MPI with this number of processes for each node.
     pub(super) fn host_file(&self, tasks: &[u32]) -> String {
-        flockwork::model::round::host_file(self.addresses.iter().map(String::as_str).zip(tasks.iter().copied()))
+        flockwork_model::round::host_file(self.addresses.iter().map(String::as_str).zip(tasks.iter().copied()))
     }
 }
 

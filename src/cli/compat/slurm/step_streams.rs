@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::batch::{open_input, open_output};
 use super::file_names::FileNameValues;
 use super::options::SrunArgs;
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The size of a piece of input, and the length at which a line of output is written without its end.
 const PIECE_BYTES: usize = 64 << 10;

@@ -5,10 +5,10 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
-use flockwork::model::array::{Array, numbers_of, with_literal_braces};
-use flockwork::model::job::JobState;
-use flockwork::model::resources::{Cpus, Gpus, Memory};
-use flockwork::model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
+use flockwork_model::array::{Array, numbers_of, with_literal_braces};
+use flockwork_model::job::JobState;
+use flockwork_model::resources::{Cpus, Gpus, Memory};
+use flockwork_model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
 use jiff::ZonedDateTime;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -21,16 +21,16 @@ use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script}
 use super::placement::{Placement, candidates};
 use super::queries::listing::user;
 use super::{advise, header, note_ignored, say};
-use crate::cli::client::Request;
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::{for_each_job, wait_once};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::session::Session;
-use crate::cli::settings::text;
-use crate::cli::submit::context::SubmitContext;
-use crate::cli::submit::job_options::{check, read_stdin};
-use crate::cli::submit::run::run_spec;
-use crate::cli::submit::send::{accepted, submit_all};
+use crate::client::Request;
+use crate::client::answers::Job;
+use crate::client::jobs::{for_each_job, wait_once};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::session::Session;
+use crate::settings::text;
+use crate::submit::context::SubmitContext;
+use crate::submit::job_options::{check, read_stdin};
+use crate::submit::run::run_spec;
+use crate::submit::send::{accepted, submit_all};
 
 /// How long `srun` waits for the first byte of a pipe. Many callers leave a pipe open and never write to it.
 const FIRST_INPUT_TIMEOUT: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
@@ -212,7 +212,7 @@ async fn spec_of(
 ) -> Result<Spec, Failure> {
     let (environment, has_path) = exported(flags.export.as_deref(), std::env::vars_os().filter_map(in_text));
     if let Some(name) = first_secret(&environment).filter(|_| std::io::stderr().is_terminal()) {
-        crate::cli::output::render::note(&format!(
+        crate::output::render::note(&format!(
             "the cluster stores the environment of the job, with {name}; --export=NONE leaves it out"
         ));
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flockwork::model::resources::Memory;
+use flockwork_model::resources::Memory;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::{Span, ZonedDateTime};
 

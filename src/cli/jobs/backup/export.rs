@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::io::private;
-use flockwork::model::export::{Entry, Reader, SIGNATURE};
+use flockwork_io::private;
+use flockwork_model::export::{Entry, Reader, SIGNATURE};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::{Counts, Heading};
-use crate::cli::client::Request;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, add_bar, note, printable};
-use crate::cli::session::Session;
+use crate::client::Request;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, add_bar, note, printable};
+use crate::session::Session;
 
 /// `flockwork export`.
 #[derive(Debug, Clone, Args)]

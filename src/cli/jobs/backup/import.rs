@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use flockwork::model::export::{Entry, ReadError, Reader, Writer};
-use flockwork::model::id::ObjectId;
-use flockwork::model::time::Timestamp;
+use flockwork_model::export::{Entry, ReadError, Reader, Writer};
+use flockwork_model::id::ObjectId;
+use flockwork_model::time::Timestamp;
 use indicatif::ProgressBar;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,11 +24,11 @@ use serde_json::{Value, json};
 use super::export::too_old;
 use super::order::{Item, Order, Stage};
 use super::{Counts, Heading};
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{OutputForm, note, now, printable, short_id, span};
-use crate::cli::session::Session;
-use crate::cli::submit::input_files::progress_bar;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{OutputForm, note, now, printable, short_id, span};
+use crate::session::Session;
+use crate::submit::input_files::progress_bar;
 
 /// The size of the parts in which the file is checked.
 const READ_BYTES: usize = 1 << 20;

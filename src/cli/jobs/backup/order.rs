@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::Job;
-use flockwork::model::kind::Kind;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
+use flockwork_model::kind::Kind;
 
 use super::Heading;
 

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use clap::Args;
-use flockwork::model::array::{fill_text, has_placeholder};
-use flockwork::model::file::{listed, plain_path};
+use flockwork_model::array::{fill_text, has_placeholder};
+use flockwork_model::file::{listed, plain_path};
 use futures_util::future::join_all;
 use serde_json::{Map, Value};
 
-use crate::cli::client::answers::Job;
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, TakenOut, tasks_in};
+use crate::client::answers::Job;
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind};
+use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, TakenOut, tasks_in};
 
 /// The number of old jobs, and of the tasks of an array, that the command looks at.
 const MAX_SAMPLES: usize = 32;

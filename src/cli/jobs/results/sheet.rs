@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use flockwork::model::array::Row;
+use flockwork_model::array::Row;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::tasks::Task;
-use crate::cli::output::render::printable;
+use crate::output::render::printable;
 
 /// The columns that every table has. The inputs follow the first one.
 const OWN_COLUMNS: [&str; 4] = ["task", "state", "reused", "seconds"];
@@ -166,7 +166,7 @@ pub(super) fn read_json(text: &str) -> Option<Box<RawValue>> {
 
 #[cfg(test)]
 mod tests {
-    use flockwork::model::job::JobState;
+    use flockwork_model::job::JobState;
 
     use super::*;
 

@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flockwork::model::array::Array;
-use flockwork::model::job::JobState;
-use flockwork::model::time::Timestamp;
+use flockwork_model::array::Array;
+use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
 use serde::Deserialize;
 
-use crate::cli::client::answers::{Job, JobsPage};
-use crate::cli::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
-use crate::cli::client::{Client, Request};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::note;
+use crate::client::answers::{Job, JobsPage};
+use crate::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
+use crate::client::{Client, Request};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
 
 /// A row of the table, without its result.
 #[derive(Debug)]

@@ -16,8 +16,8 @@ use reqwest::{Certificate, Response, Url};
 use serde_json::Value;
 
 use super::TracesArgs;
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::note;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
 
 /// How long the collector may take to answer, unless the environment sets another time.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use flockwork::model::job::JobState;
+use flockwork_model::job::JobState;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
-use crate::cli::client::answers::Job;
-use crate::cli::output::render::{Printer, Tone};
+use crate::client::answers::Job;
+use crate::output::render::{Printer, Tone};
 
 /// How often a plain line is printed if the output is no terminal.
 const PLAIN_INTERVAL: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flockwork::model::spec::Spec;
+use flockwork_model::spec::Spec;
 
 /// The number of steps of each computation. A shell needs a few hundredths of a second for them.
 const STEPS: u64 = 10_000;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use flockwork::model::file::{TOP, plain_path};
+use flockwork_model::file::{TOP, plain_path};
 use serde_json::{Map, Value};
 
-use crate::cli::client::Client;
-use crate::cli::output::error::Failure;
-use crate::cli::submit::input_files::{
+use crate::client::Client;
+use crate::output::error::Failure;
+use crate::submit::input_files::{
     InputFile, LocalInputs, PROJECT, Project, Stored, StoredProject, TakenOut, Task, tasks_in,
 };
 

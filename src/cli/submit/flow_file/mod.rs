@@ -9,8 +9,8 @@ mod shell_line;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use flockwork::model::dependency::Condition;
-use flockwork::model::flow;
+use flockwork_model::dependency::Condition;
+use flockwork_model::flow;
 use inputs::{Inputs, Store};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -22,11 +22,11 @@ use super::job_options::JobOptions;
 use super::send::{accepted, submit_all};
 use super::spec_file::{check_spec, read_spec};
 use super::warnings::{self, has_shell_characters};
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::json::spec_of;
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::session::Session;
-use crate::cli::settings::text::one_line;
+use crate::client::{Client, Request, RetrySafety};
+use crate::json::spec_of;
+use crate::output::error::{Failure, Kind};
+use crate::session::Session;
+use crate::settings::text::one_line;
 
 /// The steps of a flow in the order of their submit. No step depends on a later one.
 #[derive(Debug)]

@@ -15,8 +15,8 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::scan::unreadable;
 use super::written::real_path;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// Files and directories that usually have secrets. Links to them, or into them, are left out too.
 const CREDENTIALS: &str = "\

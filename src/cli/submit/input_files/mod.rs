@@ -14,17 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use flockwork::model::array::Array;
-use flockwork::model::file::{
+use flockwork_model::array::Array;
+use flockwork_model::file::{
     DIRECTORY_MODE, FileContent, FileRef, MAX_INPUT_FILES, TOP, Tree, check_path, is_within, listed, plain_path,
 };
-use flockwork::model::spec::Spec;
+use flockwork_model::spec::Spec;
 use serde_json::{Value, json};
 
 use super::job_options::check;
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::note;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
 pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
 pub(crate) use project::{PROJECT, Project, StoredProject, TakenOut};

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use flockwork::model::array::fill_text;
-use flockwork::model::file::{TOP, check_path, plain_path};
+use flockwork_model::array::fill_text;
+use flockwork_model::file::{TOP, check_path, plain_path};
 
 use super::scan::identity;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// The number and the input of a task.
 pub(crate) type Task = (u32, String);

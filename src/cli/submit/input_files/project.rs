@@ -12,9 +12,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use flockwork::model::array::fill_text;
-use flockwork::model::file::{FileRef, MAX_DIRECTORY_FILES, TOP, Tree, listed, plain_pattern, quoted_pattern};
-use flockwork::model::resources::Memory;
+use flockwork_model::array::fill_text;
+use flockwork_model::file::{FileRef, MAX_DIRECTORY_FILES, TOP, Tree, listed, plain_pattern, quoted_pattern};
+use flockwork_model::resources::Memory;
 use globset::GlobBuilder;
 
 use super::ignore_rules::IgnoreRules;
@@ -22,9 +22,9 @@ use super::scan::{Listing, MAX_COUNTED_FILES};
 use super::upload::upload;
 use super::written::{Notes, real_path, redirected_to, state_dir};
 use super::{of_option, send_tree, warn_of_entries};
-use crate::cli::client::Client;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
+use crate::client::Client;
+use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// The key of the project in `files_in`.
 pub(crate) const PROJECT: &str = "./";

@@ -9,13 +9,13 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use flockwork::model::file::{
+use flockwork_model::file::{
     FileContent, MAX_DIRECTORY_FILES, MAX_DIRECTORY_PATH_BYTES, MAX_FILE_BYTES, MAX_INPUT_FILES, TOP, Tree, check_path,
     count_with_directories, is_within, link_destination,
 };
 
 use super::ignore_rules::IgnoreRules;
-use crate::cli::output::error::Failure;
+use crate::output::error::Failure;
 
 /// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
 pub(super) const MAX_COUNTED_FILES: usize = 200_000;

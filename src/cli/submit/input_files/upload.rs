@@ -13,9 +13,9 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
 
-use flockwork::model::blob::Blob;
-use flockwork::model::file::{FileContent, FileRef, MAX_ASKED_PIECES, PIECE_BYTES};
-use flockwork::model::id::ObjectId;
+use flockwork_model::blob::Blob;
+use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, PIECE_BYTES};
+use flockwork_model::id::ObjectId;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Deserialize;
@@ -23,9 +23,9 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::scan::unreadable;
-use crate::cli::client::{Client, Request, RetrySafety};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::add_bar;
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::add_bar;
 
 /// The number of pieces or files that are sent at the same time.
 const MAX_PARALLEL_UPLOADS: usize = 8;

@@ -16,9 +16,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use flockwork::io::private::{self, Access};
+use flockwork_io::private::{self, Access};
 
-use crate::cli::settings::state::user_folder;
+use crate::settings::state::user_folder;
 
 /// The size of a file, and the time of its last change in seconds and nanoseconds.
 type Stamp = (u64, i64, i64);

@@ -5,19 +5,19 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use flockwork::model::array::{COLUMN_PREFIX, column_placeholder, differs_between_tasks};
+use flockwork_model::array::{COLUMN_PREFIX, column_placeholder, differs_between_tasks};
 
 use super::table::Table;
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::{note, printable};
-use crate::cli::settings::text;
-use crate::cli::submit::args::SubmitArgs;
+use crate::output::error::Failure;
+use crate::output::render::{note, printable};
+use crate::settings::text;
+use crate::submit::args::SubmitArgs;
 
 /// The endings of the files of spreadsheets that are no text.
 const WORKBOOKS: [&str; 4] = [".xlsx", ".xls", ".ods", ".numbers"];
 
 /// Reads the table, and rewrites the names of its columns in the command and the options. Returns a line for each row.
-pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> Result<Vec<String>, Failure> {
+pub(in crate::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> Result<Vec<String>, Failure> {
     let name = text::name_of(file);
     if WORKBOOKS.iter().any(|ending| file.to_lowercase().ends_with(ending)) {
         return Err(Failure::usage(format!("--table {name}: a workbook is no text")).with_hint("save the sheet as CSV"));
@@ -50,7 +50,7 @@ pub(in crate::cli::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> R
 }
 
 /// Writes the columns in an error as the user has written them.
-pub(in crate::cli::submit) fn with_names_of_columns(failure: Failure) -> Failure {
+pub(in crate::submit) fn with_names_of_columns(failure: Failure) -> Failure {
     let shown = |text: &str| text.replace(COLUMN_PREFIX, "{");
     Failure { message: shown(&failure.message), hint: failure.hint.as_deref().map(shown), ..failure }
 }
@@ -120,7 +120,7 @@ fn with_placeholders(text: &str, columns: &[String]) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use flockwork::model::array::fill_text;
+    use flockwork_model::array::fill_text;
 
     use super::*;
 

@@ -5,12 +5,12 @@ mod table;
 
 use std::path::Path;
 
-use flockwork::model::array::{
+use flockwork_model::array::{
     Array, MAX_TASKS, differs_between_tasks, fill_text, range_text, repeated_cached_line, task_spec,
 };
-use flockwork::model::dependency::Condition;
-use flockwork::model::file::listed;
-use flockwork::model::spec::{MAX_SPEC_BYTES, Spec};
+use flockwork_model::dependency::Condition;
+use flockwork_model::file::listed;
+use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
 pub(super) use self::columns::{read_table, with_names_of_columns};
@@ -19,10 +19,10 @@ use super::earlier_specs::{EarlierField, exists_with};
 use super::input_files::Task;
 use super::job_options::{check, read_stdin};
 use super::{line_jobs, long_lists, task_dirs, warnings};
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::note;
-use crate::cli::session::Session;
-use crate::cli::settings::text;
+use crate::output::error::Failure;
+use crate::output::render::note;
+use crate::session::Session;
+use crate::settings::text;
 
 /// The space for the names of an array's fields in a spec, in bytes.
 const ARRAY_BYTES: usize = 128;

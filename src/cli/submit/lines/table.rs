@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use flockwork::model::array::Row;
+use flockwork_model::array::Row;
 
 /// If two separators fit equally well, the later one counts: a comma is more often a part of a value.
 const SEPARATORS: [u8; 3] = *b",;\t";

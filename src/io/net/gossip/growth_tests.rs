@@ -8,14 +8,14 @@ use tempfile::TempDir;
 use super::node_info::tests::info;
 use super::tests::{any_port, sockets};
 use super::*;
-use crate::io::clock::Clock;
-use crate::io::credentials::Credentials;
-use crate::io::faults::Faults;
-use crate::io::keys::found_cluster;
-use crate::io::transport::{Incoming, LinkEvent, LinkState, TransportConfig};
-use crate::model::invite::Invite;
-use crate::model::member::WIRE_VERSION;
-use crate::model::wire::Hello;
+use crate::clock::Clock;
+use crate::credentials::Credentials;
+use crate::faults::Faults;
+use crate::keys::found_cluster;
+use crate::transport::{Incoming, LinkEvent, LinkState, TransportConfig};
+use flockwork_model::invite::Invite;
+use flockwork_model::member::WIRE_VERSION;
+use flockwork_model::wire::Hello;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a node may lack news before it calls the node that has it. This replaces the rounds.
@@ -134,7 +134,7 @@ async fn unused_links_close_without_an_alarm_and_news_still_arrives() {
     let closing = async {
         let mut nodes = cluster(20, Duration::from_secs(3)).await;
         // The first node had a link with each other one.
-        let is_closed = |link: &crate::io::transport::LinkStatus| {
+        let is_closed = |link: &crate::transport::LinkStatus| {
             link.state == LinkState::Closed && link.last_error.as_ref().is_some_and(|why| why.contains("not used"))
         };
         while nodes[0].transport.links().iter().filter(|link| is_closed(link)).count() < 10 {

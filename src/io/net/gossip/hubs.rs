@@ -12,18 +12,18 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use tokio::time::timeout;
 
 use super::{Gossip, Shared, lock, node_info};
-use crate::model::features::RELAYS_LEVEL;
-use crate::model::id::NodeId;
-use crate::model::member::Status;
-use crate::model::reach::{MAX_HUBS, Reach};
-use crate::model::wire::{Frame, RelayMessage};
+use flockwork_model::features::RELAYS_LEVEL;
+use flockwork_model::id::NodeId;
+use flockwork_model::member::Status;
+use flockwork_model::reach::{MAX_HUBS, Reach};
+use flockwork_model::wire::{Frame, RelayMessage};
 
 /// The time between two checks of the hubs, and between two frames that keep their links open.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Gossip {
     /// Publishes where this node listens now. `None` is its cluster address.
-    pub(crate) async fn set_reach(&self, reach: Option<Reach>) {
+    pub async fn set_reach(&self, reach: Option<Reach>) {
         if self.shared.wire.transport().change_own_reach(|own| *own = reach) {
             self.shared.publish_reach().await;
             self.shared.may_have_new_hub.notify_one();

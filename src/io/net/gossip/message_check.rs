@@ -26,7 +26,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use chitchat::{ChitchatId, ChitchatMessage, DeletionStatus, Deserializable, VersionedValue};
 
-use crate::model::id::{Generation, NodeId};
+use flockwork_model::id::{Generation, NodeId};
 
 use super::news;
 use super::node_info::MAX_VALUE_BYTES;
@@ -587,7 +587,7 @@ pub(super) mod tests {
 
     /// Builds messages that the library would never write.
     #[derive(Default)]
-    pub(in crate::io::net::gossip) struct Forgery {
+    pub(in crate::net::gossip) struct Forgery {
         digest: Vec<u8>,
         entries: u16,
         operations: Vec<u8>,
@@ -602,7 +602,7 @@ pub(super) mod tests {
     }
 
     impl Forgery {
-        pub(in crate::io::net::gossip) fn name(mut self, node: &str, generation: u64, heartbeat: u64) -> Self {
+        pub(in crate::net::gossip) fn name(mut self, node: &str, generation: u64, heartbeat: u64) -> Self {
             self.digest.extend(id(node, generation, 1_000));
             self.digest.extend(heartbeat.to_le_bytes());
             self.digest.extend([0; 16]);
@@ -610,14 +610,14 @@ pub(super) mod tests {
             self
         }
 
-        pub(in crate::io::net::gossip) fn about(mut self, node: &str, generation: u64) -> Self {
+        pub(in crate::net::gossip) fn about(mut self, node: &str, generation: u64) -> Self {
             self.operations.push(0);
             self.operations.extend(id(node, generation, 1_000));
             self.operations.extend([0; 16]);
             self
         }
 
-        pub(in crate::io::net::gossip) fn set(mut self, key: &str, value: &str, version: u64) -> Self {
+        pub(in crate::net::gossip) fn set(mut self, key: &str, value: &str, version: u64) -> Self {
             self.operations.extend([vec![1], text(key), text(value), version.to_le_bytes().to_vec(), vec![0]].concat());
             self
         }
@@ -628,7 +628,7 @@ pub(super) mod tests {
             self
         }
 
-        pub(in crate::io::net::gossip) fn forge(self) -> Vec<u8> {
+        pub(in crate::net::gossip) fn forge(self) -> Vec<u8> {
             let mut message = [&MAGIC.to_le_bytes()[..], &[0, 1], &self.entries.to_le_bytes(), &self.digest].concat();
             for block in self.operations.chunks(60_000) {
                 message.push(2);

@@ -54,8 +54,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::model::id::{Generation, NodeId};
-use crate::model::member::{MemberState, NodeInfo};
+use flockwork_model::id::{Generation, NodeId};
+use flockwork_model::member::{MemberState, NodeInfo};
 
 use self::message_check::{CROWDED_DIGEST_BYTES, GenerationSeen, MAX_DIGEST_BYTES, NodeRun};
 pub use self::node_info::EncodeNodeInfoError;
@@ -66,7 +66,8 @@ use self::wire::{AddressQueue, Sockets, Wire};
 use super::datagram::{Datagrams, GossipPacket};
 use super::pause::pause_until;
 use super::transport::{GossipFrame, Transport};
-use crate::io::limits::throttle::Throttle;
+use crate::limits::throttle::Throttle;
+use crate::log::{error, warn};
 
 /// How long the gossip library remembers a node that it considers down. After half of this time, it no longer sends the
 /// keys of that node. Each remembered run takes space in every digest, so this time is short. The membership remembers
@@ -175,7 +176,7 @@ pub struct GossipStatus {
 }
 
 /// The node infos that gossip knows. An entry stays the same allocation until it changes.
-pub(crate) type SharedInfos = Arc<Vec<Arc<NodeInfo>>>;
+pub type SharedInfos = Arc<Vec<Arc<NodeInfo>>>;
 
 /// The gossip of this node. Clones share one state.
 #[derive(Clone)]
@@ -333,7 +334,7 @@ impl Gossip {
 
     /// Like [`node_infos`](Self::node_infos), without copying all of them at each change. Infos that have arrived
     /// before this call count as a change: gossip runs already, and an idle cluster sends no further one.
-    pub(crate) fn shared_infos(&self) -> watch::Receiver<SharedInfos> {
+    pub fn shared_infos(&self) -> watch::Receiver<SharedInfos> {
         let mut receiver = self.shared.infos.subscribe();
         if !receiver.borrow().is_empty() {
             receiver.mark_changed();
@@ -346,7 +347,7 @@ impl Gossip {
     /// - A member that returns may belong to the other side of a network partition. A call lets both sides learn about each
     ///   other at once.
     /// - Calls to down members let a network partition heal even if no seed address answers any more.
-    pub(crate) fn handle_member(&self, node: NodeId, addr: SocketAddr, state: MemberState, was: Option<MemberState>) {
+    pub fn handle_member(&self, node: NodeId, addr: SocketAddr, state: MemberState, was: Option<MemberState>) {
         if state == MemberState::Down {
             lock(&self.shared.down).insert(node);
         } else {
@@ -516,7 +517,7 @@ impl Shared {
                 *lock(&self.running) = None;
                 handle.abort();
                 let restarts = self.restarts.fetch_add(1, Ordering::Relaxed) + 1;
-                tracing::error!(restarts, reason, ?pause, "gossip has failed and is restarted after a delay");
+                error!(restarts, reason, ?pause, "gossip has failed and is restarted after a delay");
                 *lock(&self.last_failure) = Some(reason);
                 tokio::select! {
                     () = self.stop.cancelled() => return,
@@ -662,7 +663,7 @@ impl Shared {
         };
         let crowded = digest_bytes > CROWDED_DIGEST_BYTES;
         if crowded && !self.crowded.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
+            warn!(
                 known_starts,
                 digest_bytes,
                 limit = MAX_DIGEST_BYTES,
@@ -680,7 +681,7 @@ impl Shared {
         let reported = Generation(reported_run.generation >> EPOCH_BITS);
         if reported > self.generation {
             if lock(&self.outdone_by).replace(reported) != Some(reported) {
-                tracing::error!(
+                error!(
                     node = %self.node,
                     generation = self.generation.0,
                     later = reported.0,
@@ -803,7 +804,7 @@ impl Shared {
                 Err(_) => "no answer within 2 s".to_owned(),
             };
             if let Some(left_out) = self.resolving.admit() {
-                tracing::warn!(seed, error, left_out, "cannot resolve the name of a seed address");
+                warn!(seed, error, left_out, "cannot resolve the name of a seed address");
             }
         }
     }

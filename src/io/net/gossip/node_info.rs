@@ -18,16 +18,16 @@ use data_encoding::BASE64_NOPAD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::model::gpu::Gpu;
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{
+use flockwork_model::gpu::Gpu;
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{
     ClusterSettings, Fingerprint, Load, NodeInfo, PartitionSet, Status, WaitingDemand, known_drivers,
 };
-use crate::model::reach::Reach;
-use crate::model::resources::Resources;
-use crate::model::service::ServiceInstance;
-use crate::model::spec::Driver;
-use crate::model::time::Timestamp;
+use flockwork_model::reach::Reach;
+use flockwork_model::resources::Resources;
+use flockwork_model::service::ServiceInstance;
+use flockwork_model::spec::Driver;
+use flockwork_model::time::Timestamp;
 
 /// The longest value that is published.
 pub(super) const MAX_VALUE_BYTES: usize = 4 << 10;
@@ -369,14 +369,14 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::model::gpu::{GpuShares, MAX_GPU_TEXT_BYTES, MAX_GPUS};
-    use crate::model::id::{ObjectId, Partition};
-    use crate::model::member::WIRE_VERSION;
-    use crate::model::ports::Ports;
-    use crate::model::resources::{Cpus, MAX_NAMED_RESOURCES, Memory};
-    use crate::model::service::MAX_SERVICES_OF_NODE;
+    use flockwork_model::gpu::{GpuShares, MAX_GPU_TEXT_BYTES, MAX_GPUS};
+    use flockwork_model::id::{ObjectId, Partition};
+    use flockwork_model::member::WIRE_VERSION;
+    use flockwork_model::ports::Ports;
+    use flockwork_model::resources::{Cpus, MAX_NAMED_RESOURCES, Memory};
+    use flockwork_model::service::MAX_SERVICES_OF_NODE;
 
-    pub(in crate::io::net::gossip) fn info(node: u32, generation: u64, cluster_addr: SocketAddr) -> NodeInfo {
+    pub(in crate::net::gossip) fn info(node: u32, generation: u64, cluster_addr: SocketAddr) -> NodeInfo {
         NodeInfo {
             node: NodeId(node),
             name: format!("node-{node}"),

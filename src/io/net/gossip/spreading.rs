@@ -20,9 +20,9 @@ use tokio::time::sleep;
 
 use super::message_check::NodeRun;
 use super::{Shared, lock, news};
-use crate::io::net::pause::{pause, pause_until};
-use crate::model::id::NodeId;
-use crate::model::scale::{SMALL_CLUSTER, Scale};
+use crate::net::pause::{pause, pause_until};
+use flockwork_model::id::NodeId;
+use flockwork_model::scale::{SMALL_CLUSTER, Scale};
 
 /// The number of random nodes with which a node of a small cluster compares at once.
 const FANOUT: usize = 3;

@@ -13,12 +13,12 @@ use tokio_util::task::TaskTracker;
 use super::message_check::tests::Forgery;
 use super::node_info::tests::info;
 use super::*;
-use crate::io::clock::Clock;
-use crate::io::faults::Faults;
-use crate::io::transport::{Incoming, TransportConfig};
-use crate::model::id::Incarnation;
-use crate::model::member::{Load, Status, WIRE_VERSION};
-use crate::model::wire::{Frame, Hello};
+use crate::clock::Clock;
+use crate::faults::Faults;
+use crate::transport::{Incoming, TransportConfig};
+use flockwork_model::id::Incarnation;
+use flockwork_model::member::{Load, Status, WIRE_VERSION};
+use flockwork_model::wire::{Frame, Hello};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_INTERVAL: Duration = Duration::from_millis(50);

@@ -14,15 +14,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::io::transport::Entry;
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{NodeInfo, Status};
-use crate::model::reach::Reach;
-use crate::model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
-use crate::protocol::membership::MAX_VOTES_PER_SUSPECT;
+use crate::transport::Entry;
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::MAX_VOTES_PER_SUSPECT;
+use flockwork_model::member::{NodeInfo, Status};
+use flockwork_model::reach::Reach;
+use flockwork_model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
 
 use super::message_check::NodeRun;
 use super::node_info::{self, DecodeNodeInfoError, FREQUENT, Keys, URGENT};
+use crate::log::warn;
 
 /// How long node info is kept after the library no longer lists the node. This is as long as the library itself
 /// remembers silent nodes.
@@ -181,7 +182,7 @@ impl GossipView {
                 Err(DecodeNodeInfoError::Incomplete(_)) => {}
                 Err(error) => {
                     if seen.decode_error.as_ref() != Some(&error) {
-                        tracing::warn!(node = %run.node, %error, "ignored the invalid node info that a node sent");
+                        warn!(node = %run.node, %error, "ignored the invalid node info that a node sent");
                         seen.decode_error = Some(error);
                     }
                 }
@@ -289,7 +290,7 @@ impl GossipView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::gossip::node_info::tests::info as some_info;
+    use crate::gossip::node_info::tests::info as some_info;
 
     fn addr() -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], 1_000))

@@ -3,7 +3,7 @@
 //! - A message that fits into one safe packet travels as a datagram. It is compressed if that makes it smaller.
 //! - A larger message travels over the peer connection. It is compressed if the receiver can read that.
 //! - So does an answer to a message that came that way, and each message from or to a node with a
-//!   [`Reach`](crate::model::reach::Reach). While datagrams get no answer, an open link carries a copy.
+//!   [`Reach`](flockwork_model::reach::Reach). While datagrams get no answer, an open link carries a copy.
 //! - Datagrams are sent only to addresses where a handshake over TCP with a node of this cluster has succeeded. They
 //!   are accepted only from such addresses. The first message to any other address is not sent. Instead a handshake
 //!   begins ([`AddressQueue`]), and after its success the library gossips with that node again. So a forged datagram
@@ -26,20 +26,21 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::{Notify, mpsc};
 
-use crate::io::clock::latest_generation;
-use crate::io::datagram::{self, Datagrams, GossipPacket};
-use crate::io::limits::throttle::Throttle;
-use crate::io::transport::{GossipFrame, Transport};
-use crate::model::id::NodeId;
-use crate::model::reach::{alias, node_of_alias};
-use crate::model::scale::QUICK_CLUSTER;
-use crate::model::wire::Frame;
+use crate::clock::latest_generation;
+use crate::datagram::{self, Datagrams, GossipPacket};
+use crate::limits::throttle::Throttle;
+use crate::transport::{GossipFrame, Transport};
+use flockwork_model::id::NodeId;
+use flockwork_model::reach::{alias, node_of_alias};
+use flockwork_model::scale::QUICK_CLUSTER;
+use flockwork_model::wire::Frame;
 
 use super::message_check::{
     CheckedMessage, Introduction, MAX_MESSAGE_BYTES, MessageCheck, NodeRun, digest_entries_of_call,
 };
 use super::news;
 use super::view::EPOCH_BITS;
+use crate::log::{debug, error, warn};
 
 /// The first byte of a datagram's payload.
 const PLAIN: u8 = 0;
@@ -222,12 +223,12 @@ impl Wire {
     /// firewall may block TCP.
     pub(super) fn note_failed_greeting(&self, addr: SocketAddr, was_heard: bool, reason: &str) {
         if was_heard && let Some(left_out) = self.refusals.admit() {
-            tracing::warn!(
+            warn!(
                 %addr, reason, left_out,
                 "ignored gossip from an address where no node answers over TCP: check the firewall"
             );
         } else {
-            tracing::debug!(%addr, reason, "no node of this cluster answers at this address");
+            debug!(%addr, reason, "no node of this cluster answers at this address");
         }
     }
 
@@ -358,12 +359,12 @@ impl Wire {
                     {
                         let (node, generation) = (run.node, run.generation >> EPOCH_BITS);
                         let reason = "its generation is more than a day in the future: correct the clocks";
-                        tracing::warn!(%node, generation, addr = %run.addr, left_out, reason, "ignored a node");
+                        warn!(%node, generation, addr = %run.addr, left_out, reason, "ignored a node");
                     }
                     if kept_out > 0 {
                         self.kept_out.fetch_add(kept_out as u64, Ordering::Relaxed);
                         if let Some(left_out) = self.refusals.admit() {
-                            tracing::error!(from = %sender(), kept_out, left_out, "refused new nodes: too many runs are known");
+                            error!(from = %sender(), kept_out, left_out, "refused new nodes: too many runs are known");
                         }
                     }
                     return (from, message);
@@ -371,7 +372,7 @@ impl Wire {
                 Err(reason) => {
                     count(&self.refused);
                     if let Some(left_out) = self.refusals.admit() {
-                        tracing::warn!(from = %sender(), reason, left_out, "refused a gossip message");
+                        warn!(from = %sender(), reason, left_out, "refused a gossip message");
                     }
                 }
             }

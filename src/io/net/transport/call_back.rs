@@ -15,6 +15,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::preamble::{Preamble, ip_of_number, number_of_ip};
+use crate::log::debug;
 
 /// How long a member tries to dial. The kernel repeats a lost first packet after one second.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -39,7 +40,7 @@ pub async fn ask_to_be_dialled(own: SocketAddr, members: &[SocketAddr], within: 
         match answer {
             Ok(Dialled::Reached) => return Some(Dialled::Reached),
             Ok(other) => verdict = Some(other),
-            Err(error) => tracing::debug!(%error, "a member has not tried to dial this node"),
+            Err(error) => debug!(%error, "a member has not tried to dial this node"),
         }
     }
     verdict

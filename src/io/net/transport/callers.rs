@@ -16,8 +16,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 
-use crate::io::reserved_ports::RESERVED_PORTS;
-use crate::io::socket_user::user_of_peer;
+use crate::reserved_ports::RESERVED_PORTS;
+use crate::socket_user::user_of_peer;
 
 /// The origin of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

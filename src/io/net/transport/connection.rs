@@ -25,19 +25,19 @@ use tokio::time::timeout;
 use tokio_util::codec::{Encoder, FramedRead, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 
-use crate::model::encoding;
-use crate::model::id::{Generation, KeyId, NodeId};
-use crate::model::roster::NotAdmitted;
-use crate::model::wire::{Credential, Frame, Hello, UnreadableFrame, memory_for};
+use flockwork_model::encoding;
+use flockwork_model::id::{Generation, KeyId, NodeId};
+use flockwork_model::roster::NotAdmitted;
+use flockwork_model::wire::{Credential, Frame, Hello, UnreadableFrame, memory_for};
 
 use super::TransportConfig;
 use super::greeted::GreetedAddresses;
-use crate::io::clock;
-use crate::io::credentials::Credentials;
-use crate::io::faults::Faults;
-use crate::io::http_connection::Stream;
-use crate::io::reserved_ports::connect_from_reserved_port;
-use crate::io::security::tls::{Encrypted, ExportedKey, FIRST_TLS_BYTE};
+use crate::clock;
+use crate::credentials::Credentials;
+use crate::faults::Faults;
+use crate::http_connection::Stream;
+use crate::reserved_ports::connect_from_reserved_port;
+use crate::security::tls::{Encrypted, ExportedKey, FIRST_TLS_BYTE};
 
 /// The longest greeting. This version sends about 150 bytes. Later versions may send more.
 const MAX_HELLO_BYTES: usize = 64 << 10;

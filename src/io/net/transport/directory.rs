@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::{LinkState, Transport};
-use crate::model::id::NodeId;
-use crate::model::reach::{Path, PathReport, Reach, node_of_alias};
+use flockwork_model::id::NodeId;
+use flockwork_model::reach::{Path, PathReport, Reach, node_of_alias};
 
 /// The latest run of another node, as gossip describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,12 +45,12 @@ impl Transport {
     }
 
     /// The reach of this node. `None` while it listens at its cluster address.
-    pub(crate) fn own_reach(&self) -> Option<Reach> {
+    pub fn own_reach(&self) -> Option<Reach> {
         self.shared.directory.lock().own.clone()
     }
 
     /// Changes the reach of this node, and returns whether it differs now.
-    pub(crate) fn change_own_reach(&self, change: impl FnOnce(&mut Option<Reach>)) -> bool {
+    pub fn change_own_reach(&self, change: impl FnOnce(&mut Option<Reach>)) -> bool {
         let own = &mut self.shared.directory.lock().own;
         let before = own.clone();
         change(own);
@@ -58,13 +58,13 @@ impl Transport {
     }
 
     /// The reach of the node with this id and cluster address, which may be this node.
-    pub(crate) fn reach_of(&self, node: NodeId, addr: SocketAddr) -> Option<Reach> {
+    pub fn reach_of(&self, node: NodeId, addr: SocketAddr) -> Option<Reach> {
         let directory = self.shared.directory.lock();
         if node == self.shared.config.hello.node { directory.own.clone() } else { directory.reach(node, addr).cloned() }
     }
 
     /// Whether datagrams cannot pass between this node and `node`, because one of them is not at its cluster address.
-    pub(crate) fn needs_link(&self, node: NodeId, addr: SocketAddr) -> bool {
+    pub fn needs_link(&self, node: NodeId, addr: SocketAddr) -> bool {
         let directory = self.shared.directory.lock();
         directory.own.is_some() || node_of_alias(addr).is_some() || directory.reach(node, addr).is_some()
     }
@@ -80,7 +80,7 @@ impl Transport {
     }
 
     /// Whether there is a connection with `node`.
-    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+    pub fn is_connected(&self, node: NodeId) -> bool {
         self.shared.peers().get(&node).is_some_and(|peer| peer.is_open())
     }
 
@@ -92,7 +92,7 @@ impl Transport {
     }
 
     /// The path to `node`. `lacks_datagrams` tells that datagrams to `addr` get no answer.
-    pub(crate) fn path_to(&self, node: NodeId, addr: SocketAddr, lacks_datagrams: bool) -> PathReport {
+    pub fn path_to(&self, node: NodeId, addr: SocketAddr, lacks_datagrams: bool) -> PathReport {
         let peer = self.shared.peers().get(&node).cloned();
         let (state, error) = peer.as_ref().map(|peer| peer.status()).map(|link| (link.state, link.last_error)).unzip();
         let needs_link = lacks_datagrams || self.needs_link(node, addr);

@@ -16,7 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::model::id::NodeId;
+use flockwork_model::id::NodeId;
 
 /// The number of addresses that are remembered. Gossip has space for about 1,100 runs of nodes.
 const MAX_ADDRESSES: usize = 8_192;

@@ -17,12 +17,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::model::id::{Generation, NodeId};
-use crate::protocol::membership::Protocol;
+use flockwork_model::id::{Generation, NodeId};
+use flockwork_model::reach::Protocol;
 
 use super::connection::{Connection, HandshakeError, HandshakeResult, Purpose, Received, UNUSED};
 use super::frame_queue::FrameQueue;
 use super::{Incoming, LinkEvent, LinkState, LinkStatus, Shared};
+use crate::log::info;
 
 /// The maximum number of connections with one peer. Two exist if both nodes call each other at the same moment. The
 /// third is for a new connection that arrives before this node notices the end of an older one.
@@ -444,7 +445,7 @@ impl Link {
         if has_lasted && reason == UNUSED {
             return self.note_closed(reason);
         }
-        tracing::info!(node = %self.peer.node, %reason, "a peer connection has ended");
+        info!(node = %self.peer.node, %reason, "a peer connection has ended");
         let addr = self.peer.addr();
         if has_lasted {
             self.note_closed(reason.clone());
@@ -464,7 +465,7 @@ impl Link {
             LinkEvent::Unreachable(refusal.to_string())
         };
         if self.failures == 0 {
-            tracing::info!(node = %self.peer.node, %addr, reason = %refusal, "cannot connect to a peer");
+            info!(node = %self.peer.node, %addr, reason = %refusal, "cannot connect to a peer");
         }
         self.call_again = self.failures == 0 && refusal.is_closed_early();
         self.peer.drop_queued();

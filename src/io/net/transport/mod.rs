@@ -64,8 +64,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::model::id::NodeId;
-use crate::model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
+use flockwork_model::id::NodeId;
+use flockwork_model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
 
 pub use self::call_back::{Dialled, ask_to_be_dialled};
 use self::callers::{Caller, Callers};
@@ -77,11 +77,12 @@ use self::preamble::Preamble;
 use self::relay::Relays;
 use self::traffic::Meters;
 pub use self::traffic::{Count, Traffic};
-pub(crate) use self::tunnels::TunnelServer;
-use crate::io::credentials::Credentials;
-use crate::io::faults::Faults;
-use crate::io::limits::throttle::Throttle;
-pub use crate::io::security::roster_editor::RosterError;
+pub use self::tunnels::TunnelServer;
+use crate::credentials::Credentials;
+use crate::faults::Faults;
+use crate::limits::throttle::Throttle;
+use crate::log::{debug, warn};
+pub use crate::security::roster_editor::RosterError;
 
 /// The length of the logged reason why a frame cannot be read. The reason may quote the frame.
 const MAX_REASON_CHARS: usize = 300;
@@ -337,7 +338,7 @@ impl Shared {
             Err(UnreadableFrame { reason, kind }) => {
                 if let Some(left_out) = self.unknown.admit() {
                     let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
-                    tracing::warn!(%from, reason, left_out, "ignored a frame that this version does not know");
+                    warn!(%from, reason, left_out, "ignored a frame that this version does not know");
                 }
                 let Some(frame) = kind else { return true };
                 return self.incoming.send(Incoming::Unknown { from, frame }).await.is_ok();
@@ -386,7 +387,7 @@ impl Shared {
             peer.count_dropped(1);
         }
         if let Some(left_out) = self.drops.admit() {
-            tracing::debug!(%to, %addr, %reason, left_out, "dropped a frame");
+            debug!(%to, %addr, %reason, left_out, "dropped a frame");
         }
     }
 
@@ -400,7 +401,7 @@ impl Shared {
     fn note_refusal(&self, remote: &dyn std::fmt::Display, reason: &dyn std::fmt::Display) {
         self.refused_connections.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = self.refusals.admit() {
-            tracing::warn!(%remote, %reason, left_out, "refused a peer connection");
+            warn!(%remote, %reason, left_out, "refused a peer connection");
         }
     }
 }
@@ -453,13 +454,13 @@ impl Transport {
     }
 
     /// Accepts connections on a further listener, until `stop` is cancelled or the transport stops.
-    pub(crate) fn accept_on(&self, listener: TcpListener, stop: CancellationToken) {
+    pub fn accept_on(&self, listener: TcpListener, stop: CancellationToken) {
         let accepting = accept(Arc::clone(&self.shared), listener);
         self.shared.spawn(async move { stop.run_until_cancelled(accepting).await.unwrap_or_default() });
     }
 
     /// Ends all connections, because the machine no longer has their address.
-    pub(crate) fn reconnect_all(&self) {
+    pub fn reconnect_all(&self) {
         self.shared.peers().values().for_each(|peer| peer.reconnect());
     }
 
@@ -539,7 +540,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Usually the process has no file descriptors left. Trying again at once would only use processor time.
-                tracing::warn!(%error, "cannot accept a peer connection");
+                warn!(%error, "cannot accept a peer connection");
                 tokio::select! {
                     () = shared.stop.cancelled() => return,
                     () = tokio::time::sleep(Duration::from_millis(100)) => continue,
@@ -570,7 +571,7 @@ async fn answer(shared: &Arc<Shared>, mut stream: tokio::net::TcpStream, remote:
         Ok(Ok(Some(Preamble::Knock))) => return,
         Ok(Ok(Some(Preamble::Join(ticket)))) => {
             if !shared.relays.handle_join(ticket, stream) {
-                tracing::debug!(%remote, "closed a connection for which no call waits");
+                debug!(%remote, "closed a connection for which no call waits");
             }
             return;
         }
@@ -578,7 +579,7 @@ async fn answer(shared: &Arc<Shared>, mut stream: tokio::net::TcpStream, remote:
             // The verdict of a node that cannot be dialled itself would hold only for its own network.
             let can_judge = shared.directory.lock().own.is_none();
             if can_judge && let Err(error) = call_back::answer(stream, claimed).await {
-                tracing::debug!(%remote, %error, "cannot tell a node whether it can be dialled");
+                debug!(%remote, %error, "cannot tell a node whether it can be dialled");
             }
             return;
         }

@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::model::wire::CallTicket;
+use flockwork_model::wire::CallTicket;
 
 /// Neither TLS nor the length of a `Hello` begins with this byte.
 const FIRST_BYTE: u8 = 0xf1;

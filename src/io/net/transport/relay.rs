@@ -31,9 +31,10 @@ use tokio::time::{sleep, timeout};
 use super::connection::{HandshakeError, HandshakeResult, Purpose};
 use super::preamble::Preamble;
 use super::{Shared, add_connection};
-use crate::model::id::NodeId;
-use crate::model::reach::{Reach, node_of_alias};
-use crate::model::wire::{CallTicket, Frame, RelayMessage};
+use crate::log::debug;
+use flockwork_model::id::NodeId;
+use flockwork_model::reach::{Reach, node_of_alias};
+use flockwork_model::wire::{CallTicket, Frame, RelayMessage};
 
 /// The number of connections that one node relays at a time. Each takes two file descriptors.
 const MAX_RELAYS: usize = 1_024;
@@ -243,7 +244,7 @@ impl Shared {
                             add_connection(&this, greeted, at);
                         }
                         // The caller drops its other ways when one has succeeded.
-                        Err(reason) => tracing::debug!(%at, %reason, "a call through a hub has failed"),
+                        Err(reason) => debug!(%at, %reason, "a call through a hub has failed"),
                     }
                 });
             }
@@ -261,7 +262,7 @@ impl Shared {
             self.spawn(async move {
                 let _place = place;
                 if let Err(reason) = relay(open).await {
-                    tracing::debug!(%to, %reason, "a relay has ended");
+                    debug!(%to, %reason, "a relay has ended");
                 }
             });
         }

@@ -15,14 +15,15 @@ use rand::seq::IteratorRandom;
 use super::connection;
 use super::link::LinkHandle;
 use super::{Shared, Transport};
-use crate::io::net::pause::pause;
-use crate::io::security::roster_editor::{RosterEditor, RosterError};
-use crate::model::id::NodeId;
-use crate::model::invite::{Invite, Token};
-use crate::model::job::Version;
-use crate::model::roster::{Permission, Statement, StatementId};
-use crate::model::time::Timestamp;
-use crate::model::wire::{Frame, MAX_ROSTER_STATEMENTS};
+use crate::log::warn;
+use crate::net::pause::pause;
+use crate::security::roster_editor::{RosterEditor, RosterError};
+use flockwork_model::id::NodeId;
+use flockwork_model::invite::{Invite, Token};
+use flockwork_model::job::Version;
+use flockwork_model::roster::{Permission, Statement, StatementId};
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::{Frame, MAX_ROSTER_STATEMENTS};
 
 /// The time between two comparisons of the roster with a random peer.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
@@ -66,7 +67,7 @@ pub(super) async fn keep_stored(shared: Arc<Shared>) {
         };
         if !std::mem::replace(&mut has_warned, true) {
             // After a restart, the node gets the statements from other members.
-            tracing::warn!(%error, "the roster is not on the disk");
+            warn!(%error, "the roster is not on the disk");
         }
         if tokio::time::timeout(COMPARE_INTERVAL, shared.stop.cancelled()).await.is_ok() {
             return;

@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::model::wire::{Frame, Message};
+use flockwork_model::wire::{Frame, Message};
 
 /// The size of the length field before each frame.
 const LENGTH_BYTES: usize = 4;

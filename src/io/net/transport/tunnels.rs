@@ -8,20 +8,20 @@ use futures_util::future::BoxFuture;
 
 use super::connection::{HandshakeResult, Purpose};
 use super::{Shared, Transport};
-use crate::io::http_connection::Stream;
-use crate::model::id::NodeId;
+use crate::http_connection::Stream;
+use flockwork_model::id::NodeId;
 
 /// How often a tunnel checks that its caller is still a member.
 const ROSTER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Serves one tunnel that another node has opened.
-pub(crate) trait TunnelServer: std::fmt::Debug + Send + Sync {
+pub trait TunnelServer: std::fmt::Debug + Send + Sync {
     fn serve(&self, connection: Box<dyn Stream>) -> BoxFuture<'static, ()>;
 }
 
 impl Transport {
     /// Sets the server for the tunnels of other nodes. Until then, they are closed. Only the first call has an effect.
-    pub(crate) fn serve_tunnels(&self, server: Box<dyn TunnelServer>) {
+    pub fn serve_tunnels(&self, server: Box<dyn TunnelServer>) {
         let _ = self.shared.tunnel_server.set(server);
     }
 
@@ -29,7 +29,7 @@ impl Transport {
     ///
     /// # Errors
     /// The reason why the node cannot be reached.
-    pub(crate) async fn open_tunnel(&self, node: NodeId, addr: SocketAddr) -> Result<Box<dyn Stream>, String> {
+    pub async fn open_tunnel(&self, node: NodeId, addr: SocketAddr) -> Result<Box<dyn Stream>, String> {
         let addr = self.shared.directory.lock().cluster_addr(node).unwrap_or(addr);
         let called = self.shared.call(node, addr, Purpose::Tunnel).await;
         called.map(HandshakeResult::into_stream).map_err(|error| error.to_string())

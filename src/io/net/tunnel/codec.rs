@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio_util::codec::{Decoder, Encoder};
 
-use crate::model::tunnel::WindowSize;
+use flockwork_model::tunnel::WindowSize;
 
 /// The largest content of a message.
 pub const MAX_CONTENT_BYTES: usize = 64 << 10;

@@ -5,7 +5,7 @@
 //!   reader causes no write timeout on the way.
 
 mod codec;
-pub(crate) mod upgrade;
+pub mod upgrade;
 
 use std::io;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::codec::{MAX_CONTENT_BYTES, Message};
 use self::codec::{Packet, PacketCodec};
+use crate::log::debug;
 
 /// The value of the HTTP header `Upgrade`.
 pub const PROTOCOL: &str = "flockwork-tunnel";
@@ -57,7 +58,7 @@ impl Tunnel {
                 tokio::time::sleep(CLOSE_TIMEOUT).await;
             };
             tokio::select! {
-                ended = read_packets(reader, &window, arrived) => tracing::debug!(?ended, "a tunnel has ended"),
+                ended = read_packets(reader, &window, arrived) => debug!(?ended, "a tunnel has ended"),
                 () = writing => {}
             }
             window.close();
@@ -83,7 +84,7 @@ impl Tunnel {
         };
         // A server can answer and close before it has read a request. So a failed write does not end the other direction.
         let ((), ended) = tokio::join!(sending, receiving);
-        tracing::debug!(?ended, "a forwarded connection has ended");
+        debug!(?ended, "a forwarded connection has ended");
     }
 }
 

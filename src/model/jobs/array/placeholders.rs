@@ -13,9 +13,9 @@
 use serde_json::Value;
 
 use super::Row;
-use crate::model::file::{plain_path, plain_pattern, quoted_pattern};
-use crate::model::service::Check;
-use crate::model::spec::{Pull, Spec};
+use crate::file::{plain_path, plain_pattern, quoted_pattern};
+use crate::service::Check;
+use crate::spec::{Pull, Spec};
 
 /// The placeholder for the text `{}`.
 const BRACES: &str = "{braces}";
@@ -191,7 +191,7 @@ mod tests {
 
     use super::super::validate_tasks;
     use super::*;
-    use crate::model::id::KeyId;
+    use crate::id::KeyId;
 
     const JOB: &str = "3f2a9c0417be5d6880aa10c2fe49b7d1";
 
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn columns_are_filled_and_must_exist_in_each_line() {
-        let file = crate::model::file::FileContent::Pieces(Vec::new()).reference();
+        let file = crate::file::FileContent::Pieces(Vec::new()).reference();
         let path = "in/{#column:f}";
         let mut spec = array_with(json!({"files_in": {path: file}, "data": [path], "files_out": ["{#column:f}.*"]}));
         let line = r#"{"f":"./a[1]"}"#;

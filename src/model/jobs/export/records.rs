@@ -12,13 +12,13 @@ use std::sync::Arc;
 use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
-use crate::model::attempt::{Attempt, Phase};
-use crate::model::blob::{Blob, BlobRef};
-use crate::model::id::{Dot, KeyId, NodeId};
-use crate::model::job::{Job, Submission};
-use crate::model::kind::Kind;
-use crate::model::report::LogTails;
-use crate::model::spec::{InvalidField, Spec};
+use crate::attempt::{Attempt, Phase};
+use crate::blob::{Blob, BlobRef};
+use crate::id::{Dot, KeyId, NodeId};
+use crate::job::{Job, Submission};
+use crate::kind::Kind;
+use crate::report::LogTails;
+use crate::spec::{InvalidField, Spec};
 
 /// The reason of an attempt whose end the export does not know.
 const INTERRUPTED: &str = "the job was imported, and this attempt had not ended at the export";
@@ -148,10 +148,10 @@ impl Job {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::attempt::AttemptOutcome;
-    use crate::model::id::{Actor, Generation, ObjectId};
-    use crate::model::job::{JobState, Seal};
-    use crate::model::time::Timestamp;
+    use crate::attempt::AttemptOutcome;
+    use crate::id::{Actor, Generation, ObjectId};
+    use crate::job::{JobState, Seal};
+    use crate::time::Timestamp;
 
     const OLD: Actor = Actor { node: NodeId(1), generation: Generation(1) };
 

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use super::Trigger;
-use crate::model::array::{differs_between_tasks, fill_text, has_placeholder};
-use crate::model::attempt::Exit;
-use crate::model::job::Job;
-use crate::model::jobs::spec::MAX_NAME_BYTES;
-use crate::model::spec::{Driver, InvalidField, SEARCH_PATH_VARIABLES, Spec};
+use crate::array::{differs_between_tasks, fill_text, has_placeholder};
+use crate::attempt::Exit;
+use crate::job::Job;
+use crate::jobs::spec::MAX_NAME_BYTES;
+use crate::spec::{Driver, InvalidField, SEARCH_PATH_VARIABLES, Spec};
 
 /// The variable with the end of the job's output. The executor fills it, because the owner cannot read blobs.
 pub const OUTPUT_VARIABLE: &str = "FLOCKWORK_HOOK_OUTPUT";
@@ -46,7 +46,7 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
 }
 
 /// Returns the spec of a hook. `source` is the job itself, or its failed task or step.
-pub(crate) fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
+pub fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
     let (own, title) = (job.spec(), job.spec().title());
     let mut spec = if own.steps.is_empty() { context_of_job(own) } else { context_of_flow(own) };
     let exit_code = match source.representative_attempt().and_then(|attempt| attempt.outcome.exit) {

@@ -3,8 +3,8 @@
 use crdts::CmRDT;
 
 use super::{Job, JobState, StopKind};
-use crate::model::array::{ArrayProgress, Halt};
-use crate::model::id::Dot;
+use crate::array::{ArrayProgress, Halt};
+use crate::id::Dot;
 
 impl Job {
     /// Whether the job is an array or a schedule: its owner creates a job for each of its tasks. This is false for a job

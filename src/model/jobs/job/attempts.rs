@@ -5,12 +5,12 @@ use std::collections::btree_map::Entry;
 use crdts::CmRDT;
 
 use super::{Job, MAX_ATTEMPT_NUMBER, shorten};
-use crate::model::attempt::{Attempt, AttemptOutcome, Claim, LostMark, Phase, Usage};
-use crate::model::file::FileRef;
-use crate::model::id::{Actor, Dot};
-use crate::model::report::{Checkpoint, LogTails, Progress, ResultRef};
-use crate::model::time::Timestamp;
-use crate::model::unknown::UnknownFields;
+use crate::attempt::{Attempt, AttemptOutcome, Claim, LostMark, Phase, Usage};
+use crate::file::FileRef;
+use crate::id::{Actor, Dot};
+use crate::report::{Checkpoint, LogTails, Progress, ResultRef};
+use crate::time::Timestamp;
+use crate::unknown::UnknownFields;
 
 impl Job {
     /// Claims an attempt: the owner decides that `executor` shall run it. `dot` identifies the attempt from then on.

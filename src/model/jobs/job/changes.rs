@@ -11,13 +11,13 @@ use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
 use super::{Job, JobState};
-use crate::model::id::Dot;
-use crate::model::invalid_field::InvalidField;
-use crate::model::kind::Kind;
-use crate::model::request::{ErrorCode, RequestError};
-use crate::model::sharing::Lane;
-use crate::model::spec::Spec;
-use crate::model::time::{MAX_DURATION, Timestamp, duration};
+use crate::id::Dot;
+use crate::invalid_field::InvalidField;
+use crate::kind::Kind;
+use crate::request::{ErrorCode, RequestError};
+use crate::sharing::Lane;
+use crate::spec::Spec;
+use crate::time::{MAX_DURATION, Timestamp, duration};
 
 /// New values for a job that has not ended. An absent field stays as it is, and zero removes a limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -254,8 +254,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::id::{Actor, Generation, NodeId, ObjectId};
-    use crate::model::job::Submission;
+    use crate::id::{Actor, Generation, NodeId, ObjectId};
+    use crate::job::Submission;
 
     fn dot(node: u32, counter: u64) -> Dot {
         Dot { actor: Actor { node: NodeId(node), generation: Generation(1) }, counter }

@@ -3,9 +3,9 @@
 use crdts::CmRDT;
 
 use super::{Job, JobState};
-use crate::model::dependency::{Condition, Dependency};
-use crate::model::id::Dot;
-use crate::model::time::Timestamp;
+use crate::dependency::{Condition, Dependency};
+use crate::id::Dot;
+use crate::time::Timestamp;
 
 impl Dependency {
     /// Returns whether the dependency holds, or `None` if its job has not ended.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::Job;
-use crate::model::blob::BlobRef;
-use crate::model::file::{FileContent, FileRef};
+use crate::blob::BlobRef;
+use crate::file::{FileContent, FileRef};
 
 impl Job {
     /// Whether this is the record of a stored file.
@@ -56,12 +56,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::blob::Blob;
-    use crate::model::id::{Actor, Dot, Generation, NodeId, ObjectId};
-    use crate::model::job::Submission;
-    use crate::model::report::{Checkpoint, StoredCheckpoint};
-    use crate::model::spec::Spec;
-    use crate::model::time::Timestamp;
+    use crate::blob::Blob;
+    use crate::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use crate::job::Submission;
+    use crate::report::{Checkpoint, StoredCheckpoint};
+    use crate::spec::Spec;
+    use crate::time::Timestamp;
 
     #[test]
     fn unfinished_job_keeps_its_stored_checkpoint() {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{Job, JobState, StopKind};
-use crate::model::id::ObjectId;
-use crate::model::request::JobDraft;
+use crate::id::ObjectId;
+use crate::request::JobDraft;
 
 impl Job {
     /// Whether the job is a flow. A schedule with steps is none, but its runs are.

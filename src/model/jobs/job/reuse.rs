@@ -10,12 +10,12 @@ use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
 use super::{Job, JobState};
-use crate::model::array::TaskOf;
-use crate::model::attempt::Attempt;
-use crate::model::encoding;
-use crate::model::id::{Dot, NodeId, ObjectId};
-use crate::model::kind::Kind;
-use crate::model::spec::Spec;
+use crate::array::TaskOf;
+use crate::attempt::Attempt;
+use crate::encoding;
+use crate::id::{Dot, NodeId, ObjectId};
+use crate::kind::Kind;
+use crate::spec::Spec;
 
 /// The variable with the number of a task.
 const NUMBER_VARIABLE: &str = "FLOCKWORK_TASK";
@@ -27,7 +27,8 @@ pub struct CacheKey(ObjectId);
 
 impl CacheKey {
     /// Hashes a value.
-    pub(crate) fn of(value: &impl Serialize) -> Self {
+    #[doc(hidden)]
+    pub fn of(value: &impl Serialize) -> Self {
         let bytes = encoding::to_vec(value).expect("MessagePack can write the parts of a record");
         Self(ObjectId(u128::from_be_bytes(blake3::hash(&bytes).as_bytes()[..16].try_into().expect("16 of 32 bytes"))))
     }
@@ -178,10 +179,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::array::task_spec;
-    use crate::model::id::{Actor, Generation};
-    use crate::model::job::Submission;
-    use crate::model::time::Timestamp;
+    use crate::array::task_spec;
+    use crate::id::{Actor, Generation};
+    use crate::job::Submission;
+    use crate::time::Timestamp;
 
     /// The key of the task `number` of an array that has these further fields.
     fn key(number: u32, mut fields: Value) -> Option<CacheKey> {

@@ -3,8 +3,8 @@
 use crdts::CmRDT;
 
 use super::{Job, shorten};
-use crate::model::id::Dot;
-use crate::model::round::{Rank, Round};
+use crate::id::Dot;
+use crate::round::{Rank, Round};
 
 impl Job {
     /// The round of the attempt `claim`. `None` if the job does not run on several nodes.

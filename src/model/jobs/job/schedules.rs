@@ -3,8 +3,8 @@
 use crdts::CmRDT;
 
 use super::{Job, JobState};
-use crate::model::id::Dot;
-use crate::model::time::Timestamp;
+use crate::id::Dot;
+use crate::time::Timestamp;
 
 impl Job {
     pub(super) fn state_of_schedule(&self) -> JobState {

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdts::CmRDT;
 
 use super::{Job, JobState, StopKind};
-use crate::model::attempt::{Attempt, Overlap, Phase};
-use crate::model::headline::representative_attempt;
-use crate::model::id::{Actor, Clock, Dot, NodeId};
-use crate::model::kind::Kind;
-use crate::model::report::ResultRef;
-use crate::model::time::Timestamp;
+use crate::attempt::{Attempt, Overlap, Phase};
+use crate::headline::representative_attempt;
+use crate::id::{Actor, Clock, Dot, NodeId};
+use crate::kind::Kind;
+use crate::report::ResultRef;
+use crate::time::Timestamp;
 
 /// The maximum number of attempt pairs that are compared to find overlaps. Only a job with thousands of attempts from
 /// disconnected owners reaches this number.

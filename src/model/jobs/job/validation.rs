@@ -3,15 +3,15 @@
 use std::net::IpAddr;
 
 use super::{Changes, Job, MAX_ATTEMPT_NUMBER, MAX_REASON_BYTES};
-use crate::model::array::MAX_TASKS;
-use crate::model::blob::{MAX_RESULT_BYTES, MAX_TAIL_BYTES};
-use crate::model::file::FileContent;
-use crate::model::id::Dot;
-use crate::model::invalid_field::InvalidField;
-use crate::model::jobs::rivals::MAX_ATTEMPTS;
-use crate::model::kind::Kind;
-use crate::model::report::LogTail;
-use crate::model::round::Rank;
+use crate::array::MAX_TASKS;
+use crate::blob::{MAX_RESULT_BYTES, MAX_TAIL_BYTES};
+use crate::file::FileContent;
+use crate::id::Dot;
+use crate::invalid_field::InvalidField;
+use crate::jobs::rivals::MAX_ATTEMPTS;
+use crate::kind::Kind;
+use crate::report::LogTail;
+use crate::round::Rank;
 
 impl Job {
     /// Checks a record that another node or the disk supplied. Callers do this before they merge the record.

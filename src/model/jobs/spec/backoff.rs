@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::time::duration;
+use crate::time::duration;
 
 /// The waiting time between a failed attempt and the next one. It grows by `factor` after each failure, up to `max`. A
 /// random part of up to a quarter is subtracted, so that jobs that failed together do not start again together.

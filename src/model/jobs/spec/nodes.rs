@@ -1,7 +1,7 @@
 //! Checks the fields `nodes` and `launcher`, and derives the spec that each rank runs.
 
 use super::{Driver, InvalidField, OnPartition, Spec};
-use crate::model::jobs::round::MAX_RANKS;
+use crate::jobs::round::MAX_RANKS;
 
 /// The command of a rank that only holds its resources for the processes that a launcher starts there.
 const IDLE_COMMAND: [&str; 2] = ["sleep", "2147483647"];

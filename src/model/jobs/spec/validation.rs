@@ -5,13 +5,13 @@ use std::time::Duration;
 use super::{
     Driver, InvalidField, MAX_DURATION, MAX_NAME_BYTES, OnPartition, Pull, SUBMITTER_VARIABLES, Spec, check_user,
 };
-use crate::model::config::MIN_RETENTION;
-use crate::model::dependency::MAX_DEPENDENCIES;
-use crate::model::file::{TOP, check_path};
-use crate::model::gpu::MAX_GPUS;
-use crate::model::resources::invalid_named_resources;
-use crate::model::roster::{Role, check_secret_name};
-use crate::model::{array, flow, hook, schedule, service};
+use crate::config::MIN_RETENTION;
+use crate::dependency::MAX_DEPENDENCIES;
+use crate::file::{TOP, check_path};
+use crate::gpu::MAX_GPUS;
+use crate::resources::invalid_named_resources;
+use crate::roster::{Role, check_secret_name};
+use crate::{array, flow, hook, schedule, service};
 
 /// The maximum length of all patterns in `files_out`. Comparing files with long patterns needs much memory.
 const MAX_PATTERNS_BYTES: usize = 16 << 10;
@@ -296,8 +296,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::model::resources::Gpus;
-    use crate::model::spec::Backoff;
+    use crate::resources::Gpus;
+    use crate::spec::Backoff;
 
     fn echo() -> Spec {
         Spec { command: vec!["echo".into(), "hi".into()], ..Spec::default() }

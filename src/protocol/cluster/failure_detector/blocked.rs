@@ -8,25 +8,8 @@
 
 use std::time::Duration;
 
-use crate::model::time::Moment;
-
-/// A protocol between nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protocol {
-    /// Gossip and probes.
-    Udp,
-    /// Everything else.
-    Tcp,
-}
-
-impl std::fmt::Display for Protocol {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Udp => "UDP",
-            Self::Tcp => "TCP",
-        })
-    }
-}
+use flockwork_model::reach::Protocol;
+use flockwork_model::time::Moment;
 
 /// When each protocol last worked, or failed, with one member.
 #[derive(Debug, Clone, Copy, Default)]

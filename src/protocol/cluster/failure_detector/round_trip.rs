@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use crate::model::time::Moment;
+use flockwork_model::time::Moment;
 
 /// The estimated round trip to one member.
 #[derive(Debug, Clone, Copy, Default)]

@@ -5,7 +5,7 @@
 //! once in a probe interval on average. A node passes over members that are suspected or down, so it also finds many that
 //! have failed together.
 
-use crate::model::id::NodeId;
+use flockwork_model::id::NodeId;
 
 /// The number of members that a node probes, and by which it is probed.
 pub(super) const COUNT: usize = 5;

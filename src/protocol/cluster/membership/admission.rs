@@ -1,8 +1,8 @@
 //! Checks whether a node can be a member, by comparing the settings that all members must share.
 
-use crate::model::id::{Generation, NodeId};
-use crate::model::member::{ClusterSettings, NodeInfo, Status, WIRE_VERSION};
-use crate::model::time::Moment;
+use flockwork_model::id::{Generation, NodeId};
+use flockwork_model::member::{ClusterSettings, NodeInfo, Status, WIRE_VERSION};
+use flockwork_model::time::Moment;
 
 /// A node that gossips with this one, but cannot be a member, because its settings differ.
 #[derive(Debug, Clone)]

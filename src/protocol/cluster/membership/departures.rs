@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::id::{Generation, NodeId};
-use crate::model::member::{Member, MemberState, NodeInfo, Status};
-use crate::model::time::Now;
+use flockwork_model::id::{Generation, NodeId};
+use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
+use flockwork_model::time::Now;
 
 use super::{Membership, Opinion};
 

@@ -14,9 +14,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{Member, MemberState};
-use crate::model::time::Now;
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{Member, MemberState};
+use flockwork_model::time::Now;
 
 use super::Membership;
 

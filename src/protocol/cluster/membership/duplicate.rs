@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::model::id::{Generation, NodeId};
-use crate::model::time::Moment;
+use flockwork_model::id::{Generation, NodeId};
+use flockwork_model::time::Moment;
 
 /// A process has ended if it leaves more than this many questions in a row unanswered.
 const MAX_SILENCES: u32 = 3;

@@ -26,10 +26,10 @@
 
 use std::ops::Bound;
 
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{AbsentMember, AbsentMembers, Member, MemberState, Status};
-use crate::model::time::{Moment, Now};
-use crate::model::wire::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS};
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{AbsentMember, AbsentMembers, Member, MemberState, Status};
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::{MAX_DOWN_MEMBERS, MAX_FORGOTTEN_MEMBERS};
 
 use super::admission::describe_differences;
 use super::dismissal::RemovalReason;

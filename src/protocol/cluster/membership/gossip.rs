@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{Member, MemberState, NodeInfo, Status};
-use crate::model::time::Now;
-use crate::model::wire::{Probe, ProbeBody};
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
+use flockwork_model::time::Now;
+use flockwork_model::wire::{Probe, ProbeBody};
 
 use super::admission::IncompatibleNode;
 use super::{Contact, LaterStart, LocalKnowledge, Membership, MembershipOutput, Opinion, status_name};

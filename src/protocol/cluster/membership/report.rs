@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{MemberState, Status};
-use crate::model::time::Timestamp;
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{MemberState, Status};
+use flockwork_model::time::Timestamp;
 
 /// The members as one node sees them, with the reasons.
 #[derive(Debug, Clone, PartialEq, Serialize)]

@@ -4,13 +4,13 @@
 //! small side still sees a majority. The *witnesses* of a silent member are better evidence: the members that vote
 //! against it, and those that this node has heard since it fell silent. Only full-time members are witnesses.
 
-use crate::model::id::NodeId;
-use crate::model::member::MemberState;
-use crate::model::part_time::full_time_members;
-use crate::model::time::{Moment, Now};
+use flockwork_model::id::NodeId;
+use flockwork_model::member::MemberState;
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::time::{Moment, Now};
 
+use super::MAX_VOTES_PER_SUSPECT;
 use super::Membership;
-use super::verdicts::MAX_VOTES_PER_SUSPECT;
 
 /// This node's own contact with a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,15 +18,15 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::{Membership, MembershipOutput, Protocol, Rules};
-use crate::model::config::{Config, Profile, Timing};
-use crate::model::features::FEATURE_LEVEL;
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{
+use flockwork_model::config::{Config, Profile, Timing};
+use flockwork_model::features::FEATURE_LEVEL;
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{
     ClusterSettings, Fingerprint, Load, MemberState, NodeInfo, PartitionSet, Status, WIRE_VERSION,
 };
-use crate::model::resources::Resources;
-use crate::model::time::{Moment, Now, Timestamp};
-use crate::model::wire::Probe;
+use flockwork_model::resources::Resources;
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::Probe;
 
 /// How many members receive a gossip round or an urgent change.
 const FANOUT: usize = 3;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::model::config::Timing;
-use crate::model::id::NodeId;
-use crate::model::time::Moment;
+use flockwork_model::config::Timing;
+use flockwork_model::id::NodeId;
+use flockwork_model::time::Moment;
 
 /// The number of votes after the first that makes the grace period shortest (K in Lifeguard).
 pub(super) const MAX_CONFIRMATIONS: usize = 3;

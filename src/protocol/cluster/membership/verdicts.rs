@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::id::{Generation, Incarnation, NodeId};
-use crate::model::member::{Member, MemberState};
-use crate::model::time::{Moment, Now};
+use flockwork_model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::member::{MAX_VOTES_PER_SUSPECT, Member, MemberState};
+use flockwork_model::time::{Moment, Now};
 
 use super::super::failure_detector::{DetectorOutput, Finding, Target, Trust};
 use super::suspicion::{Cause, MAX_CONFIRMATIONS, Suspicion};
@@ -17,9 +17,6 @@ use super::{LaterStart, Membership, MembershipOutput, Opinion};
 
 /// The maximum number of votes that a node gossips at once. More do not fit into one gossip value.
 const MAX_GOSSIPED_VOTES: usize = 128;
-/// A node does not vote against a member that already has this many votes. Further votes would change nothing: in a
-/// cluster of a thousand nodes, they would only be traffic.
-pub const MAX_VOTES_PER_SUSPECT: usize = 8;
 /// The shortest grace period of an isolated node, in multiples of `suspicion_max`.
 const ISOLATED_GRACE_FACTOR: u32 = 8;
 /// The shortest grace period in a large cluster, in its slowest round trips. A vote and its refutation pass several nodes.

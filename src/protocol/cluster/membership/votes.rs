@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::id::{Generation, Incarnation, NodeId};
+use flockwork_model::id::{Generation, Incarnation, NodeId};
 
 /// The votes that one node gossips: the suspects, each with the generation and incarnation that is suspected.
 pub(super) type SuspicionVotes = BTreeMap<NodeId, (Generation, Incarnation)>;

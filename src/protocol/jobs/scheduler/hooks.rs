@@ -3,9 +3,9 @@
 //! People take turns, so a thousand hooks of one person do not delay the hook of another.
 
 use super::{Position, Scheduler};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::member::ClusterView;
-use crate::model::resources::Resources;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::member::ClusterView;
+use flockwork_model::resources::Resources;
 
 impl Scheduler {
     /// The first waiting hook of each class, beginning with the person whose turn it is.

@@ -1,4 +1,4 @@
-//! Reads the waiting jobs of a [`Scheduler`] by their lanes, for the [order](crate::protocol::order) of the cluster.
+//! Reads the waiting jobs of a [`Scheduler`] by their lanes, for the [order](crate::order) of the cluster.
 //!
 //! The cost depends on the number of lanes. So many classes of one person never hide the jobs of another.
 
@@ -7,13 +7,13 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use super::{MAX_CLASSES_PER_PASS, Position, Scheduler};
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::member::ClusterView;
-use crate::model::resources::Resources;
-use crate::model::shape::Shape;
-use crate::model::sharing::{Head, Lane, Ticket};
-use crate::model::spec::Driver;
-use crate::model::time::Moment;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::member::ClusterView;
+use flockwork_model::resources::Resources;
+use flockwork_model::shape::Shape;
+use flockwork_model::sharing::{Head, Lane, Ticket};
+use flockwork_model::spec::Driver;
+use flockwork_model::time::Moment;
 
 /// How many classes of one lane are searched for a job that fits.
 const MAX_CLASSES_PER_LANE: usize = 32;

@@ -5,22 +5,22 @@
 //! - This node acknowledges a pushed record only when it has all blobs of the record, or no live node has them.
 //! - An attempt waits for its checkpoint before it starts.
 //!
-//! [`Blobs`](crate::protocol::blobs::Blobs) counts the references and chooses which node to ask. This file connects it
+//! [`Blobs`](crate::blobs::Blobs) counts the references and chooses which node to ask. This file connects it
 //! with the records.
 
 use std::collections::BTreeSet;
 
-use crate::model::blob::{Blob, BlobId, BlobRef};
-use crate::model::id::{AttemptKey, NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::time::Now;
+use flockwork_model::blob::{Blob, BlobId, BlobRef};
+use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::time::Now;
 
-use crate::protocol::effect::{BlobFetchResult, Effect};
-use crate::protocol::peer::Peer;
+use crate::effect::{BlobFetchResult, Effect};
+use crate::peer::Peer;
 
 impl Peer {
     /// Updates the references to blobs before `record` replaces the record that is held.
-    pub(in crate::protocol::peer) fn update_blob_references(&mut self, job: ObjectId, record: &Job) {
+    pub(in crate::peer) fn update_blob_references(&mut self, job: ObjectId, record: &Job) {
         let before = self.blobs_of(job);
         let after = record.blobs().into_iter().chain(self.other_checkpoints(job)).collect();
         for id in self.blobs.update_references(job, &before, &after) {
@@ -28,7 +28,7 @@ impl Peer {
         }
     }
 
-    pub(in crate::protocol::peer) fn remove_blob_references(&mut self, job: ObjectId) {
+    pub(in crate::peer) fn remove_blob_references(&mut self, job: ObjectId) {
         let before = self.blobs_of(job);
         self.newer_checkpoints.remove(&job);
         let after = self.other_checkpoints(job).collect();
@@ -39,14 +39,14 @@ impl Peer {
     }
 
     /// Releases the checkpoint of a pod that has started or does not start any more.
-    pub(in crate::protocol::peer) fn release_start_checkpoint(&mut self, key: AttemptKey) {
+    pub(in crate::peer) fn release_start_checkpoint(&mut self, key: AttemptKey) {
         if self.pods.unread_checkpoints(key.job).next().is_some() {
             self.change_blob_references(key.job, |peer| peer.pods.release_checkpoint(key.claim));
         }
     }
 
     /// Runs `change`, which adds or removes references to blobs outside of the job's record.
-    pub(in crate::protocol::peer) fn change_blob_references(&mut self, job: ObjectId, change: impl FnOnce(&mut Self)) {
+    pub(in crate::peer) fn change_blob_references(&mut self, job: ObjectId, change: impl FnOnce(&mut Self)) {
         let before = self.blobs_of(job);
         change(self);
         let after = self.blobs_of(job);
@@ -67,7 +67,7 @@ impl Peer {
         named.into_iter().chain(self.other_checkpoints(job)).collect()
     }
 
-    pub(in crate::protocol::peer) fn update_missing_blobs(&mut self, job: ObjectId) {
+    pub(in crate::peer) fn update_missing_blobs(&mut self, job: ObjectId) {
         let lacking = self.blobs_of(job).iter().any(|name| self.blobs.is_missing(name.id));
         self.records.set_lacks_blobs(job, lacking);
         if !lacking && self.unacknowledged_pushes.contains_key(&job) && self.keeps_record(job) {
@@ -81,7 +81,7 @@ impl Peer {
     }
 
     /// Fetches missing blobs from other nodes. Returns whether there was anything to do.
-    pub(in crate::protocol::peer) fn fetch_blobs(&mut self, now: Now) -> bool {
+    pub(in crate::peer) fn fetch_blobs(&mut self, now: Now) -> bool {
         let mut progress = false;
         let mut nowhere = Vec::new();
         loop {
@@ -136,7 +136,7 @@ impl Peer {
     }
 
     /// Saves blobs that were missing, and continues what waited for them.
-    pub(in crate::protocol::peer) fn save_received_blobs(&mut self, now: Now, came: &[BlobId]) {
+    pub(in crate::peer) fn save_received_blobs(&mut self, now: Now, came: &[BlobId]) {
         for id in came {
             self.storage_queue.save_blob(*id);
             // A record counts as stored only when its blobs are, so it is saved again in the same commit.
@@ -148,7 +148,7 @@ impl Peer {
     }
 
     /// Continues what waited for a blob. The blob has arrived, or no live node has it.
-    pub(in crate::protocol::peer) fn continue_after_blob(&mut self, now: Now, id: BlobId) {
+    pub(in crate::peer) fn continue_after_blob(&mut self, now: Now, id: BlobId) {
         for job in self.blobs.jobs_of(id) {
             self.resolve_newer_checkpoint(now, job, id);
             self.update_missing_blobs(job);

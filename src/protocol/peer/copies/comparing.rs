@@ -7,29 +7,29 @@
 //! - If a partition is equal on both nodes, pushes of its records need no further confirmation.
 //! - A node that takes over a partition is caught up when all comparisons for the takeover have finished.
 //!
-//! [`Comparison`](crate::protocol::comparison::Comparison) keeps track of the questions and answers. This file applies
+//! [`Comparison`](crate::comparison::Comparison) keeps track of the questions and answers. This file applies
 //! them to the records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::model::id::{NodeId, ObjectId, Partition};
-use crate::model::job::Version;
-use crate::model::time::{Moment, Now};
-use crate::model::wire::{MAX_FETCHED_RECORDS, Message};
+use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::job::Version;
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::{MAX_FETCHED_RECORDS, Message};
 
-use crate::protocol::comparison::{ComparisonResult, Difference, Purpose};
-use crate::protocol::peer::Peer;
-use crate::protocol::replication::MAX_PUSH_BYTES;
-use crate::protocol::sabotage::Bug;
+use crate::comparison::{ComparisonResult, Difference, Purpose};
+use crate::peer::Peer;
+use crate::replication::MAX_PUSH_BYTES;
+use crate::sabotage::Bug;
 
 /// For each partition and node: whether the latest comparison found its copy equal to this node's.
 #[derive(Debug, Default)]
-pub(in crate::protocol::peer) struct InSyncReplicas(BTreeMap<(Partition, NodeId), bool>);
+pub(in crate::peer) struct InSyncReplicas(BTreeMap<(Partition, NodeId), bool>);
 
 impl InSyncReplicas {
     /// Returns whether the latest comparison of `partition` with `peer` found no difference. Without a comparison:
     /// `false`.
-    pub(in crate::protocol::peer) fn agrees(&self, partition: Partition, peer: NodeId) -> bool {
+    pub(in crate::peer) fn agrees(&self, partition: Partition, peer: NodeId) -> bool {
         self.0.get(&(partition, peer)) == Some(&true)
     }
 
@@ -50,7 +50,7 @@ impl InSyncReplicas {
     }
 
     /// Forgets the results for `partition` with nodes that are not in `peers`.
-    pub(in crate::protocol::peer) fn retain(&mut self, partition: Partition, peers: &[NodeId]) {
+    pub(in crate::peer) fn retain(&mut self, partition: Partition, peers: &[NodeId]) {
         let of_partition = self.0.range((partition, NodeId(0))..=(partition, NodeId(u32::MAX)));
         let others: Vec<_> = of_partition.map(|(key, _)| *key).filter(|(_, node)| !peers.contains(node)).collect();
         for other in others {
@@ -61,7 +61,7 @@ impl InSyncReplicas {
 
 /// The records that another node has asked for in a comparison, and has not been sent yet.
 #[derive(Debug)]
-pub(in crate::protocol::peer) struct OpenFetch {
+pub(in crate::peer) struct OpenFetch {
     from: NodeId,
     round: u64,
     jobs: VecDeque<ObjectId>,
@@ -70,7 +70,7 @@ pub(in crate::protocol::peer) struct OpenFetch {
 impl Peer {
     /// Starts a comparison with one random live member: all partitions that both should hold, and misplaced copies that
     /// the member should have.
-    pub(in crate::protocol::peer) fn compare_with_random_member(&mut self) {
+    pub(in crate::peer) fn compare_with_random_member(&mut self) {
         if self.sabotage.has(Bug::SkipAntiEntropy) {
             return;
         }
@@ -106,7 +106,7 @@ impl Peer {
 
     /// Answers a comparison that another node began. That node treats sealed records as expired if their hour is before
     /// `horizon`. If `takeover` is true, this node stops deciding for the partitions.
-    pub(in crate::protocol::peer) fn handle_compare(
+    pub(in crate::peer) fn handle_compare(
         &mut self,
         now: Now,
         from: NodeId,
@@ -147,14 +147,14 @@ impl Peer {
     }
 
     /// Notes the records that a comparison found missing on another node. They are sent in parts, over several steps.
-    pub(in crate::protocol::peer) fn handle_fetch(&mut self, from: NodeId, round: u64, jobs: Vec<ObjectId>) {
+    pub(in crate::peer) fn handle_fetch(&mut self, from: NodeId, round: u64, jobs: Vec<ObjectId>) {
         // A node has one comparison with this node at a time.
         self.fetches.retain(|fetch| fetch.from != from || fetch.round >= round);
         self.fetches.push_back(OpenFetch { from, round, jobs: jobs.into() });
     }
 
     /// Sends the next part of the oldest fetch. Returns `false` if there is none.
-    pub(in crate::protocol::peer) fn continue_fetch(&mut self, now: Moment) -> bool {
+    pub(in crate::peer) fn continue_fetch(&mut self, now: Moment) -> bool {
         let Some(fetch) = self.fetches.front_mut() else { return false };
         let (mut records, mut bytes) = (Vec::new(), 0);
         while records.len() < MAX_FETCHED_RECORDS
@@ -175,7 +175,7 @@ impl Peer {
 
     /// Applies what a comparison found in the partitions that differ: notes the equal copies, and which blobs the other
     /// node has.
-    pub(in crate::protocol::peer) fn apply_difference(&mut self, now: Now, peer: NodeId, difference: &Difference) {
+    pub(in crate::peer) fn apply_difference(&mut self, now: Now, peer: NodeId, difference: &Difference) {
         for (job, version) in &difference.same {
             let is_misplaced = !self.ring.is_replica(self.records.partition_of(*job));
             if let Some(held) = self.records.get(*job).filter(|held| !is_misplaced && held.compared() == *version) {
@@ -192,7 +192,7 @@ impl Peer {
 
     /// Applies the result of a comparison: confirms equal copies, repeats the comparison if copies differed, and
     /// continues takeovers.
-    pub(in crate::protocol::peer) fn finish_comparison(&mut self, now: Now, compared: ComparisonResult) {
+    pub(in crate::peer) fn finish_comparison(&mut self, now: Now, compared: ComparisonResult) {
         let ComparisonResult { peer, purpose, asked_at, horizon, same, differed, unsaved } = compared;
         self.counters.comparisons += 1;
         self.counters.differing_partitions += differed.len() as u64;
@@ -231,7 +231,7 @@ impl Peer {
 
     /// Pushes records again that have waited for confirmation for longer than `compare_interval`. A comparison does not
     /// confirm a record that changed meanwhile, so such records remain.
-    pub(in crate::protocol::peer) fn resend_overdue_objects(&mut self, now: Moment) {
+    pub(in crate::peer) fn resend_overdue_objects(&mut self, now: Moment) {
         let overdue = self.replication.take_overdue(now, self.config.timing.compare_interval);
         for job in &overdue {
             self.retarget(*job);

@@ -9,13 +9,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::model::id::{NodeId, Partition};
-use crate::model::member::{MemberState, PartitionSet, Status};
-use crate::model::time::{Moment, Now};
+use flockwork_model::id::{NodeId, Partition};
+use flockwork_model::member::{MemberState, PartitionSet, Status};
+use flockwork_model::time::{Moment, Now};
 
-use crate::protocol::membership::wall_time;
-use crate::protocol::peer::Peer;
-use crate::protocol::snapshot::{Convergence, MissingCopies};
+use crate::membership::wall_time;
+use crate::peer::Peer;
+use crate::snapshot::{Convergence, MissingCopies};
 
 /// A partition is behind if one of its records has waited for confirmation for longer than this. Shorter delays are
 /// normal.
@@ -23,7 +23,7 @@ const MAX_PUSH_DELAY: Duration = Duration::from_secs(5);
 
 impl Peer {
     /// Returns how far the cluster has converged, as this node sees it.
-    pub(in crate::protocol::peer) fn convergence(&self, now: Now) -> Convergence {
+    pub(in crate::peer) fn convergence(&self, now: Now) -> Convergence {
         let live = self.membership.view().values().filter(|member| member.is_live());
         let replicated_partitions = self.ring.replicated().count() as u32;
         let behind = self.partitions_behind(now.moment);
@@ -43,7 +43,7 @@ impl Peer {
     }
 
     /// Updates since when the cluster has been converged, and how many records are left to move.
-    pub(in crate::protocol::peer) fn update_convergence(&mut self, now: Now) {
+    pub(in crate::peer) fn update_convergence(&mut self, now: Now) {
         let behind = self.partitions_behind(now.moment);
         self.convergence.update(now, self.is_converged_now(&behind));
         self.rebalance.update(self.count_misplaced_copies(), behind.len() as u32);
@@ -87,7 +87,7 @@ impl Peer {
         self.records.in_partition(partition).any(|(_, held)| !held.state().is_terminal())
     }
 
-    pub(in crate::protocol::peer) fn has_no_pending_push(&self) -> bool {
+    pub(in crate::peer) fn has_no_pending_push(&self) -> bool {
         self.replication.spreading().next().is_none()
     }
 

@@ -13,16 +13,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::member::Status;
-use crate::model::time::Now;
-use crate::model::wire::Message;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::Status;
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
 
-use crate::protocol::effect::Effect;
-use crate::protocol::peer::Peer;
-use crate::protocol::sabotage::Bug;
-use crate::protocol::storage_queue::{Outgoing, StoredHere};
+use crate::effect::Effect;
+use crate::peer::Peer;
+use crate::sabotage::Bug;
+use crate::storage_queue::{Outgoing, StoredHere};
 
 impl Peer {
     /// Merges pushed records and acknowledges them when they are on disk. Records that miss blobs, or that this node
@@ -30,7 +30,7 @@ impl Peer {
     ///
     /// A full disk can delay the acknowledgement for long. `acknowledge` leaves out the records that were dropped in
     /// the meantime.
-    pub(in crate::protocol::peer) fn handle_push(&mut self, now: Now, from: NodeId, push: Message) {
+    pub(in crate::peer) fn handle_push(&mut self, now: Now, from: NodeId, push: Message) {
         let Message::Push { seq, records, blobs, lacking, known_for } = push else { return };
         let (lacking, known_for) = (BTreeSet::from_iter(lacking), BTreeMap::from_iter(known_for));
         let came = self.blobs.add_content(blobs);
@@ -70,12 +70,7 @@ impl Peer {
 
     /// Returns the acknowledgement of a push that is on disk now. It covers the records that this node still has and
     /// will keep.
-    pub(in crate::protocol::peer) fn acknowledge(
-        &mut self,
-        to: NodeId,
-        seq: u64,
-        copies: Vec<Option<StoredHere>>,
-    ) -> Effect {
+    pub(in crate::peer) fn acknowledge(&mut self, to: NodeId, seq: u64, copies: Vec<Option<StoredHere>>) -> Effect {
         let mut versions = Vec::with_capacity(copies.len());
         for copy in copies {
             let job = copy.and_then(|copy| copy.job);
@@ -90,7 +85,7 @@ impl Peer {
     }
 
     /// Pushes records again to `from`, which could not acknowledge them the first time and asks for them now.
-    pub(in crate::protocol::peer) fn handle_request_push(&mut self, from: NodeId, jobs: &[ObjectId]) {
+    pub(in crate::peer) fn handle_request_push(&mut self, from: NodeId, jobs: &[ObjectId]) {
         for job in jobs {
             if self.targets(*job).contains(&from) {
                 self.replication.push_once(*job, from);
@@ -99,7 +94,7 @@ impl Peer {
     }
 
     /// After a ring change: asks for the records that were not acknowledged and that this node would keep now.
-    pub(in crate::protocol::peer) fn request_unacknowledged_pushes(&mut self) {
+    pub(in crate::peer) fn request_unacknowledged_pushes(&mut self) {
         let kept: Vec<ObjectId> = self
             .unacknowledged_pushes
             .keys()

@@ -1,15 +1,15 @@
 //! `Quarantine` stops this node from acting on invalid records, and lists them for people.
 //!
-//! - An invalid record from a peer is rejected: see [`Job::validate`](crate::model::job::Job::validate).
+//! - An invalid record from a peer is rejected: see [`Job::validate`](flockwork_model::job::Job::validate).
 //! - A valid record can still cause endless decisions, because of a fault in this version or another one. After
 //!   [`MAX_DECISIONS`] decisions in one step this node keeps the record and makes no further decision about it.
 //! - The store quarantines records that were invalid on disk, and lists them in the same place.
 
 use std::collections::BTreeMap;
 
-use crate::model::id::ObjectId;
+use flockwork_model::id::ObjectId;
 
-use crate::protocol::snapshot::QuarantinedRecord;
+use crate::snapshot::QuarantinedRecord;
 
 /// Maximum number of decisions about one record in one step, that is, until nothing is left to do after an input. Jobs
 /// need fewer than ten.
@@ -19,7 +19,7 @@ const MAX_NAMED: usize = 100;
 
 /// The records on which this node does not act, and those that it rejected.
 #[derive(Debug, Default)]
-pub(in crate::protocol::peer) struct Quarantine {
+pub(in crate::peer) struct Quarantine {
     /// The number of decisions about each record in this step.
     decisions: BTreeMap<ObjectId, u32>,
     /// Records that this node holds and does not act on.
@@ -30,12 +30,12 @@ pub(in crate::protocol::peer) struct Quarantine {
 
 impl Quarantine {
     /// Returns whether this node must not act on the record.
-    pub(in crate::protocol::peer) fn holds(&self, job: ObjectId) -> bool {
+    pub(in crate::peer) fn holds(&self, job: ObjectId) -> bool {
         self.kept.contains_key(&job)
     }
 
     /// Counts a decision. Returns `true` if it was one too many: the record is quarantined from now on.
-    pub(in crate::protocol::peer) fn count_decision(&mut self, job: ObjectId) -> bool {
+    pub(in crate::peer) fn count_decision(&mut self, job: ObjectId) -> bool {
         let count = self.decisions.entry(job).or_default();
         *count += 1;
         if *count <= MAX_DECISIONS || self.kept.contains_key(&job) {
@@ -47,12 +47,12 @@ impl Quarantine {
     }
 
     /// Ends the step: nothing is left to do until the next input.
-    pub(in crate::protocol::peer) fn end_step(&mut self) {
+    pub(in crate::peer) fn end_step(&mut self) {
         self.decisions.clear();
     }
 
     /// Lists an invalid record that was rejected.
-    pub(in crate::protocol::peer) fn note_refused(&mut self, job: ObjectId, reason: String) {
+    pub(in crate::peer) fn note_refused(&mut self, job: ObjectId, reason: String) {
         self.refused.retain(|refused| refused.job != Some(job));
         self.refused.push(QuarantinedRecord { job: Some(job), reason });
         if self.refused.len() > MAX_NAMED {
@@ -60,12 +60,12 @@ impl Quarantine {
         }
     }
 
-    pub(in crate::protocol::peer) fn forget(&mut self, job: ObjectId) {
+    pub(in crate::peer) fn forget(&mut self, job: ObjectId) {
         self.kept.remove(&job);
     }
 
     /// Returns the quarantined and the rejected records, for the API.
-    pub(in crate::protocol::peer) fn named(&self) -> Vec<QuarantinedRecord> {
+    pub(in crate::peer) fn named(&self) -> Vec<QuarantinedRecord> {
         self.kept.values().take(MAX_NAMED).chain(&self.refused).cloned().collect()
     }
 }

@@ -12,7 +12,7 @@
 //!   still run jobs.
 //! - A part-time node that is down is not waited for, because it starts no job by itself. It may have passed its copy to a
 //!   full-time node on its side of a network partition. So the owner waits for all full-time nodes instead.
-//! - The owner asks twice: see [`Agreement`](crate::protocol::agreement::Agreement).
+//! - The owner asks twice: see [`Agreement`](crate::agreement::Agreement).
 //! - A coordinator does not agree while it has not answered the submit. If it loses contact with the owner, it has the
 //!   job created a second time on its own side of the network partition, and only the coordinator knows about this.
 //! - A node that received its first record of the partition a moment ago has not gossiped this yet. The nodes that
@@ -38,18 +38,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::attempt::Phase;
-use crate::model::id::{NodeId, ObjectId, Partition};
-use crate::model::job::{Job, Seal, Version};
-use crate::model::member::{Member, MemberState};
-use crate::model::part_time::full_time_members;
-use crate::model::time::Now;
-use crate::model::wire::Message;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::job::{Job, Seal, Version};
+use flockwork_model::member::{Member, MemberState};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
 
-use crate::protocol::membership::wall_time;
-use crate::protocol::peer::Peer;
-use crate::protocol::records::Held;
-use crate::protocol::sabotage::Bug;
+use crate::membership::wall_time;
+use crate::peer::Peer;
+use crate::records::Held;
+use crate::sabotage::Bug;
 
 /// Extra retention of a record that was sealed without a possible holder, as a multiple of `forget_after`.
 const EXTRA_RETENTION_FACTOR: u32 = 30;
@@ -70,7 +70,7 @@ struct Lookups {
 impl Peer {
     /// Asks the nodes that may hold copies of ended records to agree to their seals. Seals the records on which all
     /// have agreed twice.
-    pub(in crate::protocol::peer) fn ask_for_agreement(&mut self, now: Now) {
+    pub(in crate::peer) fn ask_for_agreement(&mut self, now: Now) {
         let mut ready = Vec::new();
         let mut lookups = Lookups::default();
         let submitting = self.client_requests.submitting();
@@ -154,12 +154,7 @@ impl Peer {
     /// - It has the same version on disk with all blobs, or it has no copy and need not have one.
     /// - It knows of no other node that may hold a copy and has not gossiped this yet.
     /// - It is not the coordinator of an unanswered submit of the job.
-    pub(in crate::protocol::peer) fn handle_check(
-        &mut self,
-        from: NodeId,
-        round: u64,
-        versions: &[(ObjectId, Version)],
-    ) {
+    pub(in crate::peer) fn handle_check(&mut self, from: NodeId, round: u64, versions: &[(ObjectId, Version)]) {
         let submitting = self.client_requests.submitting();
         let mut has_unlisted_holder: BTreeMap<Partition, bool> = BTreeMap::new();
         let same = versions
@@ -194,7 +189,7 @@ impl Peer {
             || view.values().any(|member| is_silent(member) && member.info.held_partitions.contains(partition))
     }
 
-    pub(in crate::protocol::peer) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
+    pub(in crate::peer) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
         let (mut lookups, submitting) = (Lookups::default(), self.client_requests.submitting());
         for ((job, version), same) in self.agreement.handle_answer(from, round).into_iter().zip(same) {
             let partition = self.records.partition_of(job);
@@ -278,7 +273,7 @@ impl Peer {
     }
 
     /// Deletes the sealed records that have expired by this node's clock.
-    pub(in crate::protocol::peer) fn expire_objects(&mut self, now: Now) {
+    pub(in crate::peer) fn expire_objects(&mut self, now: Now) {
         if self.sabotage.has(Bug::DropBeforeSealed) {
             for job in self.records.to_seal().clone() {
                 self.drop_record(job);

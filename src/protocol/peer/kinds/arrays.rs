@@ -1,19 +1,19 @@
 //! `Peer` creates, stops and counts the tasks of the arrays that it owns.
 //!
-//! [`Arrays`](crate::protocol::arrays::Arrays) decides, and this file carries it out. It runs again when the record of
+//! [`Arrays`](crate::arrays::Arrays) decides, and this file carries it out. It runs again when the record of
 //! the array or one of its tasks has changed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, JobState};
-use crate::model::member::{Member, majority_in_reach};
-use crate::model::time::Now;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::{Member, majority_in_reach};
+use flockwork_model::time::Now;
 
-use crate::protocol::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop, have_expired};
-use crate::protocol::peer::{MAX_WORK_PER_STEP, Peer};
-use crate::protocol::records::Held;
+use crate::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop, have_expired};
+use crate::peer::{MAX_WORK_PER_STEP, Peer};
+use crate::records::Held;
 
 /// While more changed records wait for the disk, the replicas or a decision, no new tasks are created. For heavy tasks, this
 /// number is divided by their weight.
@@ -27,7 +27,7 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Peer {
     /// Runs an array whose first task is due.
-    pub(in crate::protocol::peer) fn run_array(&mut self, now: Now, array: ObjectId) {
+    pub(in crate::peer) fn run_array(&mut self, now: Now, array: ObjectId) {
         let view = self.membership.view();
         let slots = view.values().filter(|member| Member::takes_work(member)).map(|member| member.info.capacity.slots);
         let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.slots_of(node));
@@ -78,7 +78,7 @@ impl Peer {
     }
 
     /// Returns the task of an array or a schedule that has the highest number.
-    pub(in crate::protocol::peer) fn newest_task(&self, array: ObjectId) -> Option<Held<'_>> {
+    pub(in crate::peer) fn newest_task(&self, array: ObjectId) -> Option<Held<'_>> {
         self.records.get(array.of_task(self.records.newest_task(array)?.0))
     }
 
@@ -102,7 +102,7 @@ impl Peer {
     }
 
     /// Runs the arrays whose tasks have changed. Returns whether there were any.
-    pub(in crate::protocol::peer) fn run_changed_arrays(&mut self, now: Now) -> bool {
+    pub(in crate::peer) fn run_changed_arrays(&mut self, now: Now) -> bool {
         let mut has_run = false;
         while let Some(array) = self.arrays.poll_changed() {
             has_run = true;
@@ -116,7 +116,7 @@ impl Peer {
     }
 
     /// Notes that a task of an array has changed, if this node owns the array.
-    pub(in crate::protocol::peer) fn handle_task_change(&mut self, task: &Job) {
+    pub(in crate::peer) fn handle_task_change(&mut self, task: &Job) {
         if let Some(task_of) = &task.submission.task_of
             && !self.arrays.handle_task_change(task_of.array)
             && self.decides_for(self.records.partition_of(task.id))
@@ -126,7 +126,7 @@ impl Peer {
     }
 
     /// Whether an array or a schedule can be sealed: all its tasks are sealed, and its record has their present states.
-    pub(in crate::protocol::peer) fn is_array_complete(&self, array: &Job) -> bool {
+    pub(in crate::peer) fn is_array_complete(&self, array: &Job) -> bool {
         if array.spec().schedule.is_some() {
             return !self.records.has_unsealed_tasks(array.id);
         }

@@ -1,19 +1,19 @@
 //! `Peer` lets due jobs with `cache` reuse the attempts of equal jobs, and offers its own records to other owners.
 //!
-//! [`CacheLookups`](crate::protocol::cache_lookups::CacheLookups) decides, and this file carries it out.
+//! [`CacheLookups`](crate::cache_lookups::CacheLookups) decides, and this file carries it out.
 
-use crate::model::id::ObjectId;
-use crate::model::job::{CacheKey, Job};
-use crate::model::request::{Request, Response};
-use crate::model::time::Now;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{CacheKey, Job};
+use flockwork_model::request::{Request, Response};
+use flockwork_model::time::Now;
 
-use crate::protocol::cache_lookups::CacheStep;
-use crate::protocol::client_requests::Requester;
-use crate::protocol::peer::Peer;
+use crate::cache_lookups::CacheStep;
+use crate::client_requests::Requester;
+use crate::peer::Peer;
 
 impl Peer {
     /// Continues the search for an equal job. Returns `false` if the due job must run.
-    pub(in crate::protocol::peer) fn awaits_equal_job(&mut self, now: Now, record: &Job) -> bool {
+    pub(in crate::peer) fn awaits_equal_job(&mut self, now: Now, record: &Job) -> bool {
         if !record.may_reuse() {
             return false;
         }
@@ -33,19 +33,14 @@ impl Peer {
     }
 
     /// Asks all owners for jobs that equal the due ones. Returns whether there were any to ask for.
-    pub(in crate::protocol::peer) fn look_up_equal_jobs(&mut self, now: Now) -> bool {
+    pub(in crate::peer) fn look_up_equal_jobs(&mut self, now: Now) -> bool {
         let Some(request) = self.cache_lookups.poll_request() else { return false };
         self.request(now.moment, Requester::Cache(None), request, None);
         true
     }
 
     /// Handles the answer about an input of due jobs, or without `input` that about equal jobs.
-    pub(in crate::protocol::peer) fn handle_cache_answer(
-        &mut self,
-        now: Now,
-        input: Option<ObjectId>,
-        response: &Response,
-    ) {
+    pub(in crate::peer) fn handle_cache_answer(&mut self, now: Now, input: Option<ObjectId>, response: &Response) {
         if let Some(input) = input {
             // The jobs continue in the next step. Hundreds of decisions about a job in one step count as a fault.
             for job in self.cache_lookups.handle_input(input, response) {
@@ -72,7 +67,7 @@ impl Peer {
     }
 
     /// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
-    pub(in crate::protocol::peer) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
+    pub(in crate::peer) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
         let offer = |key: &CacheKey| self.records.reusable(*key)?.record().offer_for_reuse(*key, self.me.node);
         Response::EqualJobs(keys.iter().filter_map(offer).collect())
     }

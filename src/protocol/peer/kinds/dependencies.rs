@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, StopKind};
-use crate::model::request::{ErrorCode, Response};
-use crate::model::time::Now;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, StopKind};
+use flockwork_model::request::{ErrorCode, Response};
+use flockwork_model::time::Now;
 
-use crate::protocol::client_requests::Requester;
-use crate::protocol::dependencies::{DependencyStep, QuestionOutcome};
-use crate::protocol::peer::Peer;
+use crate::client_requests::Requester;
+use crate::dependencies::{DependencyStep, QuestionOutcome};
+use crate::peer::Peer;
 
 /// How long the owner waits before it reads a dependency again that it could not read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peer {
     /// Asks whether the next dependency of the job has ended. Starts or skips the job when its dependencies are decided.
-    pub(in crate::protocol::peer) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
+    pub(in crate::peer) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
         self.needed_jobs.handle_waiting(record.id);
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
@@ -40,7 +40,7 @@ impl Peer {
     }
 
     /// Handles the answer about a job for which others wait.
-    pub(in crate::protocol::peer) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
+    pub(in crate::peer) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
         let response = self.doubting_absence(response);
         let (jobs, review_at) = match self.dependencies.handle_response(awaited, response) {
             QuestionOutcome::AskAgain(request) => {

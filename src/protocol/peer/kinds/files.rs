@@ -4,7 +4,7 @@
 //! Every node deletes it after that time, by its own clock.
 //!
 //! - **Postponing.** While a job exists, its owner postpones the expiry of the files to which the job refers, several
-//!   times within [`Config::file_retention`](crate::model::config::Config::file_retention). If a file refers to other
+//!   times within [`Config::file_retention`](flockwork_model::config::Config::file_retention). If a file refers to other
 //!   files, their expiry is postponed too.
 //! - **Delayed deletion.** After a long power failure, all expiry times have passed before the owners can postpone
 //!   them. So a node deletes no file in the first half of the retention after its start, or after it could not reach a
@@ -14,18 +14,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::blob::Blob;
-use crate::model::file::FileContent;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::{Job, Submission};
-use crate::model::spec::Durability;
-use crate::model::time::{Moment, Now, Timestamp};
-use crate::model::wire::{MAX_KEPT_FILES, Message};
+use flockwork_model::blob::Blob;
+use flockwork_model::file::FileContent;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::spec::Durability;
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
-use crate::protocol::peer::Peer;
-use crate::protocol::peer::serve::CreatedJob;
-use crate::protocol::records::Held;
-use crate::protocol::sabotage::Bug;
+use crate::peer::Peer;
+use crate::peer::serve::CreatedJob;
+use crate::records::Held;
+use crate::sabotage::Bug;
 
 /// How many times an owner postpones the end of a file within its retention. Single messages may be lost.
 const ROUNDS_PER_RETENTION: u32 = 4;
@@ -35,7 +35,7 @@ const HEAVY_BYTES_PER_SECOND: f64 = 4e6;
 
 /// The jobs of this node that need files.
 #[derive(Debug)]
-pub(in crate::protocol::peer) struct KeptFiles {
+pub(in crate::peer) struct KeptFiles {
     /// When the files of all jobs are kept for longer again.
     next_round: Moment,
     /// Jobs that refer to files since the last round.
@@ -52,7 +52,7 @@ pub(in crate::protocol::peer) struct KeptFiles {
 
 impl KeptFiles {
     /// Begins the first round soon after the start, when the node knows what it owns.
-    pub(in crate::protocol::peer) fn new(now: Moment, retention: Duration) -> Self {
+    pub(in crate::peer) fn new(now: Moment, retention: Duration) -> Self {
         Self {
             next_round: now + retention / (8 * ROUNDS_PER_RETENTION),
             new: BTreeSet::new(),
@@ -63,19 +63,19 @@ impl KeptFiles {
         }
     }
 
-    pub(in crate::protocol::peer) fn has_work(&self) -> bool {
+    pub(in crate::peer) fn has_work(&self) -> bool {
         !self.to_keep.is_empty() && self.paused_until.is_none()
     }
 
     /// Returns when the pause after a heavy file ends.
-    pub(in crate::protocol::peer) fn poll_timeout(&self) -> Option<Moment> {
+    pub(in crate::peer) fn poll_timeout(&self) -> Option<Moment> {
         self.paused_until
     }
 }
 
 impl Peer {
     /// Stores the record of a file, with the bytes of a piece. If the file exists, keeps it for longer.
-    pub(in crate::protocol::peer) fn store_file(
+    pub(in crate::peer) fn store_file(
         &mut self,
         now: Now,
         id: ObjectId,
@@ -139,13 +139,13 @@ impl Peer {
     }
 
     /// Whether this node may delete files whose time has passed.
-    pub(in crate::protocol::peer) fn may_drop_files(&self, now: Moment) -> bool {
+    pub(in crate::peer) fn may_drop_files(&self, now: Moment) -> bool {
         let calm_since = self.ring.majority_since().unwrap_or(now).max(self.started);
         self.sabotage.has(Bug::DropFilesAtStart) || now.since(calm_since) >= self.config.file_retention / 2
     }
 
     /// Notes a job that refers to files, so that its owner soon keeps them for longer.
-    pub(in crate::protocol::peer) fn note_new_files(&mut self, record: &Job) {
+    pub(in crate::peer) fn note_new_files(&mut self, record: &Job) {
         let names_any = !record.is_file() && record.files().next().is_some();
         let known = self.records.get(record.id).map_or(0, |held| match held.summary.names_files() {
             true => held.record().files().count(),
@@ -157,7 +157,7 @@ impl Peer {
     }
 
     /// Postpones the end of the files to which this node's jobs refer: for new jobs at once, for all from time to time.
-    pub(in crate::protocol::peer) fn keep_needed_files(&mut self, now: Now) {
+    pub(in crate::peer) fn keep_needed_files(&mut self, now: Now) {
         if self.sabotage.has(Bug::ForgetNeededFiles) {
             return;
         }
@@ -194,7 +194,7 @@ impl Peer {
     }
 
     /// Notes files that must be kept until a later time. Directories can be large, so this takes several steps.
-    pub(in crate::protocol::peer) fn handle_keep_files(
+    pub(in crate::peer) fn handle_keep_files(
         &mut self,
         now: Now,
         files: &[ObjectId],
@@ -218,7 +218,7 @@ impl Peer {
     ///
     /// A directory in a directory is kept, but not its files. No client needs that, and the work for deeply nested
     /// directories would have no limit.
-    pub(in crate::protocol::peer) fn keep_next_file(&mut self, now: Now) -> bool {
+    pub(in crate::peer) fn keep_next_file(&mut self, now: Now) -> bool {
         self.kept_files.paused_until.take_if(|until| *until <= now.moment);
         if self.kept_files.paused_until.is_some() {
             return false;

@@ -1,20 +1,20 @@
 //! `Peer` submits, follows and cancels the steps of the flows that it owns.
 //!
-//! [`Flows`](crate::protocol::flows::Flows) decides, and this file carries it out.
+//! [`Flows`](crate::flows::Flows) decides, and this file carries it out.
 
-use crate::model::array::ArrayProgress;
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, StopKind};
-use crate::model::request::Response;
-use crate::model::time::Now;
+use flockwork_model::array::ArrayProgress;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, StopKind};
+use flockwork_model::request::Response;
+use flockwork_model::time::Now;
 
-use crate::protocol::client_requests::Requester;
-use crate::protocol::flows::{FlowAction, FlowQuestion};
-use crate::protocol::peer::Peer;
+use crate::client_requests::Requester;
+use crate::flows::{FlowAction, FlowQuestion};
+use crate::peer::Peer;
 
 impl Peer {
     /// Carries out the next action for a flow that has not ended.
-    pub(in crate::protocol::peer) fn run_flow(&mut self, now: Now, record: &Job) {
+    pub(in crate::peer) fn run_flow(&mut self, now: Now, record: &Job) {
         let flow = record.id;
         match self.flows.next_action(now.moment, record) {
             FlowAction::Submit(steps) => {
@@ -39,7 +39,7 @@ impl Peer {
     }
 
     /// Handles the answer to a request about the steps of a flow.
-    pub(in crate::protocol::peer) fn handle_flow_answer(
+    pub(in crate::peer) fn handle_flow_answer(
         &mut self,
         now: Now,
         flow: ObjectId,

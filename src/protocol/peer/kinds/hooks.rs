@@ -8,23 +8,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::hook::Trigger;
-use crate::model::id::{NodeId, ObjectId};
-use crate::model::job::{Job, Submission};
-use crate::model::request::Response;
-use crate::model::resources::Resources;
-use crate::model::time::Now;
+use flockwork_model::hook::Trigger;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::request::Response;
+use flockwork_model::resources::Resources;
+use flockwork_model::time::Now;
 
-use crate::protocol::client_requests::Requester;
-use crate::protocol::hooks::{SearchStep, describe, is_due};
-use crate::protocol::peer::Peer;
+use crate::client_requests::Requester;
+use crate::hooks::{SearchStep, describe, is_due};
+use crate::peer::Peer;
 
 /// How long the owner waits before it repeats a request, or looks at the copies of a hook again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peer {
     /// Carries out the next action for a job that [owes hooks](Job::owes_hooks).
-    pub(in crate::protocol::peer) fn create_hooks(&mut self, now: Now, job: ObjectId) {
+    pub(in crate::peer) fn create_hooks(&mut self, now: Now, job: ObjectId) {
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
         if record.submission.first_unknown().is_some() {
             return;
@@ -79,7 +79,7 @@ impl Peer {
     }
 
     /// Handles the answer about a task or a step of a failed job.
-    pub(in crate::protocol::peer) fn handle_hook_answer(&mut self, now: Now, job: ObjectId, response: Response) {
+    pub(in crate::peer) fn handle_hook_answer(&mut self, now: Now, job: ObjectId, response: Response) {
         let has_news = self.failure_searches.handle_response(job, response);
         if self.records.get(job).is_none() {
             self.failure_searches.remove(job);
@@ -89,7 +89,7 @@ impl Peer {
     }
 
     /// Claims or offers waiting hooks while a node has its slot for hooks free. Returns whether there were any.
-    pub(in crate::protocol::peer) fn place_hooks(&mut self, now: Now) -> bool {
+    pub(in crate::peer) fn place_hooks(&mut self, now: Now) -> bool {
         let mut progress = false;
         while let Some((hook, node)) =
             self.scheduler.next_hooks().find_map(|hook| Some((hook, self.executor_of_hook(now, hook)?)))

@@ -9,16 +9,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::config::MIN_RETENTION;
-use crate::model::dependency::Condition;
-use crate::model::features::FLOWS_LEVEL;
-use crate::model::id::{JobIdPrefix, NodeId, ObjectId};
-use crate::model::job::Job;
-use crate::model::time::{Moment, Now};
-use crate::model::wire::{MAX_KEPT_FILES, Message};
+use flockwork_model::config::MIN_RETENTION;
+use flockwork_model::dependency::Condition;
+use flockwork_model::features::FLOWS_LEVEL;
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
-use crate::protocol::lifecycle::waits_for_jobs;
-use crate::protocol::peer::{MAX_WORK_PER_STEP, Peer};
+use crate::lifecycle::waits_for_jobs;
+use crate::peer::{MAX_WORK_PER_STEP, Peer};
 
 /// The time between two rounds. One message may be lost within the shortest retention.
 const ROUND_INTERVAL: Duration = Duration::from_secs(MIN_RETENTION.as_secs() * 2 / 5);
@@ -28,7 +28,7 @@ const MIN_KEEP: Duration = Duration::from_secs(6 * 3_600);
 
 /// The jobs of this owner that need others, and its jobs that others need.
 #[derive(Debug, Default)]
-pub(in crate::protocol::peer) struct NeededJobs {
+pub(in crate::peer) struct NeededJobs {
     next_round: Option<Moment>,
     /// The jobs whose needs this node has yet to name.
     needing: BTreeSet<ObjectId>,
@@ -42,7 +42,7 @@ impl NeededJobs {
         self.needing.insert(job);
     }
 
-    pub(in crate::protocol::peer) fn has_work(&self) -> bool {
+    pub(in crate::peer) fn has_work(&self) -> bool {
         !self.to_keep.is_empty()
     }
 }
@@ -57,7 +57,7 @@ fn needs_of(record: &Job) -> impl Iterator<Item = (ObjectId, bool)> + '_ {
 
 impl Peer {
     /// Tells the owners of the jobs that this node's jobs need to keep them. Many jobs take several calls.
-    pub(in crate::protocol::peer) fn name_needed_jobs(&mut self, now: Now) {
+    pub(in crate::peer) fn name_needed_jobs(&mut self, now: Now) {
         if self.needed_jobs.next_round.is_none_or(|at| at <= now.moment) {
             self.needed_jobs.next_round = Some(now.moment + ROUND_INTERVAL);
             // An array names the needs of its tasks.
@@ -101,13 +101,13 @@ impl Peer {
     }
 
     /// Notes jobs that must be kept.
-    pub(in crate::protocol::peer) fn handle_keep_jobs(&mut self, jobs: &[ObjectId], with_files: bool) {
+    pub(in crate::peer) fn handle_keep_jobs(&mut self, jobs: &[ObjectId], with_files: bool) {
         let is_job = |job: &&ObjectId| self.records.get(**job).is_some_and(|held| !held.summary.is_file());
         self.needed_jobs.to_keep.extend(jobs.iter().filter(is_job).map(|job| (*job, with_files)));
     }
 
     /// Keeps one of the noted jobs for longer, if half of its time has passed. Returns `false` if none is left.
-    pub(in crate::protocol::peer) fn keep_next_job(&mut self, now: Now) -> bool {
+    pub(in crate::peer) fn keep_next_job(&mut self, now: Now) -> bool {
         let Some((job, with_files)) = self.needed_jobs.to_keep.pop_first() else { return false };
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return true };
         self.count_work(job);

@@ -12,21 +12,21 @@
 
 use std::sync::Arc;
 
-use crate::model::array::{ArrayProgress, TaskOf};
-use crate::model::dependency::{Condition, Dependency};
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, StopKind, Submission};
-use crate::model::kind::Kind;
-use crate::model::request::{ErrorCode, RequestError, Response};
-use crate::model::schedule::{Overlap, ScheduleAction, run_spec};
-use crate::model::spec::Spec;
-use crate::model::time::{Now, Timestamp};
+use flockwork_model::array::{ArrayProgress, TaskOf};
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, StopKind, Submission};
+use flockwork_model::kind::Kind;
+use flockwork_model::request::{ErrorCode, RequestError, Response};
+use flockwork_model::schedule::{Overlap, ScheduleAction, run_spec};
+use flockwork_model::spec::Spec;
+use flockwork_model::time::{Now, Timestamp};
 
-use crate::protocol::arrays::TasksToStop;
-use crate::protocol::lifecycle::waits_for_jobs;
-use crate::protocol::peer::{MAX_WORK_PER_STEP, Peer};
-use crate::protocol::sabotage::Bug;
-use crate::protocol::schedules::{DueRuns, ScheduleStep, next_step};
+use crate::arrays::TasksToStop;
+use crate::lifecycle::waits_for_jobs;
+use crate::peer::{MAX_WORK_PER_STEP, Peer};
+use crate::sabotage::Bug;
+use crate::schedules::{DueRuns, ScheduleStep, next_step};
 
 /// Why a run is cancelled under [`Overlap::Replace`].
 const REPLACED: &str = "the next run of its schedule is due";
@@ -43,7 +43,7 @@ impl Peer {
     }
 
     /// Pauses or resumes a schedule, and returns the answer for the client.
-    pub(in crate::protocol::peer) fn pause_schedule(&mut self, now: Now, job: ObjectId, is_paused: bool) -> Response {
+    pub(in crate::peer) fn pause_schedule(&mut self, now: Now, job: ObjectId, is_paused: bool) -> Response {
         if let Err(refusal) = self.schedule_record(job) {
             return Response::Refused(refusal);
         }
@@ -53,12 +53,7 @@ impl Peer {
     }
 
     /// Triggers or retires a schedule, and returns the answer for the client.
-    pub(in crate::protocol::peer) fn act_on_schedule(
-        &mut self,
-        now: Now,
-        job: ObjectId,
-        action: ScheduleAction,
-    ) -> Response {
+    pub(in crate::peer) fn act_on_schedule(&mut self, now: Now, job: ObjectId, action: ScheduleAction) -> Response {
         let answered = self.schedule_record(job).and_then(|record| match action {
             ScheduleAction::Trigger { at } => self.trigger(now, &record, at),
             ScheduleAction::Retire { reason } => {
@@ -147,7 +142,7 @@ impl Peer {
     }
 
     /// Begins the runs of a schedule that are due, and plans the next review.
-    pub(in crate::protocol::peer) fn run_schedule(&mut self, now: Now, record: &Job) {
+    pub(in crate::peer) fn run_schedule(&mut self, now: Now, record: &Job) {
         let (id, spec) = (record.id, record.spec());
         let start = record.submission.submitted_at;
         let Some((schedule, times)) =

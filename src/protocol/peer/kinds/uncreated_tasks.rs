@@ -1,28 +1,28 @@
 //! `Peer` answers requests about tasks that have no record of their own.
 //!
-//! - An uncreated task is read from the [plan](crate::protocol::task_plan) of its array. Reading stores nothing, so the
+//! - An uncreated task is read from the [plan](crate::task_plan) of its array. Reading stores nothing, so the
 //!   order of the tasks and the limit `parallel` are not affected.
 //! - A cancel creates the task with its stop request. Every later owner finds this record, and leaves the task out.
 //! - If each job of the array runs several tasks, the number of a task names its job.
 
 use std::sync::Arc;
 
-use crate::model::array::TaskOf;
-use crate::model::features::{UNCREATED_TASKS_LEVEL, lowest_level};
-use crate::model::id::{JobIdPrefix, ObjectId};
-use crate::model::job::{Job, JobState, StopKind, StopRequest};
-use crate::model::request::{ErrorCode, Explanation, JobSnapshot, Request, RequestError, Response};
-use crate::model::time::Now;
+use flockwork_model::array::TaskOf;
+use flockwork_model::features::{UNCREATED_TASKS_LEVEL, lowest_level};
+use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::job::{Job, JobState, StopKind, StopRequest};
+use flockwork_model::request::{ErrorCode, Explanation, JobSnapshot, Request, RequestError, Response};
+use flockwork_model::time::Now;
 
-use crate::protocol::arrays::have_expired;
-use crate::protocol::long_polls::Topic;
-use crate::protocol::peer::Peer;
-use crate::protocol::peer::serve::Caller;
-use crate::protocol::pending_reason::pending_reason;
+use crate::arrays::have_expired;
+use crate::long_polls::Topic;
+use crate::peer::Peer;
+use crate::peer::serve::Caller;
+use crate::pending_reason::pending_reason;
 
 impl Peer {
     /// Returns the task that a request names, if this node owns its array and has no record with its number.
-    pub(in crate::protocol::peer) fn task_without_record(&self, request: &Request) -> Option<TaskOf> {
+    pub(in crate::peer) fn task_without_record(&self, request: &Request) -> Option<TaskOf> {
         let prefix = match request {
             Request::Job(job) | Request::Cancel { job, .. } | Request::Explain(job) => *job,
             Request::Watch { job, .. } => JobIdPrefix::from(*job),
@@ -52,7 +52,7 @@ impl Peer {
     }
 
     /// Returns the answer to a request about such a task, or `None` if the request waits for news.
-    pub(in crate::protocol::peer) fn serve_task_without_record(
+    pub(in crate::peer) fn serve_task_without_record(
         &mut self,
         now: Now,
         caller: Caller,
@@ -147,7 +147,7 @@ impl Peer {
     }
 
     /// Serves the requests again that wait for uncreated tasks, if the array has stopped creating tasks.
-    pub(in crate::protocol::peer) fn serve_watchers_of_uncreated_tasks(&mut self, now: Now, array: ObjectId) {
+    pub(in crate::peer) fn serve_watchers_of_uncreated_tasks(&mut self, now: Now, array: ObjectId) {
         let Some(held) = self.records.get(array).filter(|held| held.summary.is_array()) else { return };
         let record = held.record();
         if record.stop.is_some() || record.tasks.as_ref().is_some_and(|tasks| tasks.is_halted) {

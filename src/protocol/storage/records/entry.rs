@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::model::id::{Actor, ObjectId};
-use crate::model::job::{Job, JobState, Version};
-use crate::model::packed::{Packed, Submitter, Summary};
-use crate::model::request::JobFilter;
-use crate::model::time::{CoarseMoment, Moment};
-use crate::model::wire::TYPICAL_RECORD_BYTES;
-use crate::protocol::heavy_records::HeavyRecords;
-use crate::protocol::quotas::{QuotaHolder, QuotaUsage, Quotas};
+use crate::heavy_records::HeavyRecords;
+use crate::quotas::{QuotaHolder, QuotaUsage, Quotas};
+use flockwork_model::id::{Actor, ObjectId};
+use flockwork_model::job::{Job, JobState, Version};
+use flockwork_model::packed::{Packed, Submitter, Summary};
+use flockwork_model::request::JobFilter;
+use flockwork_model::time::{CoarseMoment, Moment};
+use flockwork_model::wire::TYPICAL_RECORD_BYTES;
 
 /// Records with a longer encoding count as [`Records::large_bytes`](super::Records::large_bytes), and are heavy. In bytes.
 pub(super) const MAX_UNPACKED_RECORD_BYTES: usize = 4 << 10;
-/// Records with a higher [weight](crate::model::packed::weight_of) are heavy.
+/// Records with a higher [weight](flockwork_model::packed::weight_of) are heavy.
 pub const MAX_LIGHT_WEIGHT: usize = 3;
 
 pub(super) fn is_heavy(bytes: usize, weight: usize) -> bool {
@@ -119,7 +119,7 @@ impl Held<'_> {
         if self.is_heavy() { self.heavy.get_or_insert(self.version, self.weight(), unpack) } else { unpack() }
     }
 
-    /// Returns the [weight](crate::model::packed::weight_of) of the record. It is 1 for cached records.
+    /// Returns the [weight](flockwork_model::packed::weight_of) of the record. It is 1 for cached records.
     pub fn weight(&self) -> usize {
         match &self.entry.body {
             Body::Unpacked(_) => 1,

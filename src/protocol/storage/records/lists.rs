@@ -2,13 +2,13 @@
 
 use super::Records;
 use super::entry::{Body, Held};
-use crate::model::id::ObjectId;
-use crate::model::job::{Job, JobState};
-use crate::model::member::PartitionSet;
-use crate::model::packed::Summary;
-use crate::model::request::{EncodedJob, JobFilter, JobPage, ListCursor, NamePattern};
-use crate::model::time::Timestamp;
-use crate::protocol::chunked_sorted_set::ChunkedSortedSet;
+use crate::chunked_sorted_set::ChunkedSortedSet;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::PartitionSet;
+use flockwork_model::packed::Summary;
+use flockwork_model::request::{EncodedJob, JobFilter, JobPage, ListCursor, NamePattern};
+use flockwork_model::time::Timestamp;
 
 /// How long one call of [`Records::list`] may search, in examined records. The node handles no other message meanwhile,
 /// so this bounds a search to about 20 milliseconds.

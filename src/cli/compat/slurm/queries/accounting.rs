@@ -1,7 +1,7 @@
 //! `sacct` lists jobs with their outcomes, as long as the cluster keeps them.
 
 use clap::{CommandFactory, Parser};
-use flockwork::model::time::Timestamp;
+use flockwork_model::time::Timestamp;
 use jiff::ZonedDateTime;
 use jiff::civil::{Date, Time};
 
@@ -9,13 +9,13 @@ use super::host_lists::host_names;
 use super::job_rows::{JobRow, Selection, read, time_text};
 use super::states::SlurmState;
 use super::table::{fitted, print};
-use crate::cli::compat::slurm::names::CLUSTER_NAME;
-use crate::cli::compat::slurm::numbers::job_names;
-use crate::cli::compat::slurm::options::{ParseError, parse};
-use crate::cli::compat::slurm::values::{clock_text, moment};
-use crate::cli::output::error::Failure;
-use crate::cli::output::render::printable;
-use crate::cli::session::Session;
+use crate::compat::slurm::names::CLUSTER_NAME;
+use crate::compat::slurm::numbers::job_names;
+use crate::compat::slurm::options::{ParseError, parse};
+use crate::compat::slurm::values::{clock_text, moment};
+use crate::output::error::Failure;
+use crate::output::render::printable;
+use crate::session::Session;
 
 const DEFAULT_FIELDS: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF_FIELDS: &str = "JobID,State,ExitCode";

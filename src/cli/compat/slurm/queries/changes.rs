@@ -4,12 +4,12 @@ use serde_json::{Map, Value};
 
 use super::job_rows::find;
 use super::listing::unknown_job;
-use crate::cli::client::Client;
-use crate::cli::compat::slurm::numbers::{job_names, with_numbers};
-use crate::cli::compat::slurm::values::time_limit;
-use crate::cli::jobs::update::{limit_as_json, pause_request, update_request};
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::session::Session;
+use crate::client::Client;
+use crate::compat::slurm::numbers::{job_names, with_numbers};
+use crate::compat::slurm::values::time_limit;
+use crate::jobs::update::{limit_as_json, pause_request, update_request};
+use crate::output::error::{Failure, Outcome, exit};
+use crate::session::Session;
 
 /// Holds or releases all these jobs that allow it. Fails with the reason of the last one that does not.
 pub(super) async fn hold(session: &Session, jobs: &[&str], is_held: bool) -> Outcome {
@@ -66,7 +66,7 @@ async fn field_of(client: &Client, job: &str, name: &str, value: &str) -> Result
             }
             let found = find(client, job).await?.ok_or_else(unknown_job)?;
             let present =
-                found.spec["timeout"].as_str().and_then(|text| flockwork::model::time::duration::parse(text).ok());
+                found.spec["timeout"].as_str().and_then(|text| flockwork_model::time::duration::parse(text).ok());
             let (present, step) =
                 present.zip(given).ok_or_else(|| wrong("only a time limit can be moved, by a time"))?;
             let moved = if has_sign('+') { present.checked_add(step) } else { present.checked_sub(step) };

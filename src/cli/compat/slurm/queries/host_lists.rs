@@ -1,9 +1,9 @@
 //! Reads and writes lists of nodes in Slurm's short form, such as `a,node[1-3,07]`.
 
-use flockwork::model::array::numbers_of;
+use flockwork_model::array::numbers_of;
 
-use crate::cli::compat::slurm::numbers::split_list;
-use crate::cli::output::error::Failure;
+use crate::compat::slurm::numbers::split_list;
+use crate::output::error::Failure;
 
 /// Returns the names in a list.
 pub(crate) fn host_names(list: &str) -> Result<Vec<String>, Failure> {

@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use flockwork::model::dependency::{Condition, Dependency};
-use flockwork::model::spec::Stdin;
+use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::spec::Stdin;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 
 use super::job_rows::{JobRow, MAX_CONCURRENT, find};
 use super::table::or_null;
-use crate::cli::client::Client;
-use crate::cli::client::answers::Job;
-use crate::cli::compat::slurm::batch_job::BatchJob;
-use crate::cli::compat::slurm::file_names::FileNameValues;
-use crate::cli::output::error::Failure;
+use crate::client::Client;
+use crate::client::answers::Job;
+use crate::compat::slurm::batch_job::BatchJob;
+use crate::compat::slurm::file_names::FileNameValues;
+use crate::output::error::Failure;
 
 /// Values of a job that need further requests. A text is empty if the job has no such value, or if the node hides it.
 #[derive(Debug, Clone, Default)]

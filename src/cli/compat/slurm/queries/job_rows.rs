@@ -5,23 +5,23 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flockwork::model::array::Array;
-use flockwork::model::job::JobState;
-use flockwork::model::resources::Memory;
-use flockwork::model::time::{Timestamp, duration};
+use flockwork_model::array::Array;
+use flockwork_model::job::JobState;
+use flockwork_model::resources::Memory;
+use flockwork_model::time::{Timestamp, duration};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
 use super::job_details::JobDetails;
 use super::states::SlurmState;
 use super::table::accepts;
-use crate::cli::client::answers::Job;
-use crate::cli::client::jobs::{for_each_job, note_missing_jobs};
-use crate::cli::client::{Client, Request};
-use crate::cli::compat::slurm::names::DEFAULT_PARTITION;
-use crate::cli::compat::slurm::numbers::{JobName, JobNumber};
-use crate::cli::output::error::{Failure, Kind};
-use crate::cli::output::render::now;
+use crate::client::answers::Job;
+use crate::client::jobs::{for_each_job, note_missing_jobs};
+use crate::client::{Client, Request};
+use crate::compat::slurm::names::DEFAULT_PARTITION;
+use crate::compat::slurm::numbers::{JobName, JobNumber};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::now;
 
 /// How many jobs are read at the same time.
 pub(super) const MAX_CONCURRENT: usize = 16;

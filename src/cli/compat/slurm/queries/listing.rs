@@ -10,13 +10,13 @@ use super::job_rows::{JobRow, Selection, find, read, time_text};
 use super::states::SlurmState;
 use super::table::FieldKind::{Detail, JobNumber};
 use super::table::{Field, TableFlags, or_null, print};
-use crate::cli::compat::slurm::names::CLUSTER_NAME;
-use crate::cli::compat::slurm::numbers::job_names;
-use crate::cli::compat::slurm::options::{ParseError, parse};
-use crate::cli::compat::slurm::values::clock_text;
-use crate::cli::output::error::{Failure, Kind, Outcome, exit};
-use crate::cli::output::render::{now, printable, write_stderr};
-use crate::cli::session::Session;
+use crate::compat::slurm::names::CLUSTER_NAME;
+use crate::compat::slurm::numbers::job_names;
+use crate::compat::slurm::options::{ParseError, parse};
+use crate::compat::slurm::values::clock_text;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{now, printable, write_stderr};
+use crate::session::Session;
 
 /// How long `squeue` lists jobs after their end. `scontrol show config` prints it, too.
 pub(super) const MIN_JOB_AGE: Duration = Duration::from_secs(3_600);

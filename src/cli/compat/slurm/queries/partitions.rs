@@ -10,12 +10,12 @@ use clap::{CommandFactory, Parser};
 use super::host_lists::{host_list, host_names};
 use super::table::FieldKind::Total;
 use super::table::{Field, TableFlags, accepts, compare, or_null, print};
-use crate::cli::client::Client;
-use crate::cli::cluster::nodes::{Node, members};
-use crate::cli::compat::slurm::names::DEFAULT_PARTITION;
-use crate::cli::compat::slurm::options::{ParseError, parse};
-use crate::cli::output::error::Failure;
-use crate::cli::session::Session;
+use crate::client::Client;
+use crate::cluster::nodes::{Node, members};
+use crate::compat::slurm::names::DEFAULT_PARTITION;
+use crate::compat::slurm::options::{ParseError, parse};
+use crate::output::error::Failure;
+use crate::session::Session;
 
 /// The options of `sinfo`.
 #[derive(Debug, Clone, Parser)]

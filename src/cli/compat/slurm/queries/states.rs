@@ -1,10 +1,10 @@
 //! Translates the states of jobs, and their reasons, into the words of Slurm.
 
-use flockwork::model::attempt::Phase;
-use flockwork::model::job::JobState;
+use flockwork_model::attempt::Phase;
+use flockwork_model::job::JobState;
 
-use crate::cli::client::answers::Job;
-use crate::cli::output::error::Failure;
+use crate::client::answers::Job;
+use crate::output::error::Failure;
 
 /// The states of Slurm that no job has here. Options accept them.
 const UNUSED_STATES: &str = "BOOT_FAIL BF CONFIGURING CF DEADLINE DL PREEMPTED PR REQUEUED RQ REQUEUE_FED RF \

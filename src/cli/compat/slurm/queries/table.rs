@@ -7,9 +7,9 @@ use std::cmp::Ordering;
 
 use clap::Args;
 
-use crate::cli::output::error::{Failure, Outcome, exit};
-use crate::cli::output::render::printable;
-use crate::cli::session::Session;
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::printable;
+use crate::session::Session;
 
 /// The width of a field that `--Format` names without a width.
 const NAMED_FIELD_WIDTH: usize = 20;

@@ -1,0 +1,72 @@
+//! Keeps files on a node between jobs: the inputs of jobs, and a directory for each person.
+//!
+//! Both caches have a limit. They give up what no running job uses before the disk gets too full for stored files.
+
+pub(super) mod files;
+pub(super) mod people;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use self::files::FileCache;
+use self::people::CacheDirs;
+use super::config::ExecutorConfig;
+use super::files::removal;
+use super::layout::Layout;
+use flockwork_io::log::{debug, warn};
+
+/// The time between two checks of the limits, of the free space, and of revoked tokens.
+const TRIM_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The caches of one executor.
+#[derive(Debug, Clone)]
+pub(super) struct Caches {
+    pub(super) files: Arc<FileCache>,
+    pub(super) people: Arc<CacheDirs>,
+}
+
+impl Caches {
+    /// `start` identifies this start of the node. Blocks.
+    pub(super) fn open(config: &ExecutorConfig, layout: &Layout, start: u64) -> Self {
+        let limit = config.cache_limit_bytes;
+        Self {
+            files: Arc::new(FileCache::new(layout.cached_files().join(format!("{start:016x}")), limit)),
+            people: Arc::new(CacheDirs::open(layout.cache_dirs(), limit, config.credentials.clone())),
+        }
+    }
+
+    /// Keeps both caches within their limits until `closing` is cancelled.
+    pub(super) async fn keep_trimming(self, closing: CancellationToken) {
+        while tokio::time::timeout(TRIM_INTERVAL, closing.cancelled()).await.is_err() {
+            let (caches, (done, trimmed)) = (self.clone(), tokio::sync::oneshot::channel::<()>());
+            let trim = move || {
+                caches.files.remove_earlier();
+                caches.files.make_space(0);
+                caches.people.trim();
+                drop(done);
+            };
+            // A job can leave millions of files. A program would wait for a thread of the runtime before it exits.
+            if let Err(error) = std::thread::Builder::new().name("caches".to_owned()).spawn(trim) {
+                debug!(%error, "the caches are trimmed later");
+            }
+            closing.run_until_cancelled(trimmed).await;
+        }
+    }
+}
+
+/// The paths of the entries of a directory. Empty if it cannot be read.
+fn entries_of(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Removes a directory of a cache. After a failure, the next start of the node tries again.
+fn remove_dir(dir: &Path) {
+    if let Err(error) = removal::remove(dir)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        warn!(dir = %dir.display(), %error, "cannot remove a directory of a cache");
+    }
+}

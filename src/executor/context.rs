@@ -1,0 +1,301 @@
+//! Creates and holds the parts of an executor that the tasks of all pods share.
+//!
+//! Only the modules that lead a pod through its life take the whole [`Core`]: `run`, `launch`, `cleanup`, and the drivers
+//! of processes and containers. All other modules take the parts that they use.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::sync::{Arc, OnceLock};
+use std::{fs, io};
+
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::caches::Caches;
+use super::cgroups::node_cgroup::{self, NodeCgroup};
+use super::cgroups::pod_cgroups::PodCgroups;
+use super::config::ExecutorConfig;
+use super::drivers::docker::Docker;
+use super::drivers::workers::Workers;
+use super::files::FileStore;
+use super::files::pools::WorkDirPools;
+use super::launch::environment::inherited_environment;
+use super::launch::name_service::NameService;
+use super::launch::permits::MAX_PARALLEL_SPAWNS;
+use super::layout::{Layout, directory_id};
+use super::output::log::AttemptLog;
+use super::output::streams::OutputThreads;
+use super::pod::Pod;
+use super::ranks::{OtherRanks, PodRank};
+use super::reaping::children::Children;
+use super::reaping::guard::{Guard, GuardConfig, GuardProgram};
+use super::reaping::guard_link::GuardLink;
+use super::reaping::guard_report::GuardReports;
+use super::reaping::pod_marker::NodeRunMarker;
+use super::registry::Registry;
+use super::sandbox::job_monitor::JobMonitor;
+use super::sandbox::leftovers::Leftovers;
+use super::sandbox::shares::Shares;
+use super::supervision::oom_kills::MemoryWatch;
+use super::supervision::pod_deadlines::Cause;
+use crate::pod_api::PodApi;
+use flockwork_io::inherited;
+use flockwork_io::log::{info, warn};
+use flockwork_io::machine::{Machine, OwnGroups};
+use flockwork_io::private::{self, Access};
+use flockwork_io::procfs::{self, ListedProcess};
+use flockwork_model::id::AttemptKey;
+use flockwork_model::pod::{PodEnd, PodEvent, PodStart};
+
+/// State that the tasks of all pods share.
+#[derive(Debug)]
+pub(super) struct Core {
+    pub(super) config: ExecutorConfig,
+    pub(super) layout: Layout,
+    pub(super) origin: NodeRunMarker,
+    /// Whether no executor has run in this directory before.
+    pub(super) is_first_start: bool,
+    pub(super) registry: Registry,
+    pub(super) tasks: Tasks,
+    pub(super) pod_api: PodApi,
+    pub(super) docker: Docker,
+    pub(super) work_dirs: Arc<WorkDirPools>,
+    pub(super) caches: Caches,
+    pub(super) workers: Workers,
+    /// Set when the node can reach others.
+    pub(super) files: OnceLock<Arc<dyn FileStore>>,
+    pub(super) other_ranks: OnceLock<Arc<dyn OtherRanks>>,
+    /// The name of the node, if it has changed since the start.
+    pub(super) new_node_name: OnceLock<String>,
+    pub(super) launching: Launching,
+    pub(super) cgroups: Cgroups,
+    pub(super) sandboxing: Sandboxing,
+    pub(super) reaping: Reaping,
+}
+
+/// Runs the tasks of the executor.
+#[derive(Debug)]
+pub(super) struct Tasks {
+    tracker: TaskTracker,
+    runtime: Handle,
+    /// Cancelled after the last pod has ended, to end the background tasks.
+    pub(super) closing: CancellationToken,
+}
+
+/// The parts that start processes.
+#[derive(Debug)]
+pub(super) struct Launching {
+    /// `/dev/null`, the input of pods without stdin. Duplicating it is cheaper than opening it for each pod.
+    pub(super) dev_null: fs::File,
+    /// Environment variables of the node that every pod inherits.
+    pub(super) inherited_environment: Vec<(&'static str, OsString)>,
+    pub(super) names: NameService,
+    pub(super) permits: Semaphore,
+}
+
+/// The control groups of the executor. A group is `None` if this machine does not allow it.
+#[derive(Debug)]
+pub(super) struct Cgroups {
+    /// Creates control groups for single pods.
+    pub(super) of_pods: Option<PodCgroups>,
+    /// Control group of the node and of all pods without a control group of their own.
+    pub(super) of_node: Option<NodeCgroup>,
+    pub(super) oom_kills: MemoryWatch,
+}
+
+/// The parts that only the jobs of other users need.
+#[derive(Debug)]
+pub(super) struct Sandboxing {
+    pub(super) leftovers: Leftovers,
+    pub(super) monitor: JobMonitor,
+    pub(super) output_threads: OutputThreads,
+    pub(super) shares: Shares,
+}
+
+/// The parts that end the processes of pods, and remove their logs.
+#[derive(Debug)]
+pub(super) struct Reaping {
+    pub(super) guard: GuardLink,
+    pub(super) guard_reports: GuardReports,
+    pub(super) children: Arc<Children>,
+    /// The processes that existed before this executor, so that they belong to none of its pods.
+    pub(super) older_processes: HashSet<ListedProcess>,
+    /// Wakes the search for processes that left their pod's process group. Notified when a pod ends.
+    pub(super) escape_search: Notify,
+    /// Lets one task at a time remove logs.
+    pub(super) sweeping: Semaphore,
+}
+
+impl Tasks {
+    pub(super) fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        self.tracker.spawn_on(task, &self.runtime)
+    }
+
+    pub(super) fn spawn_blocking(&self, task: impl FnOnce() + Send + 'static) {
+        self.tracker.spawn_blocking_on(task, &self.runtime);
+    }
+
+    pub(super) fn tracker(&self) -> &TaskTracker {
+        &self.tracker
+    }
+}
+
+impl Core {
+    pub(super) fn node_name(&self) -> &str {
+        self.new_node_name.get().unwrap_or(&self.config.node_name)
+    }
+
+    /// Prepares the directory and the control groups, and starts the guard and the pod API.
+    pub(super) fn start(
+        config: ExecutorConfig,
+        events: mpsc::UnboundedSender<PodEvent>,
+        tracker: TaskTracker,
+    ) -> io::Result<Self> {
+        let runtime = Handle::try_current().map_err(io::Error::other)?;
+        inherited::close_on_exec();
+        private::create_dir(&config.dir, Access::Passage)?;
+        let layout = Layout { dir: fs::canonicalize(&config.dir)? };
+        let is_first_start = !layout.id_file().exists();
+        let origin = NodeRunMarker { directory: directory_id(&layout)?, start: rand::random() };
+        // Before the guard starts: a node can only move to a leaf group if it is alone in its control group.
+        let own = OwnGroups::of_this_process();
+        let pod_cgroups = find_pod_cgroups(own.clone(), &origin);
+        let node_cgroup = node_cgroup::make(&config.guard, &own, &origin);
+        let guard_reports = GuardReports::new(layout.dir.join("ended"), config.generation);
+        let has_reports = config.guard != GuardProgram::Awk
+            && guard_reports
+                .begin()
+                .inspect_err(|error| warn!(%error, "the pod guard cannot record when it ends pods"))
+                .is_ok();
+        let guard_config = GuardConfig {
+            origin: origin.clone(),
+            report_file: has_reports.then(|| guard_reports.file()),
+            docker: config.docker.clone(),
+            groups: node_cgroup::bases_of(pod_cgroups.as_ref(), node_cgroup.as_ref()),
+            original_group: node_cgroup.as_ref().map(|node_cgroup| node_cgroup.original_group().to_owned()),
+        };
+        let children = Children::new(config.guard == GuardProgram::ThisProgram);
+        let guard = match Guard::start(config.guard.clone(), guard_config, Arc::clone(&children)) {
+            Ok(started) => Some(started),
+            Err(error) if config.guard == GuardProgram::Awk => {
+                warn!(%error, "no pod guard: pods outlive this program if it is killed (is awk installed?)");
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        let (guard, guard_process) = guard.unzip();
+        // After the guard was started: it must stay outside of this control group.
+        let node_cgroup = node_cgroup.and_then(node_cgroup::enter);
+        let shares = Shares::new(config.slots, Machine::new(&layout.dir).capacity().memory);
+        let closing = CancellationToken::new();
+        let pod_api = PodApi::start(events.clone(), tracker.clone(), closing.clone())?;
+        let core = Self {
+            launching: Launching {
+                dev_null: fs::File::open("/dev/null")?,
+                inherited_environment: inherited_environment(),
+                names: NameService::new(runtime.clone(), Arc::clone(&children)),
+                permits: Semaphore::new(MAX_PARALLEL_SPAWNS),
+            },
+            work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),
+            caches: Caches::open(&config, &layout, origin.start),
+            workers: Workers::new(Machine::new(&layout.dir)),
+            files: OnceLock::new(),
+            other_ranks: OnceLock::new(),
+            new_node_name: OnceLock::new(),
+            registry: Registry::new(events),
+            tasks: Tasks { tracker, runtime, closing: closing.clone() },
+            cgroups: Cgroups { of_pods: pod_cgroups, of_node: node_cgroup, oom_kills: MemoryWatch::new() },
+            docker: Docker::at(config.docker.clone()),
+            sandboxing: Sandboxing {
+                leftovers: Leftovers::default(),
+                monitor: JobMonitor::start()?,
+                output_threads: OutputThreads::default(),
+                shares,
+            },
+            reaping: Reaping {
+                guard: GuardLink::new(guard.clone()),
+                guard_reports,
+                children: Arc::clone(&children),
+                older_processes: procfs::processes().collect(),
+                escape_search: Notify::new(),
+                sweeping: Semaphore::new(1),
+            },
+            config,
+            layout,
+            origin,
+            is_first_start,
+            pod_api,
+        };
+        if let (Some(guard), Some(process)) = (guard, guard_process) {
+            core.tasks.spawn(Arc::clone(&guard).keep(process, closing.clone()));
+            core.tasks.spawn(guard.keep_leases(closing.clone()));
+        }
+        core.tasks.spawn(children.keep_reaping(closing));
+        Ok(core)
+    }
+
+    /// Removes the spare work directories, the cached files and the control groups, after the last pod has ended. Blocks.
+    pub(super) fn remove_own_files(&self) {
+        self.work_dirs.remove_spare();
+        self.caches.files.clear();
+        self.reaping.guard_reports.end();
+        if let Some(node_cgroup) = &self.cgroups.of_node {
+            node_cgroup.leave_and_remove();
+        }
+        if let Some(pod_cgroups) = &self.cgroups.of_pods {
+            pod_cgroups.remove();
+        }
+    }
+
+    /// Creates a pod, and adds it to the registry. Returns `None` if the pod must not start.
+    pub(super) fn register(&self, start: &PodStart) -> Option<Arc<Pod>> {
+        let (key, spec) = (start.key, &start.submission.spec);
+        let (session, token) = self.pod_api.open_session(key, spec.submitted_by.as_deref());
+        let log_in = |dir| AttemptLog::of_job(dir, self.config.log_limit_bytes, spec);
+        let rank = start.rank.as_ref().map(|rank| {
+            session.rank.get_or_init(|| Arc::clone(rank));
+            let own_log = || log_in(self.layout.attempt(key).with_added_extension("rank-0"));
+            Box::new(PodRank::new(Arc::clone(rank), spec, own_log))
+        });
+        self.registry.add(key, Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank))
+    }
+
+    /// Whether the node was frozen since it was told to start the pod, for so long that the guard ends leased pods.
+    pub(super) fn was_frozen(&self, pod: &Pod) -> bool {
+        self.reaping.guard.was_frozen_since(pod.requested_at)
+    }
+
+    /// Determines the outcome of a leased pod that was killed while the node was frozen. Records the time of the end if
+    /// the guard did it. Returns `None` if the pod was stopped for `cause` and the guard did not end it.
+    pub(super) async fn outcome_if_killed_by_guard(
+        self: &Arc<Self>,
+        pod: &Pod,
+        key: AttemptKey,
+        cause: Option<Cause>,
+    ) -> Option<PodEnd> {
+        let core = Arc::clone(self);
+        let looking = tokio::task::spawn_blocking(move || core.reaping.guard_reports.end_of(key));
+        let noted = looking.await.ok().flatten();
+        if let Some(at) = noted {
+            // Only sequences set `ended_at` too, and they have no leased pods.
+            let _ = pod.facts.ended_at.set(at);
+        }
+        (noted.is_some() || cause.is_none()).then_some(PodEnd::KilledByGuard)
+    }
+}
+
+fn find_pod_cgroups(own: OwnGroups, origin: &NodeRunMarker) -> Option<PodCgroups> {
+    match PodCgroups::find(own, origin) {
+        Ok(groups) => {
+            info!(groups = ?groups.bases(), "CPU and memory limits of jobs are enforced by control groups");
+            Some(groups)
+        }
+        Err(why) => {
+            info!(why, "CPU and memory of jobs are reserved but not enforced: this node cannot make control groups");
+            None
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Searches the working directory of a job for the files, links and directories that `files_out` names.
+//!
+//! - The search enters no link, because a job could use it to read files that only the node may read.
+//! - A pattern also matches the path that equals its text, such as `song [live].txt`.
+//! - Each match that cannot be kept, and each pattern without a match, becomes a note for the user.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use globset::GlobBuilder;
+use regex::bytes::{RegexSet, RegexSetBuilder};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+use tokio_util::sync::CancellationToken;
+
+use super::{View, open_dir, refuse_proc};
+use flockwork_model::file::{
+    MAX_DIRECTORY_FILES, MAX_INPUT_FILES, check_path, link_destination, listed, quoted_pattern,
+};
+
+/// The sum of the paths among which output files are searched, in bytes. This is enough for a million files.
+const MAX_SEEN_BYTES: usize = 64 << 20;
+
+/// The number of files without a match that are remembered for a note.
+const MAX_OTHERS: usize = 5;
+
+/// The result of a search.
+#[derive(Debug, Default)]
+pub(super) struct Outputs {
+    /// Regular files, and links that are stored as the files to which they lead.
+    pub(super) files: Vec<(String, Links)>,
+    /// Links that stay links, with their targets.
+    pub(super) links: Vec<(String, String)>,
+    /// Directories, with their modes.
+    pub(super) directories: Vec<(String, u32)>,
+    /// Matches that cannot be kept, each with the reason.
+    left_out: Vec<String>,
+    /// The patterns without a match.
+    unmatched: Vec<String>,
+    /// The files without a match whose paths begin most like a pattern.
+    others: BTreeSet<(Reverse<usize>, PathBuf)>,
+    /// The number of all files without a match.
+    other_count: usize,
+}
+
+/// Whether links are followed when a file is opened. They never lead out of the working directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Links {
+    Refuse,
+    Follow,
+}
+
+impl Outputs {
+    /// Names the patterns without a match, and the files that exist.
+    pub(super) fn note_of_unmatched(&self) -> Option<String> {
+        let patterns = listed(self.unmatched.iter().map(|pattern| format!("`{pattern}`")), self.unmatched.len())?;
+        let others = listed(self.others.iter().map(|(_, path)| format!("`{}`", path.display())), self.other_count);
+        let others = others.unwrap_or_else(|| "no other file".to_owned());
+        Some(format!("--out {patterns} matched no file: the working directory had {others}"))
+    }
+
+    /// Names the matches that cannot be kept.
+    pub(super) fn note_of_left_out(&self) -> Option<String> {
+        listed(self.left_out.iter().cloned(), self.left_out.len()).map(|paths| format!("--out did not keep {paths}"))
+    }
+
+    fn add_other(&mut self, path: PathBuf, patterns: &[String]) {
+        let common = |pattern: &String| {
+            pattern.bytes().zip(path.as_os_str().as_bytes()).take_while(|(one, other)| one == *other).count()
+        };
+        self.other_count += 1;
+        self.others.insert((Reverse(patterns.iter().take(MAX_OTHERS).map(common).max().unwrap_or(0)), path));
+        if self.others.len() > MAX_OTHERS {
+            self.others.pop_last();
+        }
+    }
+
+    /// A link stays a link if its target is kept too, or does not exist. Otherwise its file is stored in its place.
+    fn add_link(&mut self, top: &OwnedFd, path: String, patterns: &RegexSet) {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let open = |flags, resolve| rustix::fs::openat2(top, &path, flags, Mode::empty(), resolve);
+        let link = open(flags | OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
+        let target = link.and_then(|link| rustix::fs::readlinkat(link, "", Vec::new()));
+        let target = target.ok().and_then(|target| target.into_string().ok()).unwrap_or_default();
+        let found = open(flags, ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS).and_then(rustix::fs::fstat);
+        let is_kept = |destination: String| {
+            matches!(found, Err(Errno::NOENT))
+                || Path::new(&destination).ancestors().any(|part| patterns.is_match(part.as_os_str().as_bytes()))
+        };
+        if link_destination(&path, &target).is_some_and(is_kept) {
+            self.links.push((path, target));
+        } else if found.is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::RegularFile) {
+            self.files.push((path, Links::Follow));
+        } else {
+            self.left_out.push(format!("`{path}` (a link to `{target}`, which is outside of the kept files)"));
+        }
+    }
+}
+
+/// Returns the entries below `dir` that match one of the patterns, or are in a directory that does. Blocks.
+///
+/// # Errors
+/// There are too many files, the path of one cannot be stored, or `stop` was cancelled.
+pub(super) fn find_outputs(
+    dir: &Path,
+    view: &View,
+    patterns: &[String],
+    stop: &CancellationToken,
+) -> io::Result<Outputs> {
+    let top = match open_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Ok(Outputs { unmatched: patterns.to_vec(), ..Outputs::default() });
+        }
+        opened => opened?,
+    };
+    let automaton = patterns_of(patterns)?;
+    let (mut found, mut seen, mut matched) = (Outputs::default(), 0, BTreeSet::new());
+    // The directories to read, and whether all entries in them match.
+    let mut unread = vec![(PathBuf::new(), automaton.is_match(b""))];
+    while let Some((below, all_match)) = unread.pop() {
+        let opened = open_subdirectory(&top, &below, view);
+        if all_match && !below.as_os_str().is_empty() {
+            match opened.as_ref().and_then(|dir| dir.stat().ok()) {
+                Some(directory) => found.directories.push((text_of(below.clone())?, directory.st_mode)),
+                None => found.left_out.push(format!("`{}` (a directory that cannot be read)", below.display())),
+            }
+        }
+        for (name, kind) in entries_of(opened) {
+            let path = below.join(name);
+            seen += path.as_os_str().len();
+            if seen > MAX_SEEN_BYTES {
+                return Err(io::Error::other("the working directory has too many files to search"));
+            }
+            if stop.is_cancelled() {
+                return Err(io::Error::other("the search was stopped"));
+            }
+            let matching = automaton.matches(path.as_os_str().as_bytes());
+            matched.extend(matching.iter());
+            let matches = all_match || matching.matched_any();
+            if kind == FileType::Directory {
+                unread.push((path, matches));
+            } else if !matches {
+                found.add_other(path, patterns);
+            } else if kind == FileType::RegularFile {
+                found.files.push((text_of(path)?, Links::Refuse));
+            } else if kind == FileType::Symlink {
+                found.add_link(&top, text_of(path)?, &automaton);
+            } else {
+                found.left_out.push(format!("`{}` (a pipe, socket or device)", path.display()));
+            }
+            if found.files.len() + found.links.len() > MAX_DIRECTORY_FILES {
+                let message = format!("more than {MAX_DIRECTORY_FILES} files match: store an archive instead");
+                return Err(io::Error::other(message));
+            }
+        }
+        if found.directories.len() + found.left_out.len() > MAX_INPUT_FILES {
+            let message = format!("more than {MAX_INPUT_FILES} directories match: store an archive instead");
+            return Err(io::Error::other(message));
+        }
+    }
+    let unmatched = patterns.iter().enumerate().filter(|(at, _)| !matched.contains(at));
+    found.unmatched = unmatched.map(|(_, pattern)| pattern.clone()).collect();
+    Ok(found)
+}
+
+fn text_of(path: PathBuf) -> io::Result<String> {
+    let not_text = |path: OsString| io::Error::other(format!("the name of `{}` is not UTF-8", path.display()));
+    let path = path.into_os_string().into_string().map_err(not_text)?;
+    check_path("files_out", &path).map_err(io::Error::other)?;
+    Ok(path)
+}
+
+/// Opens a directory below `top`. Returns `None` if a link leads to the directory: a process of the job's owner may have
+/// put it there during the search.
+fn open_subdirectory(top: &OwnedFd, below: &Path, view: &View) -> Option<Dir> {
+    let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
+    let opened = rustix::fs::openat2(top, Path::new(".").join(below), flags, Mode::empty(), resolve);
+    opened.ok().filter(|dir| refuse_proc(dir).is_ok() && view.shows(dir)).and_then(|dir| Dir::new(dir).ok())
+}
+
+/// Returns the names and types of the entries of a directory.
+fn entries_of(mut dir: Option<Dir>) -> impl Iterator<Item = (OsString, FileType)> {
+    let entries = std::iter::from_fn(move || {
+        let dir = dir.as_mut()?;
+        let entry = dir.read()?.ok()?;
+        let mut kind = entry.file_type();
+        // Some file systems store no types in their directories.
+        if kind == FileType::Unknown
+            && let Ok(found) = rustix::fs::statat(dir.fd().ok()?, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+        {
+            kind = FileType::from_raw_mode(found.st_mode);
+        }
+        Some((OsStr::from_bytes(entry.file_name().to_bytes()).to_owned(), kind))
+    });
+    entries.filter(|(name, _)| name != "." && name != "..")
+}
+
+/// Combines the patterns to one automaton. A `GlobSet` can have one for each pattern, each with a large cache.
+fn patterns_of(patterns: &[String]) -> io::Result<RegexSet> {
+    let regex_of =
+        |pattern: &str| GlobBuilder::new(pattern).literal_separator(true).build().map(|glob| glob.regex().to_owned());
+    let with_text =
+        |pattern: &String| Ok(format!("(?:{})|(?:{})", regex_of(pattern)?, regex_of(&quoted_pattern(pattern))?));
+    let regexes = patterns.iter().map(with_text).collect::<Result<Vec<_>, globset::Error>>();
+    RegexSetBuilder::new(regexes.map_err(io::Error::other)?)
+        .dot_matches_new_line(true)
+        .build()
+        .map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::super::open_below;
+    use super::*;
+
+    fn search(dir: &Path, patterns: &[&str]) -> Outputs {
+        let patterns: Vec<String> = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
+        find_outputs(dir, &View::OfNode, &patterns, &CancellationToken::new()).unwrap()
+    }
+
+    fn found(dir: &Path, patterns: &[&str]) -> Vec<String> {
+        let mut found: Vec<String> = search(dir, patterns).files.into_iter().map(|(path, _)| path).collect();
+        found.sort();
+        found
+    }
+
+    fn dir_with(files: &[&str]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for path in files.iter().map(|path| dir.path().join(path)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "x").unwrap();
+        }
+        dir
+    }
+
+    #[test]
+    fn patterns_find_files_and_whole_directories() {
+        let dir = dir_with(&["log.txt", "plots/a.png", "plots/old/b.png"]);
+        assert_eq!(found(dir.path(), &["plots/*.png"]), ["plots/a.png"]);
+        assert_eq!(found(dir.path(), &["**/*.png"]), ["plots/a.png", "plots/old/b.png"]);
+        assert_eq!(found(dir.path(), &["plots", "*.txt"]), ["log.txt", "plots/a.png", "plots/old/b.png"]);
+        assert!(found(dir.path(), &["none*"]).is_empty());
+    }
+
+    #[test]
+    fn name_with_pattern_characters_finds_its_file() {
+        let names = ["song [live].txt", "a*", "b\\{c,d}?", "é["];
+        let dir = dir_with(&[&names[..], &["ab"]].concat());
+        assert_eq!(found(dir.path(), &names[..1]), names[..1]);
+        for name in names {
+            assert_eq!(found(dir.path(), &[&quoted_pattern(name)]), [name]);
+        }
+    }
+
+    #[test]
+    fn pattern_without_a_match_is_named_with_the_nearest_files() {
+        let dir = dir_with(&["a", "b", "c", "d", "e", "f", "kept", "results.csv"]);
+        assert_eq!(search(dir.path(), &["kept", "*.csv"]).note_of_unmatched(), None);
+        assert_eq!(
+            search(dir.path(), &["kept", "result.csv"]).note_of_unmatched().unwrap(),
+            "--out `result.csv` matched no file: the working directory had `results.csv`, `a`, `b`, `c`, `d` and 2 more"
+        );
+    }
+
+    #[test]
+    fn link_to_a_file_that_is_not_kept_becomes_that_file() {
+        let dir = dir_with(&["out/a", "step-7"]);
+        for (target, link) in [("a", "out/b"), ("none", "out/c"), ("../step-7", "out/latest")] {
+            symlink(target, dir.path().join(link)).unwrap();
+        }
+        let mut outputs = search(dir.path(), &["out"]);
+        outputs.links.sort();
+        assert_eq!(outputs.links, [("out/b".into(), "a".into()), ("out/c".into(), "none".into())]);
+        assert!(outputs.files.contains(&("out/latest".to_owned(), Links::Follow)));
+    }
+
+    #[test]
+    fn links_that_leave_the_directory_are_named_and_not_followed() {
+        let (dir, other) = (dir_with(&[]), dir_with(&["secret"]));
+        symlink(other.path().join("secret"), dir.path().join("file")).unwrap();
+        symlink(Path::new("..").join(other.path().file_name().unwrap()), dir.path().join("dir")).unwrap();
+        let outputs = search(dir.path(), &["**"]);
+        assert!(outputs.files.is_empty() && outputs.links.is_empty());
+        let note = outputs.note_of_left_out().unwrap();
+        assert!(note.contains("`file` (a link") && note.contains("`dir` (a link"), "{note}");
+        assert!(open_subdirectory(&open_dir(dir.path()).unwrap(), Path::new("dir"), &View::OfNode).is_none());
+        for links in [Links::Refuse, Links::Follow] {
+            assert!(open_below(dir.path(), Path::new("file"), links).is_err());
+            assert!(open_below(dir.path(), Path::new("dir/secret"), links).is_err());
+            assert!(open_below(Path::new("/"), Path::new("proc/version"), links).is_err());
+        }
+    }
+}

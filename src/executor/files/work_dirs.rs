@@ -1,0 +1,415 @@
+//! Keeps a pool of work directories, one for each running attempt.
+//!
+//! A work directory contains two directories:
+//! - `own` belongs to the job. It is `FLOCKWORK_TMPDIR`, and the working directory unless the job asks for another.
+//! - `exchange` contains the job's checkpoint and its result.
+//!
+//! When an attempt has ended, its work directory is emptied, checked and reused, so the next attempt finds it as if it
+//! were new. New directories for each attempt would be simpler, but cost a third of a CPU with short jobs: journaling
+//! file systems are slow at creating and removing inodes.
+//!
+//! Jobs of other users must be able to enter their directories. If the data directory of the node is below a private one,
+//! such as the home directory of root, or below `/tmp`, these jobs get theirs in [`PUBLIC_PARENT`].
+//!
+//! A job of another user gets a new directory with a random name, which is never reused. A process or a stored `PATH` of an
+//! earlier job can still name a directory of the pool, and the next user could put its own programs there.
+//!
+//! A job can change its work directory in any way. If owner, mode or structure differ afterwards, the directory is
+//! removed instead of reused.
+//!
+//! Most jobs leave their work directory untouched, and the pool can tell that without reading it. Every change of a
+//! directory, from a new file to other permissions, updates its ctime, which no process can set back. So if the ctimes
+//! of all three directories are the same as after the last cleanup, there is nothing to clean. File systems have coarse
+//! time stamps, so this check counts only if the ctimes were already old when the job began.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+
+use super::removal::{self, Removal};
+use crate::launch::account::Identity;
+use flockwork_io::log::{info, warn};
+
+/// Mode of the directories: only the node's user can read them.
+const MODE: u32 = 0o700;
+
+/// The name of the checkpoint in the directory `exchange`.
+pub(super) const CHECKPOINT_NAME: &str = "checkpoint";
+
+/// How long the end of an attempt waits for the removal of its files. A job can leave millions, so the removal then continues
+/// alone.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Every user can enter this directory, and only root can write to it. In `/var/tmp`, a job could plant files that the tools
+/// of other jobs search in all parent directories, such as `node_modules`.
+const PUBLIC_PARENT: &str = "/var/cache";
+
+/// Returns a directory below which other users can enter their work directories, if `dir` is private or below a
+/// directory that everyone can write to.
+///
+/// `node` identifies this node on its machine. `start` is random, so nobody can create the directory before the node.
+pub(crate) fn public_dir(dir: &Path, node: u64, start: u64) -> Option<PathBuf> {
+    let is_passage = |dir: &Path| fs::metadata(dir).is_ok_and(|found| found.mode() & 0o003 == 0o001);
+    let is_suitable = dir.ancestors().all(is_passage);
+    (!is_suitable && rustix::process::geteuid().is_root())
+        .then(|| Path::new(PUBLIC_PARENT).join(format!("{}{start:016x}", public_prefix(node))))
+}
+
+fn public_prefix(node: u64) -> String {
+    format!("flockwork-{node:016x}-")
+}
+
+/// The directories of [`public_dir`] that earlier starts of this node have left.
+pub(crate) fn earlier_public_dirs(node: u64) -> Vec<PathBuf> {
+    let own = rustix::process::geteuid().as_raw();
+    let is_ours = |entry: &fs::DirEntry| {
+        entry.file_name().to_string_lossy().starts_with(&public_prefix(node))
+            && entry.metadata().is_ok_and(|found| found.is_dir() && found.uid() == own)
+    };
+    let entries = fs::read_dir(PUBLIC_PARENT).into_iter().flatten().flatten();
+    entries.filter(is_ours).map(|entry| entry.path()).collect()
+}
+
+/// The users of the attempts whose work directories are in `dir`.
+pub(crate) fn owners_in(dir: &Path) -> Vec<Identity> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let own_dirs = entries.filter_map(|entry| fs::symlink_metadata(WorkDir::at(entry.path()).own()).ok());
+    own_dirs.map(|found| Identity { uid: found.uid(), gid: found.gid() }).collect()
+}
+
+/// All work directories of a node, in one parent directory.
+#[derive(Debug)]
+pub(crate) struct WorkDirPool {
+    dir: PathBuf,
+    spare: Mutex<Vec<WorkDir>>,
+    made: AtomicU64,
+    retries: removal::Retries,
+}
+
+/// Age from which a change time can be compared. It exceeds the coarsest time stamps of file systems (2 seconds on
+/// FAT).
+const MIN_CHANGE_AGE: Duration = Duration::from_secs(3);
+
+/// The same for a time stamp with a fraction of a second. Such time stamps advance at least every 10 ms.
+const MIN_FINE_CHANGE_AGE: Duration = Duration::from_millis(100);
+
+/// The work directory of one attempt.
+#[derive(Debug)]
+pub(crate) struct WorkDir {
+    path: PathBuf,
+    /// No other work directory of this start of the node has this number.
+    number: u64,
+    is_reusable: bool,
+    /// Change times of the three directories after the last cleanup. `None` for a new work directory.
+    changed: Option<[Change; 3]>,
+    /// Whether `changed` was old enough when the attempt began, so that any later change is visible.
+    is_settled: bool,
+}
+
+/// Time of a directory's last change (ctime): seconds since 1970, and nanoseconds.
+type Change = (i64, i64);
+
+impl WorkDir {
+    fn at(path: PathBuf) -> Self {
+        Self { path, number: 0, is_reusable: true, changed: None, is_settled: false }
+    }
+
+    /// Whether the attempt certainly changed nothing. Costs three `stat` calls, which the kernel answers from its
+    /// cache.
+    pub(crate) fn is_untouched(&self) -> bool {
+        self.is_settled && self.changed.is_some() && self.changes().ok() == self.changed
+    }
+
+    fn changes(&self) -> io::Result<[Change; 3]> {
+        let of = |dir: &Path| fs::symlink_metadata(dir).map(|found| (found.ctime(), found.ctime_nsec()));
+        Ok([of(&self.path)?, of(&self.own())?, of(&self.exchange())?])
+    }
+
+    /// Whether every change from `now` on gets a new time stamp. `now` is the time since 1970.
+    fn is_settled_at(&self, now: Duration) -> bool {
+        let is_old = |(seconds, nanos): Change| {
+            let limit = now.saturating_sub(if nanos == 0 { MIN_CHANGE_AGE } else { MIN_FINE_CHANGE_AGE });
+            (seconds, nanos) < (limit.as_secs().cast_signed(), limit.subsec_nanos().into())
+        };
+        self.changed.is_some_and(|changed| changed.into_iter().all(is_old))
+    }
+
+    /// The directory for the job's own files.
+    pub(crate) fn own(&self) -> PathBuf {
+        self.path.join("own")
+    }
+
+    /// The number of this work directory. No other one of this start of the node has it.
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// The parent of both directories.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The directory for the job's checkpoint and result.
+    pub(crate) fn exchange(&self) -> PathBuf {
+        self.path.join("exchange")
+    }
+
+    pub(crate) fn checkpoint_file(&self) -> PathBuf {
+        self.exchange().join(CHECKPOINT_NAME)
+    }
+
+    pub(crate) fn result_file(&self) -> PathBuf {
+        self.exchange().join("result")
+    }
+
+    fn make(&self) -> io::Result<()> {
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(MODE);
+        builder.create(self.own())?;
+        builder.create(self.exchange())
+    }
+
+    /// Empties both directories. Returns how many files the job's own one had, and whether the work directory can be reused.
+    fn clear(&self, removal: &mut Removal) -> (u64, bool) {
+        let is_original = |dir: &PathBuf| has_original_owner_and_mode(dir).unwrap_or(false);
+        let is_intact = self.is_reusable && [self.path.clone(), self.own(), self.exchange()].iter().all(is_original);
+        // This fails if the job has replaced the directory by something else.
+        let is_empty = removal.empty(&self.own()).is_ok();
+        let files = removal.files();
+        let has_only_both = || fs::read_dir(&self.path).is_ok_and(|entries| entries.count() == 2);
+        (files, is_intact && is_empty && removal.empty(&self.exchange()).is_ok() && has_only_both())
+    }
+}
+
+impl WorkDirPool {
+    /// An empty pool. `dir` is created with the first work directory.
+    pub(crate) fn new(dir: PathBuf) -> Self {
+        Self { dir, spare: Mutex::default(), made: AtomicU64::new(0), retries: removal::Retries::default() }
+    }
+
+    /// The parent directory of all work directories.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns an empty work directory. Blocks.
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
+    pub(crate) fn take(&self) -> io::Result<WorkDir> {
+        self.make_parent()?;
+        if let Some(mut work_dir) = self.spare.lock().pop() {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            work_dir.is_settled = work_dir.is_settled_at(now);
+            return Ok(work_dir);
+        }
+        let number = self.made.fetch_add(1, Ordering::Relaxed);
+        let work_dir = WorkDir { number, ..WorkDir::at(self.dir.join(number.to_string())) };
+        work_dir.make()?;
+        Ok(work_dir)
+    }
+
+    /// Returns a work directory whose path no other attempt ever has. Blocks.
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
+    pub(crate) fn take_unique(&self) -> io::Result<WorkDir> {
+        self.make_parent()?;
+        let path = self.dir.join(format!("{:016x}", rand::random::<u64>()));
+        let work_dir =
+            WorkDir { number: self.made.fetch_add(1, Ordering::Relaxed), is_reusable: false, ..WorkDir::at(path) };
+        work_dir.make()?;
+        Ok(work_dir)
+    }
+
+    /// Creates the parent directory if it does not exist. A cleaner of old files may have removed it, and another user
+    /// may then have taken its name.
+    fn make_parent(&self) -> io::Result<()> {
+        // Creating a directory waits for processes that read its parent, also if it exists already.
+        let found = fs::symlink_metadata(&self.dir).or_else(|_| {
+            DirBuilder::new().recursive(true).mode(MODE).create(&self.dir)?;
+            fs::symlink_metadata(&self.dir)
+        })?;
+        if found.is_dir() && found.uid() == rustix::process::geteuid().as_raw() {
+            return Ok(());
+        }
+        Err(io::Error::other(format!("{} belongs to another user: remove it", self.dir.display())))
+    }
+
+    /// Takes back the work directory of an ended attempt. Returns how many files the job left in its own directory.
+    /// Blocks.
+    ///
+    /// # Errors
+    /// If the work directory can be neither emptied nor removed.
+    pub(crate) fn give_back(&self, mut work_dir: WorkDir) -> io::Result<u64> {
+        let mut removal = Removal::within(REMOVAL_TIMEOUT);
+        let (removed, is_reusable) = work_dir.clear(&mut removal);
+        if is_reusable {
+            work_dir.changed = work_dir.changes().ok();
+            self.give_back_untouched(work_dir);
+            return Ok(removed);
+        }
+        match removal.remove(&work_dir.path) {
+            Err(error) if removal::is_temporary(&error) => {
+                info!(dir = %work_dir.path.display(), %error, "a work directory will be removed later");
+                self.retries.add(work_dir.path);
+                Ok(removed)
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(removed),
+        }
+    }
+
+    /// Takes back a work directory that [is untouched](WorkDir::is_untouched).
+    pub(crate) fn give_back_untouched(&self, work_dir: WorkDir) {
+        self.spare.lock().push(work_dir);
+    }
+
+    /// Removes all unused work directories. Blocks.
+    pub(crate) fn remove_spare(&self) {
+        let spare = std::mem::take(&mut *self.spare.lock());
+        for work_dir in spare {
+            if let Err(error) = removal::remove(&work_dir.path) {
+                warn!(dir = %work_dir.path.display(), %error, "cannot remove a work directory");
+            }
+        }
+        // This fails if a job could not be ended. The next start then removes the rest.
+        let _ = fs::remove_dir(&self.dir);
+    }
+}
+
+/// All files and directories below a directory. Links are not followed.
+pub(crate) fn paths_below(dir: &Path) -> Vec<PathBuf> {
+    let (mut paths, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                dirs.push(entry.path());
+            }
+            paths.push(entry.path());
+        }
+    }
+    paths
+}
+
+fn has_original_owner_and_mode(dir: &Path) -> io::Result<bool> {
+    let metadata = fs::symlink_metadata(dir)?;
+    Ok(metadata.is_dir()
+        && metadata.mode() & 0o7777 == MODE
+        && metadata.uid() == rustix::process::geteuid().as_raw()
+        && metadata.gid() == rustix::process::getegid().as_raw())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn reused_work_dir_is_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let work_dirs = WorkDirPool::new(dir.path().join("work-dirs"));
+        let first = work_dirs.take().unwrap();
+        let path = first.own();
+        fs::create_dir_all(path.join("deep/er")).unwrap();
+        fs::write(path.join("deep/er/file"), "x").unwrap();
+        symlink("/", path.join("away")).unwrap();
+        fs::write(first.result_file(), "x").unwrap();
+        assert_eq!(work_dirs.give_back(first).unwrap(), 2, "the result file is not counted as deleted");
+
+        let second = work_dirs.take().unwrap();
+        assert_eq!(second.own(), path);
+        assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
+        assert!(!second.result_file().exists());
+        assert_ne!(work_dirs.take().unwrap().own(), path);
+    }
+
+    #[test]
+    fn modified_work_dir_is_removed_instead_of_reused() {
+        let dir = tempfile::tempdir().unwrap();
+        let victim = dir.path().join("victim");
+        fs::write(&victim, "x").unwrap();
+        let work_dirs = WorkDirPool::new(dir.path().join("work-dirs"));
+        let tamperings: [fn(&WorkDir, &Path); 4] = [
+            |work_dir, _| fs::set_permissions(work_dir.own(), fs::Permissions::from_mode(0o777)).unwrap(),
+            |work_dir, _| fs::write(work_dir.path.join("besides"), "x").unwrap(),
+            |work_dir, _| fs::remove_dir(work_dir.own()).unwrap(),
+            |work_dir, outside| {
+                fs::remove_dir(work_dir.exchange()).unwrap();
+                symlink(outside, work_dir.exchange()).unwrap();
+            },
+        ];
+        for tamper in tamperings {
+            let work_dir = work_dirs.take().unwrap();
+            let path = work_dir.own();
+            tamper(&work_dir, dir.path());
+            work_dirs.give_back(work_dir).unwrap();
+            assert_ne!(work_dirs.take().unwrap().own(), path);
+            assert!(!path.exists());
+        }
+        assert!(victim.exists());
+    }
+
+    #[test]
+    fn work_dir_counts_as_untouched_only_if_certain() {
+        let dir = tempfile::tempdir().unwrap();
+        let work_dirs = WorkDirPool::new(dir.path().join("work-dirs"));
+        let fresh = work_dirs.take().unwrap();
+        assert!(!fresh.is_untouched(), "a new work directory has no recorded change times");
+        work_dirs.give_back(fresh).unwrap();
+        let changed_at = |change| WorkDir { changed: Some([change; 3]), ..WorkDir::at(PathBuf::new()) };
+        let is_settled = |change, ms| changed_at(change).is_settled_at(Duration::from_millis(ms));
+        assert!(!is_settled((10, 1), 10_050), "a change by the job could have the same time stamp");
+        assert!(is_settled((10, 1), 10_200) && !is_settled((10, 0), 12_000) && is_settled((10, 0), 14_000));
+
+        let touches: [fn(&WorkDir); 5] = [
+            |work_dir| fs::write(work_dir.own().join("file"), "x").unwrap(),
+            |work_dir| fs::write(work_dir.result_file(), "x").unwrap(),
+            |work_dir| fs::create_dir(work_dir.path.join("besides")).unwrap(),
+            |work_dir| fs::set_permissions(work_dir.own(), fs::Permissions::from_mode(0o755)).unwrap(),
+            |work_dir| {
+                let own = fs::File::open(work_dir.own()).unwrap();
+                fs::write(work_dir.own().join("file"), "x").unwrap();
+                fs::remove_file(work_dir.own().join("file")).unwrap();
+                own.set_times(fs::FileTimes::new().set_modified(UNIX_EPOCH)).unwrap();
+            },
+        ];
+        for touch in touches {
+            let mut old = work_dirs.take().unwrap();
+            // Simulates a work directory that was emptied long ago: waits until the file system's clock has advanced.
+            old.changed = old.changes().ok();
+            old.is_settled = true;
+            let probe = dir.path().join("probe");
+            while fs::write(&probe, "x").is_ok() {
+                let now = fs::metadata(&probe).unwrap();
+                if old.changed.unwrap().iter().all(|changed| *changed < (now.ctime(), now.ctime_nsec())) {
+                    break;
+                }
+            }
+            assert!(old.is_untouched());
+            touch(&old);
+            assert!(!old.is_untouched());
+            work_dirs.give_back(old).unwrap();
+        }
+    }
+
+    #[test]
+    fn job_of_another_user_shares_no_path_with_earlier_or_later_jobs() {
+        let dir = tempfile::tempdir().unwrap();
+        let work_dirs = WorkDirPool::new(dir.path().to_owned());
+        let pooled = work_dirs.take().unwrap();
+        let pooled_path = pooled.own();
+        work_dirs.give_back(pooled).unwrap();
+        let unique = work_dirs.take_unique().unwrap();
+        let unique_path = unique.own();
+        work_dirs.give_back(unique).unwrap();
+        assert!(unique_path != pooled_path && !unique_path.exists());
+        assert_eq!(work_dirs.take().unwrap().own(), pooled_path);
+    }
+}

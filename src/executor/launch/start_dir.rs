@@ -1,0 +1,151 @@
+//! Chooses the directory in which a job's process starts, and the `PATH` that it sees.
+//!
+//! - A job that names a directory starts there, or not at all.
+//! - A job that was submitted from a directory (`cwd_optional`) starts there if this node has the directory. Otherwise
+//!   the job starts in the attempt's own directory, and a failure names the reason.
+//! - Every other job starts in the attempt's own directory.
+//! - A directory that another person may have planted counts as missing (`planted_paths`).
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use super::account::may_execute;
+use crate::sandbox::planted_paths::OtherUsers;
+use crate::sandbox::private_mounts::PrivateMounts;
+use flockwork_model::spec::Spec;
+
+/// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
+pub(super) const MAX_PATH_DIRS: usize = 256;
+
+/// Says that a path is below a directory that [`PrivateMounts`] replaces.
+pub(super) const HIDDEN_PATH_REASON: &str = "is in a temporary directory that this job cannot see";
+
+/// The directory in which a process starts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StartDir {
+    pub(crate) path: PathBuf,
+    /// Why this is not the directory from which the job was submitted, for people.
+    pub(super) instead_because: Option<String>,
+}
+
+impl StartDir {
+    /// Chooses the directory for a job with this spec. `own` is the attempt's own directory, and `node` the name of
+    /// this node.
+    ///
+    /// # Errors
+    /// A text for people, if the node does not have the directory that the job needs.
+    pub(super) fn choose(
+        spec: &Spec,
+        own: &Path,
+        node: &str,
+        others: Option<&OtherUsers<'_>>,
+        has_private_mounts: bool,
+    ) -> Result<Self, String> {
+        let Some(cwd) = &spec.cwd else { return Ok(Self { path: own.to_owned(), instead_because: None }) };
+        let checked = match check(Path::new(cwd)) {
+            _ if has_private_mounts && PrivateMounts::hides_path(Path::new(cwd)) => Err(DirError::Hidden),
+            Ok(()) | Err(DirError::Forbidden) if others.is_some_and(|others| others.may_control(Path::new(cwd))) => {
+                Err(DirError::Planted)
+            }
+            checked => checked,
+        };
+        match checked {
+            Ok(()) => Ok(Self { path: cwd.into(), instead_because: None }),
+            // The job's user may be allowed to enter it even if root is not: network file systems can refuse root.
+            Err(DirError::Forbidden) if spec.user.is_some() => Ok(Self { path: cwd.into(), instead_because: None }),
+            Err(refusal) if spec.cwd_optional => Ok(Self::instead_of(cwd, own, refusal.in_words(), node)),
+            Err(refusal) => Err(format!("the working directory {cwd} {} on node {node}", refusal.in_words())),
+        }
+    }
+
+    /// The attempt's own directory, instead of `cwd`.
+    pub(super) fn instead_of(cwd: &str, own: &Path, refusal: &str, node: &str) -> Self {
+        Self { path: own.to_owned(), instead_because: Some(format!("{cwd} {refusal} on node {node}")) }
+    }
+}
+
+/// Why a directory cannot be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DirError {
+    Missing,
+    NoDirectory,
+    Forbidden,
+    Planted,
+    Hidden,
+}
+
+impl DirError {
+    fn in_words(self) -> &'static str {
+        match self {
+            Self::Missing => "does not exist",
+            Self::NoDirectory => "is not a directory",
+            Self::Forbidden => "cannot be entered",
+            Self::Planted => "belongs to the jobs of another person",
+            Self::Hidden => HIDDEN_PATH_REASON,
+        }
+    }
+}
+
+fn check(dir: &Path) -> Result<(), DirError> {
+    // Usually one call is enough. The path ends with `/.`, so the call succeeds only for a directory.
+    if may_execute(&dir.join(".")) {
+        return Ok(());
+    }
+    Err(match fs::metadata(dir) {
+        Ok(found) if !found.is_dir() => DirError::NoDirectory,
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => DirError::Missing,
+        Ok(_) | Err(_) => DirError::Forbidden,
+    })
+}
+
+/// Joins two search paths: the submitter's directories, followed by those of the node that are not among them.
+pub(super) fn search_path(submitter: Option<&str>, node: &OsStr) -> OsString {
+    let Some(submitter) = submitter.filter(|path| !path.is_empty()) else { return node.to_owned() };
+    let mut dirs: Vec<&[u8]> = submitter.split(':').take(MAX_PATH_DIRS).map(str::as_bytes).collect();
+    for dir in node.as_bytes().split(|byte| *byte == b':') {
+        if !dirs.contains(&dir) {
+            dirs.push(dir);
+        }
+    }
+    OsString::from_vec(dirs.join(&b':'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_starts_in_submit_directory_if_it_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = Path::new("/own");
+        let (there, missing) = (dir.path().to_str().unwrap().to_owned(), "/no/such/dir".to_owned());
+        let choose = |cwd: &str, cwd_optional| {
+            StartDir::choose(
+                &Spec { cwd: Some(cwd.to_owned()), cwd_optional, ..Spec::default() },
+                own,
+                "b",
+                None,
+                false,
+            )
+        };
+        assert_eq!(choose(&there, true), Ok(StartDir { path: there.clone().into(), instead_because: None }));
+        let because = "/no/such/dir does not exist on node b".to_owned();
+        assert_eq!(choose(&missing, true), Ok(StartDir { path: own.into(), instead_because: Some(because) }));
+        assert_eq!(choose("/dev/null", true).unwrap().path, own);
+        for wrong in [&missing, "/dev/null"] {
+            assert!(choose(wrong, false).unwrap_err().contains(wrong));
+        }
+        assert_eq!(StartDir::choose(&Spec::default(), own, "b", None, false).unwrap().path, own);
+    }
+
+    #[test]
+    fn joined_search_path_has_no_duplicates() {
+        let node = OsStr::new("/opt/bin:/usr/bin:/bin");
+        assert_eq!(search_path(Some("/home/ana/venv/bin:/usr/bin"), node), "/home/ana/venv/bin:/usr/bin:/opt/bin:/bin");
+        assert_eq!(search_path(None, node), node);
+        assert_eq!(search_path(Some(""), node), node);
+    }
+}

@@ -1,0 +1,147 @@
+//! Holds the state of one pod, which its task shares with the threads that start it and collect its files.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::caches::files::CachedFile;
+use super::caches::people::CacheDir;
+use super::cgroups::node_cgroup::Tick;
+use super::drivers::workers::WorkerLink;
+use super::files::work_dirs::WorkDir;
+use super::launch::pod_access::ApiToken;
+use super::output::log::AttemptLog;
+use super::ranks::PodRank;
+use super::sandbox::Sandbox;
+use super::supervision::activity::Activity;
+use super::tunnels::entrance::Entrance;
+use crate::pod_api::PodSession;
+use flockwork_io::clock::BootTime;
+use flockwork_model::attempt::Usage;
+use flockwork_model::pod::PodStart;
+use flockwork_model::time::Timestamp;
+
+/// A pod that was started and is not reported as ended yet.
+#[derive(Debug)]
+pub(super) struct Pod {
+    /// No process of the pod started before this time.
+    pub(super) since: Tick,
+    /// When the node told the executor to start the pod. Used to detect that the node was frozen since then.
+    pub(super) requested_at: BootTime,
+    pub(super) stop: CancellationToken,
+    pub(super) session: Arc<PodSession>,
+    /// Token with which the pod authenticates at the pod API.
+    pub(super) token: String,
+    pub(super) facts: PodFacts,
+    pub(super) log: Arc<AttemptLog>,
+    /// The job was removed while the pod ran: its logs must be removed after the pod's end.
+    pub(super) swept: AtomicBool,
+    pub(super) sandbox: Sandbox,
+    /// The pod's access to the HTTP interface.
+    pub(super) api_token: OnceLock<ApiToken>,
+    /// The cache directory of the pod's person. It stays as long as the pod.
+    pub(super) cache_dir: OnceLock<Arc<CacheDir>>,
+    /// The cached files to which the pod has hard links. They stay until the pod has ended.
+    pub(super) linked_files: Mutex<Vec<Arc<CachedFile>>>,
+    pub(super) worker: WorkerLink,
+    pub(super) activity: Activity,
+    pub(super) entrance: Entrance,
+    pub(super) rank: Option<Box<PodRank>>,
+    /// The pod's work directory, while it runs.
+    work_dir: Mutex<Option<WorkDir>>,
+}
+
+/// Facts for the report of a pod's end. Each is set at most once, while the pod starts or runs.
+#[derive(Debug, Default)]
+pub(super) struct PodFacts {
+    /// The kernel's count of out-of-memory kills when the pod started.
+    pub(super) memory_kills: OnceLock<u64>,
+    /// Note for people about the pod's end, known before its directories are cleaned up.
+    pub(super) remark: OnceLock<String>,
+    /// The working directory of the pod's process.
+    pub(super) cwd: OnceLock<PathBuf>,
+    /// Why the pod does not run in the directory from which its job was submitted.
+    pub(super) displaced: OnceLock<String>,
+    /// The number of files and links that the pod got as inputs.
+    pub(super) input_files: OnceLock<u64>,
+    /// Why the pod did not get the checkpoint of an earlier attempt.
+    pub(super) lost_checkpoint: OnceLock<String>,
+    /// CPU time and peak memory, if a control group counted them.
+    pub(super) usage: OnceLock<Usage>,
+    /// When the pod ended, if the node noticed that only later.
+    pub(super) ended_at: OnceLock<Timestamp>,
+}
+
+impl Pod {
+    pub(super) fn new(
+        start: &PodStart,
+        session: Arc<PodSession>,
+        token: String,
+        log: AttemptLog,
+        rank: Option<Box<PodRank>>,
+    ) -> Self {
+        Self {
+            since: Tick::now(),
+            requested_at: BootTime::now(),
+            stop: CancellationToken::new(),
+            session,
+            token,
+            facts: PodFacts::default(),
+            log: Arc::new(log),
+            swept: AtomicBool::new(false),
+            sandbox: Sandbox::new(&start.submission.spec),
+            api_token: OnceLock::new(),
+            cache_dir: OnceLock::new(),
+            linked_files: Mutex::default(),
+            worker: WorkerLink::default(),
+            activity: Activity::new(start),
+            entrance: Entrance::new(Arc::clone(&start.submission)),
+            rank,
+            work_dir: Mutex::default(),
+        }
+    }
+
+    /// The log to which the pod's own processes write.
+    pub(super) fn own_output(&self) -> &Arc<AttemptLog> {
+        self.rank.as_ref().and_then(|rank| rank.own_output.as_ref()).unwrap_or(&self.log)
+    }
+
+    /// Stores a note for people about the pod's end. Only the first note is kept.
+    pub(super) fn note(&self, remark: String) {
+        let _ = self.facts.remark.set(remark);
+    }
+
+    /// Keeps the work directory until the attempt ends. Then it returns to its pool, even after an error.
+    pub(super) fn keep_work_dir(&self, work_dir: WorkDir) {
+        *self.work_dir.lock() = Some(work_dir);
+    }
+
+    pub(super) fn take_work_dir(&self) -> Option<WorkDir> {
+        self.work_dir.lock().take()
+    }
+
+    pub(super) fn work_dir_path(&self) -> Option<PathBuf> {
+        self.work_dir.lock().as_ref().map(|work_dir| work_dir.path().to_owned())
+    }
+
+    /// Whether the pod may have left files. Checks the time stamps of its work directory without reading the directory.
+    pub(super) fn has_files(&self) -> bool {
+        let work_dir = self.work_dir.lock();
+        let is_touched = work_dir.as_ref().is_some_and(|work_dir| !work_dir.is_untouched());
+        is_touched || self.log.has_files()
+    }
+
+    pub(super) fn result_file(&self) -> Option<PathBuf> {
+        self.work_dir.lock().as_ref().map(WorkDir::result_file)
+    }
+
+    pub(super) fn has_checkpoint_file(&self) -> bool {
+        let work_dir = self.work_dir.lock();
+        let found = work_dir.as_ref().map(|work_dir| fs::symlink_metadata(work_dir.checkpoint_file()));
+        matches!(found, Some(Ok(found)) if found.is_file())
+    }
+}

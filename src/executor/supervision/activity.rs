@@ -1,0 +1,164 @@
+//! Keeps the samples of processor time and memory of a running pod, and describes the pod for `flockwork top`.
+//!
+//! - The drivers add samples at their own pace. A request only reads them, so clients cause no work in `/proc`.
+//! - The history covers the whole attempt. When it is full, neighbouring samples are joined.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use flockwork_model::activity::{AttemptActivity, GpuSample, MAX_GPU_SAMPLES, MAX_SAMPLES, Sample};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Submission;
+use flockwork_model::pod::PodStart;
+
+/// The shortest time between two samples. The kernel counts processor time in steps of 10 ms.
+pub(crate) const MIN_PERIOD: Duration = Duration::from_millis(500);
+
+const MAX_TITLE_CHARS: usize = 120;
+
+/// The description and the samples of one pod.
+#[derive(Debug)]
+pub(crate) struct Activity {
+    job: ObjectId,
+    number: u32,
+    submission: Arc<Submission>,
+    gpus: Vec<String>,
+    /// `None` until the pod runs.
+    running: Mutex<Option<(Instant, History)>>,
+}
+
+impl Activity {
+    pub(crate) fn new(start: &PodStart) -> Self {
+        Self {
+            job: start.key.job,
+            number: start.number,
+            submission: Arc::clone(&start.submission),
+            gpus: start.gpus.clone().unwrap_or_default(),
+            running: Mutex::default(),
+        }
+    }
+
+    /// Notes that the pod runs from now on.
+    pub(crate) fn begin(&self) {
+        *self.running.lock() = Some((Instant::now(), History::default()));
+    }
+
+    /// Adds a sample. `cpu_ms` is the processor time since the start of the pod.
+    pub(crate) fn record(&self, cpu_ms: u64, memory_bytes: u64) {
+        if let Some((began, history)) = &mut *self.running.lock() {
+            history.add(elapsed_ms(*began), cpu_ms, memory_bytes);
+        }
+    }
+
+    /// Describes the pod if it runs, and if it belongs to `wanted` or to one of its tasks. The GPUs have no figures yet.
+    pub(crate) fn describe(&self, wanted: Option<ObjectId>) -> Option<AttemptActivity> {
+        let Submission { spec, task_of, .. } = &*self.submission;
+        if wanted.is_some_and(|wanted| wanted != self.job && task_of.is_none_or(|task| task.array != wanted)) {
+            return None;
+        }
+        let running = self.running.lock();
+        let (began, history) = running.as_ref()?;
+        let unmeasured = |index: &String| GpuSample { index: index.clone(), busy_percent: None, memory_bytes: None };
+        Some(AttemptActivity {
+            job: self.job,
+            task_of: *task_of,
+            number: self.number,
+            title: spec.title().chars().take(MAX_TITLE_CHARS).collect(),
+            submitted_by: spec.submitted_by.clone(),
+            running_ms: elapsed_ms(*began),
+            latest: history.latest,
+            history: if wanted == Some(self.job) { history.samples() } else { Vec::new() },
+            gpus: self.gpus.iter().take(MAX_GPU_SAMPLES).map(unmeasured).collect(),
+        })
+    }
+}
+
+fn elapsed_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The totals of a pod at one time.
+#[derive(Debug, Clone, Copy, Default)]
+struct Point {
+    at_ms: u64,
+    cpu_ms: u64,
+    /// The most memory since the previous point.
+    memory_bytes: u64,
+}
+
+impl Point {
+    fn sample_since(self, earlier: Self) -> Sample {
+        let period_ms = self.at_ms.saturating_sub(earlier.at_ms).max(1);
+        let cpu_millis = (self.cpu_ms - earlier.cpu_ms).saturating_mul(1_000) / period_ms;
+        Sample { at_ms: self.at_ms, cpu_millis, memory_bytes: self.memory_bytes }
+    }
+
+    /// Returns one point for this period and the `later` one.
+    fn joined_with(self, later: Self) -> Self {
+        Self { memory_bytes: self.memory_bytes.max(later.memory_bytes), ..later }
+    }
+}
+
+#[derive(Debug, Default)]
+struct History {
+    points: Vec<Point>,
+    /// The last point takes in new samples until its period has this length.
+    period_ms: u64,
+    /// The processor time that the driver reported last. It falls if a process leaves the pod.
+    reported_cpu_ms: u64,
+    latest: Option<Sample>,
+}
+
+impl History {
+    fn add(&mut self, at_ms: u64, cpu_ms: u64, memory_bytes: u64) {
+        let last = self.points.last().copied().unwrap_or_default();
+        let used_ms = cpu_ms.saturating_sub(std::mem::replace(&mut self.reported_cpu_ms, cpu_ms));
+        let point = Point { at_ms, cpu_ms: last.cpu_ms.saturating_add(used_ms), memory_bytes };
+        self.latest = Some(point.sample_since(last));
+        match self.points.as_mut_slice() {
+            [.., before, open] if open.at_ms - before.at_ms < self.period_ms => *open = open.joined_with(point),
+            _ => self.points.push(point),
+        }
+        if self.points.len() == MAX_SAMPLES {
+            self.points = self.points.chunks_exact(2).map(|pair| pair[0].joined_with(pair[1])).collect();
+            self.period_ms = at_ms / self.points.len() as u64;
+        }
+    }
+
+    fn samples(&self) -> Vec<Sample> {
+        let earlier = std::iter::once(Point::default()).chain(self.points.iter().copied());
+        self.points.iter().zip(earlier).map(|(point, earlier)| point.sample_since(earlier)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_history_keeps_its_beginning_its_means_and_a_short_peak() {
+        let mut history = History::default();
+        for second in 1..=100_000 {
+            // Two processors are busy in the first half, and none afterwards.
+            history.add(second * 1_000, second.min(50_000) * 2_000, if second == 777 { 900 } else { 5 });
+        }
+        let samples = history.samples();
+        assert!((MAX_SAMPLES / 2..MAX_SAMPLES).contains(&samples.len()), "{}", samples.len());
+        assert!(samples[0].at_ms < 2_000_000 && samples[0].cpu_millis == 2_000, "{:?}", samples[0]);
+        assert_eq!(samples.iter().filter(|sample| sample.memory_bytes == 900).count(), 1);
+        assert_eq!(samples.last().map(|sample| sample.at_ms), Some(100_000_000));
+        assert_eq!(history.latest, Some(Sample { at_ms: 100_000_000, cpu_millis: 0, memory_bytes: 5 }));
+    }
+
+    #[test]
+    fn process_that_leaves_the_pod_does_not_hide_later_use() {
+        let mut history = History::default();
+        for (at_ms, cpu_ms) in [(1_000, 1_000), (2_000, 100), (3_000, 600)] {
+            history.add(at_ms, cpu_ms, 0);
+        }
+        assert_eq!(history.samples().iter().map(|sample| sample.cpu_millis).collect::<Vec<_>>(), [1_000, 0, 500]);
+    }
+}

@@ -1,0 +1,22 @@
+//! Moves bytes and reads clocks for the protocol. The decisions are made in `protocol`.
+#![allow(clippy::disallowed_methods, reason = "io owns the clock, the sockets and the tasks")]
+
+mod fault_injection;
+mod limits;
+pub mod log;
+mod net;
+pub mod node_options;
+mod os;
+mod security;
+pub mod store;
+pub mod telemetry;
+
+pub use self::fault_injection::{crash_points, faults};
+pub use self::limits::{isolated_users, per_client, polling};
+pub use self::net::http_connection;
+pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport, tunnel};
+pub use self::os::{clock, gpus, machine};
+pub use self::os::{gpu_load, procfs};
+pub use self::os::{inherited, private, socket_user};
+pub use self::security::tls::FIRST_TLS_BYTE;
+pub use self::security::{credentials, https, keys};

@@ -1,0 +1,36 @@
+//! Defines the values that all other layers use: ids, time, settings, jobs and messages.
+//!
+//! - This layer does no IO, starts no task and reads no clock.
+//! - Objects that are replicated define here how two copies merge.
+
+pub mod blob;
+mod capacity;
+mod cluster;
+mod deprecated;
+mod effects;
+pub mod encoding;
+pub mod file;
+pub mod id;
+mod invalid_field;
+mod jobs;
+mod messages;
+mod stream;
+pub mod time;
+pub mod unknown;
+mod version;
+
+#[expect(deprecated, reason = "exports the old name")]
+pub use self::deprecated::record;
+
+pub use self::capacity::{activity, sharing};
+pub use self::capacity::{gpu, ports, resources, shape};
+pub use self::cluster::reach;
+pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};
+pub use self::effects::{commit, pod, previous_run};
+pub use self::jobs::headline;
+pub use self::jobs::{
+    array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
+};
+pub use self::jobs::{output_order, packed};
+pub use self::messages::{request, wire};
+pub use self::messages::{sequence_numbers, tunnel};

@@ -1,0 +1,182 @@
+//! `flockwork node` runs a node in this process until a signal stops it.
+//!
+//! - The HTTP listener is bound before the node starts, because other nodes need its address. It answers 503 until the
+//!   node is ready.
+//! - A node also answers clients on both loopback addresses. So commands on its machine need no address, and no job can
+//!   answer for the name `localhost`.
+//! - With `--idle-exit`, the node drains and leaves when it has been idle for that time and the others do not need it.
+//! - With the first SIGTERM or Ctrl-C, the node leaves the cluster. The second one ends the process at once.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use flockwork_api::ApiConfig;
+use flockwork_cli::{Failure, Interrupts, Kind, NodeArgs, NodePlan, Outcome, Session, docker_socket, exit, note};
+use flockwork_executor::{GuardProgram, Handlers};
+use flockwork_io::credentials::CredentialsError;
+use flockwork_io::faults::Faults;
+use flockwork_io::machine::Machine;
+use flockwork_io::node_options::NodeOptions;
+use flockwork_io::private::{self, Access};
+use flockwork_io::{gpus, telemetry};
+use flockwork_model::member::{Member, Status};
+use flockwork_node::handle::Handle;
+use flockwork_node::{Node, StartError, Stopped};
+use socket2::SockRef;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::{announce, only_when, systemd};
+use flockwork_io::log::warn;
+
+/// How long the HTTP server may take to finish its last answers after the node has left.
+const HTTP_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+
+pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
+    telemetry::init(args.log_format).map_err(|error| Failure::usage(error.to_string()))?;
+    let mut interrupts = Interrupts::listen()?;
+    if args.until_stdin_closes {
+        interrupts.watch_stdin();
+    }
+    private::create_dir(&plan.data_dir.value, Access::Passage)
+        .map_err(|error| failed(format!("cannot create the directory {}: {error}", plan.data_dir.value.display())))?;
+    let listener = match TcpListener::bind(plan.http.value).await {
+        Err(_) if Node::remove_leftover_containers(&plan.data_dir.value, docker_socket(&plan.docker)?).await => {
+            TcpListener::bind(plan.http.value).await
+        }
+        bound => bound,
+    };
+    let listener =
+        listener.map_err(|error| failed(format!("cannot listen for clients on {}: {error}", plan.http.value)))?;
+    let bound = listener.local_addr().map_err(|error| failed(format!("the listener has no address: {error}")))?;
+    let mut listeners = vec![listener];
+    let owns_localhost = listen_on_loopback(bound, &mut listeners).await;
+    let machine = Machine::new(&plan.data_dir.value);
+    let found = gpus::find(plan.gpus.value.clone()).await;
+    found.warnings.iter().for_each(|warning| warn!("{warning}"));
+    let faults = if args.enable_fault_injection { Faults::armed() } else { Faults::disarmed() };
+    let mut options = NodeOptions { faults: faults.clone(), ..plan.options(machine.capacity(), found.gpus, bound)? };
+    if !options.insecure && options.invite.is_none() {
+        options.invite = session.state.local_invite().unwrap_or_else(|error| {
+            note(&format!("further nodes on this machine need an invite to join this one: {error}"));
+            None
+        });
+    }
+    let data_dir = options.data_dir.clone();
+    let started = Node::start(options, Handlers::new(), GuardProgram::ThisProgram).await;
+    let node = started.map_err(|error| match error {
+        StartError::Duplicate { .. }
+        | StartError::NotAdmitted(_)
+        | StartError::Credentials(CredentialsError::OtherCluster { .. }) => {
+            Failure::new(Kind::Refused, error.to_string())
+        }
+        StartError::NoMember(_) => Failure::new(Kind::Unreachable, error.to_string())
+            .with_hint("this machine must reach the cluster port of a member by TCP: by default 7071, not 7070"),
+        error @ (StartError::Options(_)
+        | StartError::Store(_)
+        | StartError::Credentials(_)
+        | StartError::Listen { .. }
+        | StartError::Advertise { .. }
+        | StartError::Executor(_)
+        | StartError::Gossip(_)) => failed(format!("the node cannot start: {error}")),
+    })?;
+    plan.remember();
+    let handle = node.handle();
+    let stop = CancellationToken::new();
+    let config = ApiConfig {
+        allowed_hosts: plan.host_names(),
+        allows_localhost: owns_localhost || plan.insecure.value,
+        insecure: plan.insecure.value,
+        credentials: node.credentials(),
+        faults,
+        ..ApiConfig::default()
+    };
+    let mut serving = tokio::spawn(flockwork_api::serve(listeners, handle.clone(), config, stop.clone()));
+    // This task ends with the node.
+    tokio::spawn(systemd::report(handle.clone()));
+    let ended = tokio::select! {
+        ended = announce::when_ready(session.printer, &node, &data_dir, plan.insecure.value) => ended,
+        why = node.stopped() => Err(match why {
+            Stopped::Refused(reason) => Failure::new(Kind::Refused, reason),
+            Stopped::Left | Stopped::Failed(_) => failed(format!("the node stopped: {why}")),
+        }),
+        ended = &mut serving => Err(failed(format!("the HTTP server stopped: {ended:?}"))),
+        () = drained_when_idle(&handle, plan.idle_exit.value) => Ok(()),
+        never = only_when::follow(&handle, plan.only_when.value.as_deref()) => match never {},
+        () = interrupts.next() => Ok(()),
+    };
+    if ended.is_ok() {
+        note("leaving the cluster; Ctrl-C again ends the node at once");
+        tokio::select! {
+            _ = node.shut_down() => {}
+            () = interrupts.next() => return Ok(exit::CANCELLED),
+        }
+    }
+    stop.cancel();
+    // Connections that are still open after the timeout end with the process.
+    let _ = tokio::time::timeout(HTTP_SHUTDOWN_TIMEOUT, serving).await;
+    ended.map(|()| exit::SUCCESS)
+}
+
+/// Adds listeners for the loopback addresses that `bound` does not cover. Returns `false` if another program has one of them.
+async fn listen_on_loopback(bound: SocketAddr, listeners: &mut Vec<TcpListener>) -> bool {
+    // `[::]` includes IPv4, unless the machine has `net.ipv6.bindv6only`.
+    let has_ipv4 =
+        bound.is_ipv4() || listeners.iter().any(|first| SockRef::from(first).only_v6().is_ok_and(|only| !only));
+    let is_covered = |ip: &IpAddr| {
+        *ip == bound.ip() || bound.ip().is_unspecified() && if ip.is_ipv4() { has_ipv4 } else { bound.is_ipv6() }
+    };
+    let mut has_all = true;
+    for ip in [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into_iter().filter(|ip| !is_covered(ip)) {
+        let local = SocketAddr::new(ip, bound.port());
+        match TcpListener::bind(local).await {
+            Ok(listener) => listeners.push(listener),
+            // The machine has no IPv6.
+            Err(error) if ip.is_ipv6() && error.kind() != ErrorKind::AddrInUse => {}
+            Err(error) => {
+                has_all = false;
+                note(&format!(
+                    "clients on this machine need the address {bound}, because {local} cannot be used: {error}"
+                ));
+            }
+        }
+    }
+    has_all
+}
+
+fn failed(message: String) -> Failure {
+    Failure::new(Kind::Failed, message)
+}
+
+/// Drains the node when no job has run on it for `idle`, and returns when it has drained.
+///
+/// At least one node stays. All nodes compute the same list of nodes that can leave. Shortly after a change, two lists can
+/// differ, and all nodes may drain: they then take work again, and try once more.
+async fn drained_when_idle(handle: &Handle, idle: Option<Duration>) {
+    let Some(idle) = idle else { return std::future::pending().await };
+    let mut snapshots = handle.snapshots();
+    let mut is_leaving = false;
+    loop {
+        let snapshot = snapshots.borrow_and_update().clone();
+        let has_successor = flockwork_model::part_time::full_time_members(&snapshot.view)
+            .any(|node| node.info.node != snapshot.node && Member::takes_work(node));
+        let is_removable = snapshot.plan_scaling(idle, true).removable.contains(&snapshot.node);
+        let status = snapshot.node_info.status;
+        if status == Status::Draining && is_removable && snapshot.has_drained() {
+            return;
+        }
+        if status == Status::Serving && is_removable && !is_leaving {
+            note("no job has run here for a while: draining this node, and leaving the cluster then");
+            is_leaving = handle.drain(true).await.is_ok();
+        } else if status == Status::Draining && is_leaving && !has_successor {
+            is_leaving = handle.drain(false).await.is_err();
+        } else if status == Status::Serving && !is_removable {
+            is_leaving = false;
+        }
+        if snapshots.changed().await.is_err() {
+            // The node has stopped. `Node::stopped` returns the reason.
+            return std::future::pending().await;
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! Simulates whole clusters with random faults in virtual time, and checks what flockwork promises.
+//!
+//! `stories/` has the tests, and `examples/simulate.rs` the command line.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+#![allow(missing_debug_implementations, reason = "a failure prints a trace, and not the state")]
+
+pub mod arrays;
+pub mod attempts;
+pub mod case_counts;
+pub mod checkers;
+pub mod clients;
+pub mod disk;
+pub mod explore;
+pub mod files;
+pub mod fleet;
+pub mod flows;
+pub mod hooks;
+pub mod network;
+pub mod pods;
+pub mod queues;
+pub mod rounds;
+pub mod running_work;
+#[cfg(feature = "sabotage")]
+pub mod sabotage;
+pub mod saved_work;
+pub mod sharing;
+pub mod world;
