@@ -301,9 +301,13 @@ impl ClusterFiles {
             inputs.add([own_path])?;
             return self.write_tree(&tree, &path, is_data, inputs).await;
         }
-        let own = tree
+        let mut own = tree
             .select(name)
             .ok_or_else(|| RequestError::new(ErrorCode::NotFound, "the stored directory has no file with this path"))?;
+        // A job may change a file that it names. The files of a directory keep their modes.
+        if let Some(mode) = own.attributes.modes.get_mut(name) {
+            *mode |= 0o200;
+        }
         self.write_tree(&own, dir, is_data, inputs).await
     }
 

@@ -332,3 +332,12 @@ async fn last_line_without_a_line_end_gets_its_time() {
         for follow in '' -f; do flockwork logs $follow --tail 1 -t last | cut -d ' ' -f 2-; done";
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "last\nlast\n");
 }
+
+#[tokio::test]
+async fn job_may_write_its_copy_of_a_read_only_file() {
+    let cluster = Cluster::of(1).await;
+    let script = "mkdir dir; touch a private data dir/b; chmod 444 a data dir/b; chmod 500 private
+        flockwork run --in a --in private --data data --in dir -- stat -c %a a private data dir/b
+        echo a | flockwork submit --wait -a - --in {} -- stat -c %a >/dev/null; flockwork logs last";
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "644\n700\n444\n444\n644\n");
+}
