@@ -207,3 +207,13 @@ async fn mistakes_are_refused_with_their_cause() {
         assert!(ended.code != Some(0) && ended.err.contains(cause), "{command}: {ended:?}");
     }
 }
+
+#[tokio::test]
+async fn tag_is_a_line_of_json_as_given_and_a_row_with_its_columns() {
+    let desk = Desk::new(1).await;
+    let script = r#"printf '%s\n' '{"id": 1}' '{"q":"a b"}' | f submit --wait -a - -e X={} -- echo line >/dev/null
+        f logs --tag last
+        printf 'lr,seed\n3,7\n' | f submit --wait --table - -- echo {lr} >/dev/null
+        f logs --tag last"#;
+    assert_eq!(desk.output(script).await, "{\"id\": 1}\tline\n{\"q\":\"a b\"}\tline\nlr=3 seed=7\t3\n");
+}

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use flockwork_model::array::{COLUMN_PREFIX, Row};
 use flockwork_model::job::JobState;
 use flockwork_model::time::{Timestamp, duration};
 use serde::Deserialize;
@@ -132,10 +133,14 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
     let (mut cursor, mut shown): (Option<String>, _) = (None, BTreeSet::new());
     // The page with the last task that was created in its turn. A cancel creates tasks ahead of their turn.
     let (mut page_of_newest, mut has_ended) = (None, false);
+    let mut is_table = false;
     loop {
         // The owner creates tasks while others run. So the last pages are read again until the array has ended.
         if cursor == page_of_newest {
-            has_ended = client.read::<Job>(&Request::get(format!("/v1/jobs/{array}"))).await?.state.is_terminal();
+            let array: Job = client.read(&Request::get(format!("/v1/jobs/{array}"))).await?;
+            has_ended = array.state.is_terminal();
+            // Only the names of columns in the spec tell the rows of `--table` from lines of JSON.
+            is_table = args.tag && array.spec.to_string().contains(COLUMN_PREFIX);
         }
         let mut request = Request::get("/v1/jobs").query("array", array).query("limit", TASKS_PER_PAGE);
         if let Some(cursor) = &cursor {
@@ -145,7 +150,7 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
         for task in page.jobs {
             let input = task["spec"]["env"]["FLOCKWORK_INPUT"]
                 .as_str()
-                .map(|input| printable(&flockwork_model::array::Row::shown(input)).into_owned());
+                .map(|input| printable(&if is_table { Row::shown(input) } else { input.to_owned() }).into_owned());
             let task = Job::deserialize(&task)?;
             if task.state != JobState::Cancelled || !task.attempts.is_empty() {
                 page_of_newest.clone_from(&cursor);
