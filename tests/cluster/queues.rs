@@ -71,3 +71,26 @@ async fn retry_of_a_flow_runs_the_failed_step_and_its_successors() {
     }
     assert_eq!(std::fs::read_to_string(ledger.path()).unwrap(), "train\nreport\n");
 }
+
+#[tokio::test]
+async fn reason_names_the_pause_of_a_queue_and_then_its_set_limit() {
+    // One of four nodes has no copy of the queue's settings.
+    let cluster = Cluster::of(4).await;
+    let check_reason = async |id: &str, expected: &str| {
+        for (via, path) in (0..4).flat_map(|via| [(via, ""), (via, "/wait?timeout=0"), (via, "/explain")]) {
+            let (_, answer) = cluster.get(via, &format!("/v1/jobs/{id}{path}")).await;
+            assert!(answer["reason"].as_str().is_some_and(|reason| reason.contains(expected)), "{path}: {answer}");
+        }
+    };
+    cluster.flockwork(&[0], &["queue", "pause", "db"]).await.success();
+    cluster.flockwork(&[0], &["queue", "set", "db", "--limit", "2"]).await.success();
+    let spec = json!({"command": ["sleep", "600"], "queue": {"name": "db"}});
+    let ids = cluster.submit_all(0, &vec![spec.clone(); 2], false).await;
+    check_reason(&ids[0], "paused until `flockwork queue resume db`").await;
+
+    cluster.flockwork(&[0], &["queue", "resume", "db"]).await.success();
+    for id in &ids {
+        cluster.runs_on(0, id).await;
+    }
+    check_reason(&cluster.submit(0, spec).await, "runs 2 jobs at once").await;
+}

@@ -31,6 +31,7 @@ use flockwork_model::request::{
 };
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_model::wire::TYPICAL_RECORD_BYTES;
+use flockwork_protocol::pending_reason::WaitingFor;
 use flockwork_protocol::snapshot::Snapshot;
 
 /// The reason of a cancel or a retirement, if the client gives none.
@@ -41,6 +42,9 @@ const MAX_LIMIT: u32 = 1_000;
 
 /// The highest `limit` with `fields=row`. The node reads such a page in parts of [`MAX_LIMIT`] jobs.
 const MAX_LIMIT_OF_ROWS: u32 = 10_000;
+
+/// How long the answer about a job in a queue waits for the reason that the owner gives.
+const OWNER_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After this time, a page gets no further part.
 const MAX_PAGE_TIME: Duration = Duration::from_secs(1);
@@ -348,7 +352,8 @@ pub(crate) async fn wait(
     while !answer.record.state().is_terminal() {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Ok(Json(JobView { timed_out: true, ..view(&app, &answer) }).into_response());
+            let view = with_queue_setting(&app, view(&app, &answer)).await;
+            return Ok(Json(JobView { timed_out: true, ..view }).into_response());
         }
         if let Some(changed) = app.wait_for_change(answer.record.id, Some(answer.version), left).await? {
             answer = changed;
@@ -496,10 +501,21 @@ pub(super) fn view(app: &App, answer: &JobSnapshot) -> JobView {
     JobView::of_answer(answer, snapshot)
 }
 
+/// Asks the owner for the reason if the job waits for its queue. The job's record lacks the queue's pause and set limit.
+async fn with_queue_setting(app: &App, view: JobView) -> JobView {
+    if view.waiting_for != Some(WaitingFor::Queue) {
+        return view;
+    }
+    match tokio::time::timeout(OWNER_REASON_TIMEOUT, app.answer(app.handle().explain(view.id.into()))).await {
+        Ok(Ok(Explanation { state: JobState::Pending, reason, .. })) => JobView { reason, ..view },
+        Ok(_) | Err(_) => view,
+    }
+}
+
 /// Returns the view of a job with its result. If no node that has the result answers, the view has only the size of the
 /// result.
 async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
-    let view = view(app, answer);
+    let view = with_queue_setting(app, view(app, answer)).await;
     let Some((_, result)) = answer.record.result() else {
         let Ok(Some(large)) = super::files::large_result(app, &answer.record).await else { return view };
         let result_attempt = answer.record.representative_attempt().map(|attempt| attempt.claim.number);

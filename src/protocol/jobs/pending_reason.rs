@@ -1,7 +1,7 @@
 //! Explains to users why a pending job does not run yet.
 //!
 //! Every node can compute the reason from the job's record and its own view of the members. Therefore `job`, `explain`,
-//! the web page and the API all show the same reason.
+//! the web page and the API all show the same reason. Only the owner knows the limit of a queue, and whether it is paused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use flockwork_model::time::{Now, Timestamp};
 use super::lifecycle::{must_wait_for_majority, waits_for_jobs};
 use crate::absences::Absence;
 use crate::old_copies::HoldBack;
+use crate::queues::Queues;
 
 /// The condition that a pending job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -47,6 +48,26 @@ pub struct PendingReason {
     pub waiting_for: WaitingFor,
     /// The reason as a sentence, for people.
     pub sentence: String,
+}
+
+impl PendingReason {
+    /// Returns the sentence with the pause, rate or limit that counts for the job's queue. `queues` are the owner's.
+    pub(crate) fn with_queue_setting(self, record: &Job, queues: &Queues, now: Timestamp) -> String {
+        let Self { waiting_for, sentence } = self;
+        let Some(queue) = &record.spec().queue else { return sentence };
+        let name = &queue.name;
+        match (waiting_for, queues.limit(queue)) {
+            (WaitingFor::Queue | WaitingFor::Resources, 0) => {
+                format!("waits in queue {name}, which is paused until `flockwork queue resume {name}`")
+            }
+            (WaitingFor::Queue, _) if queues.starts_left(name, now) == Some(0) => {
+                format!("{sentence}, which has started as many jobs as its rate allows")
+            }
+            (WaitingFor::Queue, 1) => format!("{sentence}, which runs one job at a time"),
+            (WaitingFor::Queue, limit) => format!("{sentence}, which runs {limit} jobs at once"),
+            _ => sentence,
+        }
+    }
 }
 
 /// Returns the reason why the job is pending, or `None` if the job is not pending.
@@ -126,12 +147,7 @@ pub fn pending_reason(
     if let Some(queue) = &record.spec().queue
         && free_nodes >= nodes
     {
-        let (name, limit) = (&queue.name, queue.limit);
-        let sentence = match limit {
-            1 => format!("waits for its turn in queue {name}, which runs one job at a time"),
-            _ => format!("waits for its turn in queue {name}, which runs {limit} jobs at once"),
-        };
-        return because(WaitingFor::Queue, sentence);
+        return because(WaitingFor::Queue, format!("waits for its turn in queue {}", queue.name));
     }
     if nodes > 1 {
         let sentence = format!("waits for free resources on {nodes} nodes at once; {free_nodes} have them now");

@@ -589,7 +589,7 @@ impl Peer {
             return reason;
         }
         if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
-            return reason.sentence;
+            return reason.with_queue_setting(record, self.records.queues(), now.wall);
         }
         let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
         match owner_decides(now.moment, record, &self.owner_context(now.moment, held)) {
