@@ -1,4 +1,4 @@
-//! Tests that scripts for version 0.1.0 get their results, unchanged or with one more option.
+//! Tests that scripts for earlier versions get their results, unchanged or with one more option.
 
 use std::collections::BTreeMap;
 
@@ -109,4 +109,44 @@ async fn job_of_an_administrator_gets_12_000_arguments_and_1_200_variables() {
     let id = cluster.submit(0, json!({"command": command, "env": env, "durability": "all"})).await;
     assert_eq!(cluster.ended(1, &id).await["state"], "succeeded");
     assert_eq!(cluster.output(1, &id).await, "12000 1199\n");
+}
+
+#[tokio::test]
+async fn key_finds_the_array_of_a_file_with_or_without_the_options_for_arrays() {
+    let cluster = Cluster::of(1).await;
+    let json = r#"{"name": "1", "command": ["true"], "array": {"range": "1-4"}}"#;
+    let flow = "[steps.1]\ncommand = ['true']\narray = { range = '1-4' }";
+    for (format, text) in [("json", json), ("flow", flow)] {
+        let (_file, path) = file_with(text);
+        let submit = async |key: &str, parallel: &str| {
+            let options = ["--parallel", parallel, "--halt", "now,fail=1", "--tasks-per-job", "2"];
+            cluster.flockwork(&[0], &[&["submit", "-f", &path, "--key", key], &options[..]].concat()).await
+        };
+        // Version 0.2.0 ignored the options, and version 0.3.0 stored them.
+        let (old, new) = (format!("{format} 0.2.0"), format!("{format} 0.3.0"));
+        let mut spec: Value = serde_json::from_str(json).unwrap();
+        spec["key"] = json!(format!("{old}/1"));
+        assert_eq!(cluster.submit(0, spec.clone()).await, submit(&old, "2").await.success().trim());
+        spec["key"] = json!(format!("{new}/1"));
+        (spec["parallel"], spec["halt"], spec["array"]["tasks_per_job"]) = (json!(2), json!("now,fail=1"), json!(2));
+        assert_eq!(cluster.submit(0, spec).await, submit(&new, "2").await.success().trim());
+        assert_eq!(submit(&new, "3").await.code, Some(4));
+        assert_eq!(cluster.job(0, submit(format, "2").await.success().trim()).await["spec"]["parallel"], 2);
+    }
+}
+
+#[tokio::test]
+async fn key_finds_the_array_of_a_list_with_or_without_its_byte_order_mark() {
+    let cluster = Cluster::of(1).await;
+    let (_file, path) = file_with("\u{feff}a\r\nb\r\n");
+    for (queue, options) in [(Value::Null, &[][..]), (json!({"name": "db"}), &["--queue", "db"])] {
+        let submit = async |key: &str| {
+            lines_of(&cluster, &[&["submit", "-a", &path, "--key", key], options, &["--", "echo"]].concat()).await
+        };
+        for (key, first) in [("0.2.0", "\u{feff}a"), ("0.3.0", "a")] {
+            let spec = json!({"command": ["echo", "{}"], "array": {"lines": [first, "b"]}, "key": key, "queue": queue});
+            assert_eq!([cluster.submit(0, spec).await], *submit(key).await);
+        }
+        assert_eq!(cluster.job(0, &submit("new").await[0]).await["spec"]["array"]["lines"], json!(["a", "b"]));
+    }
 }

@@ -36,6 +36,7 @@ pub(crate) const SMALL: SizeLimit = SizeLimit::File(MAX_SPEC_BYTES);
 pub(crate) struct Content {
     name: String,
     bytes: Vec<u8>,
+    pub(crate) had_utf8_mark: bool,
 }
 
 /// Reads a file, or standard input for `-`.
@@ -64,7 +65,8 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
         let known = bytes.len();
         bytes.try_reserve(PART_BYTES as usize).map_err(|_| unreadable(&"it does not fit into memory"))?;
         if source.by_ref().take(PART_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(&error))? == 0 {
-            return Ok(Content { name: name.to_owned(), bytes: without_mark(name, bytes)? });
+            let had_utf8_mark = bytes.starts_with("\u{feff}".as_bytes());
+            return Ok(Content { name: name.to_owned(), bytes: without_mark(name, bytes)?, had_utf8_mark });
         }
         if let Some(end) = bytes[known..].iter().rposition(|byte| ends.contains(byte)) {
             line_start = known + end + 1;

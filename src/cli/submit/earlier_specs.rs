@@ -3,7 +3,8 @@
 //! A key belongs to one spec, and version 0.2.0 wrote these fields in another way:
 //!
 //! - `files_in` had no links, empty directories and modes.
-//! - `array` had the blank lines of a list.
+//! - `array` had the blank lines of a list, and its byte order mark.
+//! - `parallel`, `halt` and `array.tasks_per_job` came only from the file of `-f`, and not from options.
 //! - `command` had the `{}` of a step's `run` as it was. It ended with the line also if `--cwd` had a `{}`.
 //! - `cwd` had no `{braces}`, and began with the current directory also for absolute lines.
 //! - `after` had no other array of the same list.
@@ -13,13 +14,16 @@
 use flockwork_model::id::ObjectId;
 use serde_json::Value;
 
+use super::args::SubmitArgs;
 use crate::client::answers::Job;
 use crate::client::{Client, Request};
 use crate::output::error::{Failure, Kind};
+use crate::output::render::{note, short_id};
 
-/// Reads the job that has this key. The key decides the first digits of the job's id.
-pub(super) async fn job_with_key(client: &Client, key: &str) -> Result<Option<Job>, Failure> {
-    let (low, high) = ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32]).key_range();
+/// Reads the job that has this key. The key and the queue decide the first digits of the job's id.
+pub(super) async fn job_with_key(client: &Client, key: &str, queue: Option<&str>) -> Result<Option<Job>, Failure> {
+    let id = ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32]);
+    let (low, high) = queue.map_or(id, |queue| id.in_queue(queue)).key_range();
     let digits = (low.0 ^ high.0).leading_zeros() as usize / 4;
     match client.read(&Request::get(format!("/v1/jobs/{}", &low.to_string()[..digits]))).await {
         Ok(job) => Ok(Some(job)),
@@ -28,10 +32,52 @@ pub(super) async fn job_with_key(client: &Client, key: &str) -> Result<Option<Jo
     }
 }
 
-/// Whether a job has the key of `spec`, and `value` in this field. If the cluster cannot tell, the submit decides.
+/// Reads the job that has the key of `spec`. If the cluster cannot tell, returns `None`, and the submit decides.
+async fn existing_job(client: &Client, spec: &Value) -> Option<Job> {
+    job_with_key(client, spec["key"].as_str()?, spec["queue"]["name"].as_str()).await.ok()?
+}
+
+/// Whether a job has the key of `spec`, and `value` in this field.
 pub(super) async fn exists_with(client: &Client, spec: &Value, field: &str, value: &Value) -> bool {
-    let Some(key) = spec["key"].as_str() else { return false };
-    matches!(job_with_key(client, key).await, Ok(Some(job)) if job.spec[field] == *value)
+    existing_job(client, spec).await.is_some_and(|job| job.spec[field] == *value)
+}
+
+/// Puts the byte order mark back before the first line of a list, if the job with the key has it there.
+pub(super) async fn restore_mark(client: &Client, key: &str, queue: Option<&str>, first_line: &mut String) {
+    let marked = format!("\u{feff}{first_line}");
+    // If a list becomes several arrays or jobs, each key ends with the number of a line.
+    for key in [key, &format!("{key}/1")] {
+        if let Ok(Some(Job { spec, .. })) = job_with_key(client, key, queue).await {
+            if spec["array"]["lines"][0] == marked || spec["env"]["FLOCKWORK_INPUT"] == marked {
+                *first_line = marked;
+            }
+            return;
+        }
+    }
+}
+
+/// Removes the fields that options have given to an array of `-f`, if the job with its key lacks them.
+pub(super) async fn restore_array_fields(client: &Client, args: &SubmitArgs, spec: &mut Value) {
+    let options = [
+        ("", "parallel", Value::from(args.parallel)),
+        ("", "halt", Value::from(args.halt.clone())),
+        ("/array", "tasks_per_job", Value::from(args.tasks_per_job)),
+    ];
+    if !spec["array"].is_object() || options.iter().all(|(.., value)| value.is_null()) {
+        return;
+    }
+    let Some(job) = existing_job(client, spec).await else { return };
+    for (parent, name, value) in options {
+        if job.spec.pointer(parent).is_some_and(|stored| stored[name].is_null())
+            && let Some(Value::Object(fields)) = spec.pointer_mut(parent)
+            && !value.is_null()
+            && fields.get(name) == Some(&value)
+        {
+            fields.remove(name);
+            let (option, id) = (name.replace('_', "-"), short_id(&job.id));
+            note(&format!("warning: --{option} has no effect: {id} has this key, and was submitted without it"));
+        }
+    }
 }
 
 /// A field that version 0.2.0 wrote in another way.

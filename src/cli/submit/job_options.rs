@@ -175,7 +175,7 @@ pub(crate) struct JobOptions {
     /// Start the job only while fewer than N jobs of this queue run in the whole cluster. Without N, its jobs run one
     /// after the other
     #[arg(long, value_name = "QUEUE[=N]")]
-    queue: Option<Queue>,
+    pub(super) queue: Option<Queue>,
     /// List this network service while the job runs, for `flockwork services`. The job listens on the TCP port on all
     /// addresses of its node. May be repeated
     #[arg(long, value_name = "NAME=PORT", value_parser = service)]

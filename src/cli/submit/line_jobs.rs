@@ -97,7 +97,7 @@ fn searched_lines(lines: usize) -> impl Iterator<Item = usize> {
 
 async fn job_with_key_of(client: &Client, spec: &Spec) -> Result<Option<Job>, Failure> {
     match &spec.key {
-        Some(key) => job_with_key(client, key).await,
+        Some(key) => job_with_key(client, key, spec.queue.as_ref().map(|queue| &*queue.name)).await,
         None => Ok(None),
     }
 }

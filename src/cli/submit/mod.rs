@@ -72,7 +72,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
     let lines = match args.table.clone() {
         Some(table) => read_table(&mut args, &table)?,
-        None => args.arg_file.as_deref().map(read_lines).transpose()?.unwrap_or_default(),
+        None => read_lines(session, &args).await?,
     };
     if is_list && lines.iter().all(|line| line.trim().is_empty()) {
         note("nothing to submit: the input is empty");
@@ -132,6 +132,11 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let is_array = specs.iter().any(|spec| spec.get("array").is_some());
     let mut client = session.client()?;
     args.options.restore_earlier_inputs(&client, &mut specs).await?;
+    if spec_file.is_some() {
+        for spec in &mut specs {
+            earlier_specs::restore_array_fields(&client, args, spec).await;
+        }
+    }
     if args.wait {
         client = client.persistent();
     }

@@ -15,7 +15,8 @@ use inputs::{Inputs, Store};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::earlier_specs::EarlierField;
+use super::args::SubmitArgs;
+use super::earlier_specs::{EarlierField, restore_array_fields};
 use super::file_defaults::FileDefaults;
 use super::hooks::Hooks;
 use super::job_options::JobOptions;
@@ -149,14 +150,15 @@ impl Flow {
     }
 
     /// Gives the steps the specs that version 0.2.0 wrote, if it has created their jobs with the same keys.
-    pub(super) async fn restore_earlier_specs(&mut self, client: &Client, options: &JobOptions) -> Result<(), Failure> {
+    pub(super) async fn restore_earlier_specs(&mut self, client: &Client, args: &SubmitArgs) -> Result<(), Failure> {
         for step in &mut self.steps {
+            restore_array_fields(client, args, &mut step.spec).await;
             if let Some(earlier) = step.written_command.clone() {
                 let field = EarlierField { name: "command", current: step.spec["command"].clone(), earlier };
                 field.restore(client, [&mut step.spec]).await;
             }
         }
-        options.restore_earlier_inputs(client, self.steps.iter_mut().map(|step| &mut step.spec)).await
+        args.options.restore_earlier_inputs(client, self.steps.iter_mut().map(|step| &mut step.spec)).await
     }
 
     /// Returns the specs for `--dry-run`. In them, `after` has the names of steps instead of ids.

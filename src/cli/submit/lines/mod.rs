@@ -15,7 +15,7 @@ use serde_json::Value;
 
 pub(super) use self::columns::{read_table, with_names_of_columns};
 use super::args::{SubmitArgs, with_limits};
-use super::earlier_specs::{EarlierField, exists_with};
+use super::earlier_specs::{EarlierField, exists_with, restore_mark};
 use super::input_files::Task;
 use super::job_options::{check, read_stdin};
 use super::{line_jobs, long_lists, task_dirs, warnings};
@@ -41,8 +41,15 @@ pub(super) fn tasks_of(args: &SubmitArgs, lines: &[String]) -> Result<Vec<Task>,
     Ok(numbers.into_iter().map(|number| (number, number.to_string())).collect())
 }
 
-pub(super) fn read_lines(file: &str) -> Result<Vec<String>, Failure> {
-    Ok(text::read(file, text::LIST)?.text()?.lines().map(str::to_owned).collect())
+pub(super) async fn read_lines(session: &Session, args: &SubmitArgs) -> Result<Vec<String>, Failure> {
+    let Some(file) = &args.arg_file else { return Ok(Vec::new()) };
+    let content = text::read(file, text::LIST)?;
+    let key = args.options.key.as_ref().filter(|_| content.had_utf8_mark && !args.dry_run);
+    let mut lines: Vec<String> = content.text()?.lines().map(str::to_owned).collect();
+    if let (Some(key), Some(first)) = (key, lines.first_mut()) {
+        restore_mark(&session.client()?, key, args.options.queue.as_ref().map(|queue| &*queue.name), first).await;
+    }
+    Ok(lines)
 }
 
 /// The lines that are not blank, with their numbers in the file. A blank line would turn `rm -r work/{}` into `rm -r work/`.
