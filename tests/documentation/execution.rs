@@ -149,6 +149,7 @@ fn starts_nodes(text: &str) -> bool {
 fn needs_nodes(text: &str) -> bool {
     let names = subcommands(text);
     text.starts_with("curl ")
+        || text.starts_with("sbatch ")
         || names.iter().any(|name| !["config", "demo", "up", "node", "slurm"].contains(&name.as_str()))
 }
 
@@ -241,7 +242,8 @@ impl Session {
         let path = self.home.path().join("output");
         let output = File::create(&path).unwrap();
         let mut shell = self.shell(self.home.path(), PATIENCE, text);
-        shell.envs(self.addresses.iter().map(|addresses| ("FLOCKWORK_ADDR", addresses)));
+        // A page without nodes must not reach a node of the developer at the default address.
+        shell.env("FLOCKWORK_ADDR", self.addresses.clone().unwrap_or_else(|| format!("{}1:7070", self.network)));
         let status = shell.stdout(output.try_clone().unwrap()).stderr(output).status().unwrap();
         let output = String::from_utf8_lossy(&fs::read(path).unwrap()).into_owned();
         (status.success(), output.replace(self.home.path().to_str().unwrap(), DOCUMENTED_HOME))
