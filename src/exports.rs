@@ -12,8 +12,8 @@ pub mod model {
     #[doc(inline)]
     pub use flockwork_model::{
         array, attempt, blob, config, dependency, export, features, file, flow, gpu, hook, id, invite, job, kind,
-        member, part_time, ports, queue, report, request, resources, ring, roster, round, scale, schedule, service,
-        shape, spec, time, trace, unknown, wire,
+        later, member, part_time, ports, queue, report, request, resources, ring, roster, round, scale, schedule,
+        service, shape, spec, time, trace, unknown, wire,
     };
 }
 
@@ -55,7 +55,7 @@ pub mod io {
 #[cfg(feature = "node")]
 pub mod node {
     #[doc(inline)]
-    pub use flockwork_node::{Node, StartError, Stopped, Unreached, WaitError, files, handle};
+    pub use flockwork_node::{Node, NodeBuilder, StartError, Stopped, Unreached, WaitError, files, handle};
 
     /// The options with which a node starts: settings, addresses and files.
     pub mod options {

@@ -77,5 +77,5 @@ pub use crate::{
     io::executor::{GuardProgram, HandlerContext, HandlerError, Handlers},
     io::keys::found_cluster,
     io::machine::Machine,
-    node::{Node, StartError, WaitError, handle::Handle, options::NodeOptions},
+    node::{Node, NodeBuilder, StartError, WaitError, handle::Handle, options::NodeOptions},
 };

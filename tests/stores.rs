@@ -97,7 +97,7 @@ fn records_of_each_release_are_understood_and_written_back_unchanged() {
             let record: Job = rmp_serde::from_slice(stored).unwrap_or_else(|error| panic!("{archive:?}: {error}"));
             // Unknown fields can lie in any struct of a record. Its debug text shows all of them.
             let text = format!("{record:?}");
-            let unknown = text.split("UnknownFields(Some({").nth(1).and_then(|rest| rest.split(':').next());
+            let unknown = text.split("UnknownFields(Some({\"").nth(1).and_then(|rest| rest.split('"').next());
             assert_eq!(unknown, None, "{archive:?} has a stored field that this version does not know");
             let written = rmp_serde::to_vec_named(&record).unwrap();
             assert_eq!(written.escape_ascii().to_string(), stored.escape_ascii().to_string(), "{archive:?}");

@@ -13,6 +13,7 @@ pub mod file;
 pub mod id;
 mod invalid_field;
 mod jobs;
+pub mod later;
 mod messages;
 mod stream;
 pub mod time;

@@ -19,24 +19,30 @@
 //! 6. **A node does not act on a job whose submission has unknown fields or values** (`Submission::first_unknown`). It
 //!    keeps and forwards the job. A field that an older node must not ignore therefore belongs to `Submission` or
 //!    `Spec`.
+//! 7. **A struct that version 0.3.0 documented gets no further public field.** [`later`](crate::later) declares them.
 //!
 //! Structs without unknown fields are read and written by derived code, so they cost nothing extra. `#[serde(flatten)]`
 //! would do the same in fewer lines, but it buffers every value.
 
+mod typed;
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 
-use serde::de::value::BorrowedStrDeserializer;
+use serde::de::value::{BorrowedStrDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Error as _, SerializeMap};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use self::typed::{Later, TypedFields};
 use super::encoding;
 
-/// The maximum number of unknown fields of one struct. More are refused, because each takes far more memory than bytes
-/// on the wire.
+/// The maximum number of unknown and later fields of one struct. More are refused, because each takes far more memory
+/// than bytes on the wire.
 const MAX_UNKNOWN_FIELDS: usize = 64;
 
 /// A struct to which later versions may add fields.
@@ -48,19 +54,21 @@ pub trait Extensible {
 }
 
 /// The fields of one struct that this version does not know, by name. It also holds known fields with an unknown value.
+///
+/// The struct's [later fields](crate::later) are stored here too. They do not count as unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(clippy::box_collection, reason = "a third of the size in every record, and nearly always empty")]
-pub struct UnknownFields(Option<Box<BTreeMap<String, RawValue>>>);
+pub struct UnknownFields(Option<Box<KeptFields>>);
 
 impl UnknownFields {
     /// Whether there are no unknown fields.
+    #[inline]
     pub fn is_empty(&self) -> bool {
-        self.0.is_none()
+        !self.has_fields_to_write() || self.names().next().is_none()
     }
 
-    /// The names of the fields.
+    /// The names of the unknown fields.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().flat_map(|fields| fields.keys().map(String::as_str))
+        self.0.iter().flat_map(|kept| kept.unknown()).map(|(name, _)| name.as_str())
     }
 
     /// Creates a set with one field, as if a newer version had written it.
@@ -69,27 +77,95 @@ impl UnknownFields {
     /// MessagePack cannot write the value.
     pub fn one(name: &str, value: &impl Serialize) -> Result<Self, rmp_serde::encode::Error> {
         let raw = RawValue(encoding::to_vec(value)?);
-        Ok(Self(Some(Box::new(BTreeMap::from([(name.to_owned(), raw)])))))
+        Ok(Self::from_raw(BTreeMap::from([(name.to_owned(), raw)])))
     }
 
     /// Merges both sets. If both have a field, the greater encoded value counts. So merging is commutative, associative
     /// and idempotent.
     pub fn merge(&mut self, other: &Self) {
-        for (name, value) in other.0.iter().flat_map(|fields| fields.iter()) {
-            let fields = self.0.get_or_insert_default();
-            if fields.get(name).is_none_or(|known| value > known) {
-                fields.insert(name.clone(), value.clone());
+        let Some(other) = &other.0 else { return };
+        let own = self.0.get_or_insert_default();
+        let mut has_changed = false;
+        for (name, value) in &other.raw {
+            if own.raw.get(name).is_none_or(|known| value > known) {
+                own.raw.insert(name.clone(), value.clone());
+                has_changed = true;
             }
+        }
+        if has_changed && let Some(typed) = own.typed.as_ref().or(other.typed.as_ref()) {
+            own.typed = (typed.decode)(&own.raw);
         }
     }
 
+    /// Whether there are unknown or later fields.
+    #[inline]
+    pub(crate) fn has_fields_to_write(&self) -> bool {
+        self.0.is_some()
+    }
+
+    fn from_raw(raw: RawFields) -> Self {
+        Self((!raw.is_empty()).then(|| Box::new(KeptFields { raw, typed: None })))
+    }
+
+    fn raw(&self) -> impl Iterator<Item = (&String, &RawValue)> {
+        self.0.iter().flat_map(|kept| &kept.raw)
+    }
+
+    fn typed(&self) -> Option<&TypedFields> {
+        self.0.as_ref()?.typed.as_ref()
+    }
+
     fn insert<E: de::Error>(&mut self, name: &str, value: RawValue) -> Result<(), E> {
-        let fields = self.0.get_or_insert_default();
+        let fields = &mut self.0.get_or_insert_default().raw;
         fields.insert(name.to_owned(), value);
         if fields.len() > MAX_UNKNOWN_FIELDS {
             return Err(E::custom(format_args!("more than {MAX_UNKNOWN_FIELDS} unknown fields in one struct")));
         }
         Ok(())
+    }
+}
+
+type RawFields = BTreeMap<String, RawValue>;
+
+/// All fields that a struct does not declare itself. Compared only by `raw`, so that all versions agree.
+#[derive(Clone, Default)]
+struct KeptFields {
+    raw: RawFields,
+    typed: Option<TypedFields>,
+}
+
+impl KeptFields {
+    fn unknown(&self) -> impl Iterator<Item = (&String, &RawValue)> {
+        self.raw
+            .iter()
+            .filter(|(name, _)| self.typed.as_ref().is_none_or(|typed| !typed.names.contains(&name.as_str())))
+    }
+}
+
+impl fmt::Debug for KeptFields {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.unknown()).finish()?;
+        self.typed.as_ref().map_or(Ok(()), |typed| write!(f, " and {:?}", typed.values))
+    }
+}
+
+impl PartialEq for KeptFields {
+    fn eq(&self, other: &Self) -> bool {
+        self.raw == other.raw
+    }
+}
+
+impl Eq for KeptFields {}
+
+impl PartialOrd for KeptFields {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for KeptFields {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.raw.cmp(&other.raw)
     }
 }
 
@@ -160,7 +236,7 @@ impl<T> Extended<T> {
 
 impl<T: Extensible + Serialize + for<'de> Deserialize<'de>> Serialize for Extended<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if self.unknown.is_empty() {
+        if !self.unknown.has_fields_to_write() {
             return self.known.serialize(serializer);
         }
         write_all(
@@ -176,18 +252,34 @@ impl<T: Extensible + Serialize + for<'de> Deserialize<'de>> Serialize for Extend
 impl<'de, T: Extensible + Deserialize<'de>> Deserialize<'de> for Extended<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut unknown = UnknownFields::default();
-        let known = T::deserialize(Reader::<_, T>::new(deserializer, &mut unknown))?;
+        let known = T::deserialize(Reader::<_, T, ()>::new(deserializer, &mut unknown))?;
         Ok(Self { known, unknown })
     }
 }
 
 /// Implements [`Serialize`] and [`Deserialize`] for a struct with `#[serde(remote = "Self")]` and a field
 /// `#[serde(skip)] unknown: UnknownFields`. The derived functions then read and write the known fields.
+/// `$later` is the struct with its [later fields](crate::later).
 macro_rules! keep_unknown_fields {
-    ($name:ident) => {
+    ($name:ident, $later:ident) => {
+        impl $name {
+            /// The fields that were added after version 0.3.0.
+            pub fn later(&self) -> &$later {
+                static DEFAULT: std::sync::LazyLock<$later> = std::sync::LazyLock::new($later::default);
+                self.unknown.later().unwrap_or_else(|| &*DEFAULT)
+            }
+
+            /// Changes the fields that were added after version 0.3.0.
+            pub fn update_later(&mut self, update: impl FnOnce(&mut $later)) {
+                let mut later = self.later().clone();
+                update(&mut later);
+                self.unknown.set_later(&later);
+            }
+        }
+
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                if self.unknown.is_empty() {
+                if !self.unknown.has_fields_to_write() {
                     return $name::serialize(self, serializer);
                 }
                 struct Known<'a>(&'a $name);
@@ -205,8 +297,9 @@ macro_rules! keep_unknown_fields {
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let mut unknown = $crate::unknown::UnknownFields::default();
-                let reader = $crate::unknown::Reader::<_, $name>::new(deserializer, &mut unknown);
+                let reader = $crate::unknown::Reader::<_, $name, $later>::new(deserializer, &mut unknown);
                 let mut known = $name::deserialize(reader)?;
+                unknown.decode_later::<$later>();
                 known.unknown = unknown;
                 Ok(known)
             }
@@ -224,7 +317,8 @@ pub(crate) fn write_all<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     if serializer.is_human_readable() {
-        return with_unknown(serde_json::to_value(known).map_err(S::Error::custom)?, unknown).serialize(serializer);
+        let all = serde_json::to_value(known).and_then(|known| with_unknown(known, unknown));
+        return all.map_err(S::Error::custom)?.serialize(serializer);
     }
     let encoded = encoding::to_vec(known).map_err(S::Error::custom)?;
     let first = fields.iter().position(|field| *field == last_of_0_1).map_or(fields, |last| &fields[..=last]);
@@ -236,12 +330,16 @@ pub(crate) fn write_all<S: Serializer>(
     map.end()
 }
 
-fn with_unknown(mut known: serde_json::Value, unknown: &UnknownFields) -> serde_json::Value {
-    for (name, raw) in unknown.0.iter().flat_map(|fields| fields.iter()) {
+fn with_unknown(mut known: serde_json::Value, unknown: &UnknownFields) -> serde_json::Result<serde_json::Value> {
+    if let Some(typed) = unknown.typed() {
+        let mut later = (typed.to_json)(&*typed.values)?;
+        typed.names.iter().for_each(|name| known[name] = later[name].take());
+    }
+    for (name, raw) in unknown.0.iter().flat_map(|kept| kept.unknown()) {
         // JSON is only for users. It cannot show bytes, or maps whose keys are numbers.
         known[name.as_str()] = serde_json::to_value(raw).unwrap_or(serde_json::Value::Null);
     }
-    known
+    Ok(known)
 }
 
 /// The fields of the encoded struct `known` and those of `unknown`: the fields in `first`, then the others by name.
@@ -251,7 +349,7 @@ fn in_order(
     first: &[&str],
 ) -> Result<Vec<(String, RawValue)>, rmp_serde::decode::Error> {
     let mut later: BTreeMap<String, RawValue> = rmp_serde::from_slice(known)?;
-    later.extend(unknown.0.iter().flat_map(|fields| fields.iter()).map(|(name, raw)| (name.clone(), raw.clone())));
+    later.extend(unknown.raw().map(|(name, raw)| (name.clone(), raw.clone())));
     let mut all: Vec<(String, RawValue)> = first.iter().filter_map(|name| later.remove_entry(*name)).collect();
     all.extend(later);
     Ok(all)
@@ -303,20 +401,20 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 }
 
 /// Reads a struct of type `T`, and keeps the fields that its derived code does not know. Only MessagePack may have
-/// unknown fields: `api/http/input.rs` refuses them in the JSON of clients.
-pub(crate) struct Reader<'a, D, T> {
+/// unknown fields: `api/http/input.rs` refuses them in the JSON of clients. JSON may have the later fields `L`.
+pub(crate) struct Reader<'a, D, T, L> {
     inner: D,
     unknown: &'a mut UnknownFields,
-    of: PhantomData<T>,
+    of: PhantomData<(T, L)>,
 }
 
-impl<'a, D, T> Reader<'a, D, T> {
+impl<'a, D, T, L> Reader<'a, D, T, L> {
     pub(crate) fn new(inner: D, unknown: &'a mut UnknownFields) -> Self {
         Self { inner, unknown, of: PhantomData }
     }
 }
 
-impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for Reader<'_, D, T> {
+impl<'de, D: Deserializer<'de>, T: Extensible, L: Later> Deserializer<'de> for Reader<'_, D, T, L> {
     type Error = D::Error;
 
     fn is_human_readable(&self) -> bool {
@@ -346,14 +444,14 @@ impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for Reader<'_, 
     }
 }
 
-struct StructVisitor<'a, V, T> {
+struct StructVisitor<'a, V, T, L> {
     visitor: V,
     is_json: bool,
     unknown: &'a mut UnknownFields,
-    of: PhantomData<T>,
+    of: PhantomData<(T, L)>,
 }
 
-impl<'de, V: Visitor<'de>, T: Extensible> Visitor<'de> for StructVisitor<'_, V, T> {
+impl<'de, V: Visitor<'de>, T: Extensible, L: Later> Visitor<'de> for StructVisitor<'_, V, T, L> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -367,28 +465,41 @@ impl<'de, V: Visitor<'de>, T: Extensible> Visitor<'de> for StructVisitor<'_, V, 
     #[inline]
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
         let Self { visitor, is_json, unknown, of } = self;
-        visitor.visit_map(Fields { map, is_json, name: "", unknown, of })
+        let later = if is_json { L::names() } else { &[] };
+        visitor.visit_map(Fields { map, is_json, later, name: "", unknown, of })
     }
 }
 
 /// Passes all fields to the derived code, and stores those that it ignores in `unknown`.
-struct Fields<'a, 'de, A, T> {
+struct Fields<'a, 'de, A, T, L> {
     map: A,
     is_json: bool,
+    /// For JSON, the names of the later fields.
+    later: &'static [&'static str],
     /// The name of the field that was read last.
     name: &'de str,
     unknown: &'a mut UnknownFields,
-    of: PhantomData<T>,
+    of: PhantomData<(T, L)>,
 }
 
-impl<'de, A: MapAccess<'de>, T: Extensible> MapAccess<'de> for Fields<'_, 'de, A, T> {
+/// The name of a field in JSON. A name with an escape cannot be borrowed from the input.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct JsonName<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl<'de, A: MapAccess<'de>, T: Extensible, L: Later> MapAccess<'de> for Fields<'_, 'de, A, T, L> {
     type Error = A::Error;
 
     #[inline]
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
         if self.is_json {
-            // A name with an escape cannot be borrowed from the input.
-            return self.map.next_key_seed(seed);
+            while let Some(JsonName(name)) = self.map.next_key()? {
+                match self.later.iter().find(|later| **later == name) {
+                    Some(later) => self.unknown.read_later::<L, A>(later, &mut self.map)?,
+                    None => return seed.deserialize(StrDeserializer::new(&name)).map(Some),
+                }
+            }
+            return Ok(None);
         }
         let Some(name) = self.map.next_key::<&'de str>()? else {
             return Ok(None);
@@ -399,7 +510,7 @@ impl<'de, A: MapAccess<'de>, T: Extensible> MapAccess<'de> for Fields<'_, 'de, A
 
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.map.next_value_seed(FieldSeed { seed, name: self.name, unknown: self.unknown, of: self.of })
+        self.map.next_value_seed(FieldSeed { seed, name: self.name, unknown: self.unknown, of: PhantomData::<T> })
     }
 }
 
@@ -495,6 +606,7 @@ mod tests {
     use crate::blob::BlobRef;
     use crate::id::{Actor, Dot};
     use crate::job::{Job, Seal, StopKind, StopRequest, Submission};
+    use crate::later::{LaterAttempt, LaterJob, LaterSpec, LaterSubmission};
     use crate::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef};
     use crate::service::Service;
     use crate::spec::{Backoff, Driver, Limit, Spec};
@@ -621,6 +733,19 @@ mod tests {
         check::<Seal>(fields_of(|probe| Seal::deserialize(probe)));
         check::<Checkpoint>(fields_of(|probe| Checkpoint::deserialize(probe)));
         check::<ArrayProgress>(fields_of(|probe| ArrayProgress::deserialize(probe)));
+    }
+
+    #[test]
+    fn later_fields_have_unused_names_and_are_absent_by_default() {
+        fn check<L: Later>(declared: &[&str]) {
+            assert_eq!(L::names().iter().find(|name| declared.contains(name)), None);
+            assert!(L::names().len() <= MAX_UNKNOWN_FIELDS, "older nodes would refuse a record with all of them");
+            assert_eq!(serde_json::to_string(&L::default()).unwrap(), "{}", "add `skip_serializing_if`");
+        }
+        check::<LaterJob>(fields_of(|probe| Job::deserialize(probe)));
+        check::<LaterSubmission>(fields_of(|probe| Submission::deserialize(probe)));
+        check::<LaterSpec>(fields_of(|probe| Spec::deserialize(probe)));
+        check::<LaterAttempt>(fields_of(|probe| Attempt::deserialize(probe)));
     }
 
     /// Older nodes drop later fields of these structs, and cannot read later values of these enums. If this test fails,

@@ -9,6 +9,7 @@
 
 mod activity_requests;
 mod address;
+mod builder;
 pub mod counters;
 pub mod export;
 pub mod files;
@@ -65,6 +66,7 @@ use flockwork_protocol::membership::explain_duplicate;
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::snapshot::QuarantinedRecord;
 
+pub use builder::NodeBuilder;
 use files::ClusterFiles;
 use flockwork_io::log::warn;
 use handle::Handle;
@@ -197,7 +199,12 @@ impl Node {
         remove_containers_of(&pods, docker).await
     }
 
-    /// Starts a node.
+    /// Prepares the start of a node. Options that are newer than version 0.3.0 are methods of the builder.
+    pub fn builder(options: NodeOptions) -> NodeBuilder {
+        NodeBuilder::new(options)
+    }
+
+    /// Starts a node, with defaults for the other options of its [builder](Self::builder).
     ///
     /// - `handlers` are the functions for jobs with the driver `handler`.
     /// - `guard` is the program that ends the pods if this process is killed.
@@ -221,6 +228,11 @@ impl Node {
     }
 
     async fn start_services(options: NodeOptions, handlers: Handlers, guard: GuardProgram) -> Result<Self, StartError> {
+        Self::builder(options).handlers(handlers).guard(guard).start().await
+    }
+
+    async fn start_from(builder: NodeBuilder) -> Result<Self, StartError> {
+        let NodeBuilder { options, handlers, guard } = builder;
         options.validate()?;
         let clock = Clock::with_faults(options.faults.clone());
         let (tcp, udp) = match bind(options.listen).await {

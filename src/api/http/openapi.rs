@@ -5,10 +5,13 @@
 //! - the way in which clients send their token
 //! - the errors that any request can cause
 //! - a description for each answer that has none
+//! - the later fields of a spec
 //! - the schema names of version 0.1.0, which generated clients use for their types
 
 use std::collections::BTreeMap;
 
+use flockwork_model::later::LaterSpec;
+use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterIn};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
@@ -49,9 +52,10 @@ const RENAMED_SCHEMAS: [(&str, &str); 5] = [
     ("RanBeside", "OverlappingAttemptView"),
 ];
 
-/// Adds common errors, missing descriptions and old schema names to `document`.
+/// Adds common errors, missing descriptions, later fields and old schema names to `document`.
 pub(crate) fn complete(document: &mut OpenApi) {
     let components = document.components.get_or_insert_default();
+    add_fields_of::<LaterSpec>("Spec", &mut components.schemas);
     add_old_names(&mut components.schemas);
     let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
         "A token of `flockwork token create`. Each operation names the role that it needs: `read`, `submit` or `admin`. \
@@ -87,6 +91,18 @@ pub(crate) fn complete(document: &mut OpenApi) {
     }
 }
 
+/// Adds the fields of `Later` to the schema `name`, and the schemas to which they refer.
+fn add_fields_of<Later: ToSchema>(name: &str, schemas: &mut BTreeMap<String, RefOr<Schema>>) {
+    if let Some(RefOr::T(Schema::Object(released))) = schemas.get_mut(name)
+        && let RefOr::T(Schema::Object(later)) = Later::schema()
+    {
+        released.properties.extend(later.properties);
+    }
+    let mut referenced = Vec::new();
+    Later::schemas(&mut referenced);
+    schemas.extend(referenced);
+}
+
 /// Adds a deprecated copy of each renamed schema. For a reference, generators of clients would create no type.
 fn add_old_names(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
     for (old, new) in RENAMED_SCHEMAS {
@@ -117,4 +133,32 @@ fn description_of_body(response: &Response, schemas: &BTreeMap<String, RefOr<Sch
     let Some(RefOr::Ref(reference)) = &content.schema else { return None };
     let schema = serde_json::to_value(schemas.get(reference.ref_location.rsplit('/').next()?)?).ok()?;
     schema["description"].as_str().map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Serialize;
+
+    use super::*;
+
+    #[derive(Default, Serialize, ToSchema)]
+    #[serde(default)]
+    struct Later {
+        zone: Zone,
+    }
+
+    #[derive(Default, Serialize, ToSchema)]
+    struct Zone {
+        rack: u32,
+    }
+
+    #[test]
+    fn later_fields_stand_beside_the_other_fields_of_a_spec() {
+        let mut schemas = crate::openapi().components.unwrap().schemas;
+        add_fields_of::<Later>("Spec", &mut schemas);
+        let schemas = serde_json::to_value(schemas).unwrap();
+        assert_eq!(schemas["Spec"]["properties"]["command"]["type"], "array");
+        assert!(schemas["Spec"]["properties"]["zone"].to_string().contains("#/components/schemas/Zone"));
+        assert_eq!(schemas["Zone"]["properties"]["rack"]["type"], "integer");
+    }
 }

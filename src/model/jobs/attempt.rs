@@ -15,6 +15,7 @@ use super::round::Round;
 use crate::blob::BlobRef;
 use crate::file::FileRef;
 use crate::id::{Actor, Clock, Dot, Fence};
+use crate::later::LaterAttempt;
 use crate::time::Timestamp;
 use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
@@ -220,7 +221,7 @@ pub struct Attempt {
     /// The ranks, if the attempt runs on several nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round: Option<Box<Round>>,
-    /// Fields that a newer version added.
+    /// The [later fields](Self::later), and fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
@@ -233,7 +234,7 @@ impl Extensible for Attempt {
     const LAST_FIELD_OF_0_1: &'static str = "usage";
 }
 
-keep_unknown_fields!(Attempt);
+keep_unknown_fields!(Attempt, LaterAttempt);
 
 /// The resources that an attempt used in total. Merges by the greater value of each field, because these counts only
 /// grow.

@@ -38,6 +38,7 @@ use super::spec::Spec;
 use crate::encoding::{self, at_most, is_default, shared};
 use crate::file::FileContent;
 use crate::id::{Clock, Dot, NodeId, ObjectId};
+use crate::later::{LaterJob, LaterSubmission};
 use crate::messages::limits::MAX_NODES;
 use crate::time::Timestamp;
 use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
@@ -76,7 +77,7 @@ pub struct Submission {
     /// The array to which this job belongs. Absent if it is no task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task_of: Option<TaskOf>,
-    /// Fields that a newer version added.
+    /// The [later fields](Self::later), and fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
@@ -85,7 +86,7 @@ impl Extensible for Submission {
     const LAST_FIELD_OF_0_1: &'static str = "retry_of";
 }
 
-keep_unknown_fields!(Submission);
+keep_unknown_fields!(Submission, LaterSubmission);
 
 /// Copies of a record share their submission. With this trait, `Arc` compares them by their address first. A valid spec has no
 /// number that differs from itself.
@@ -219,7 +220,7 @@ pub struct Job {
     /// The latest count of an array's tasks, or of a flow's steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tasks: Option<Box<Extended<ArrayProgress>>>,
-    /// Fields that a newer version added.
+    /// The [later fields](Self::later), and fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
@@ -228,7 +229,7 @@ impl Extensible for Job {
     const LAST_FIELD_OF_0_1: &'static str = "seal";
 }
 
-keep_unknown_fields!(Job);
+keep_unknown_fields!(Job, LaterJob);
 
 /// The maximum attempt number. Numbers can be higher than the count of attempts, but not by much.
 pub const MAX_ATTEMPT_NUMBER: u32 = 1_000_000;

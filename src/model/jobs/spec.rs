@@ -24,6 +24,7 @@ use crate::encoding::{self, is_default, memory_for};
 use crate::file::FileRef;
 use crate::gpu::GpuShares;
 use crate::id::{KeyId, ObjectId};
+use crate::later::LaterSpec;
 use crate::ports::Ports;
 use crate::resources::{Cpus, Gpus, Memory, Resources};
 use crate::roster::Role;
@@ -384,7 +385,7 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub token_id: Option<KeyId>,
-    /// Fields that a newer version added.
+    /// The [later fields](Self::later), and fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
@@ -394,7 +395,7 @@ impl Extensible for Spec {
     const HAS_OPEN_ENUMS: bool = true;
 }
 
-keep_unknown_fields!(Spec);
+keep_unknown_fields!(Spec, LaterSpec);
 
 impl Default for Spec {
     fn default() -> Self {

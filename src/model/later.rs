@@ -1,0 +1,38 @@
+//! Declares the fields that [`Spec`], [`Submission`], [`Job`] and [`Attempt`] get after version 0.3.0.
+//!
+//! Programs may list all public fields of these four structs, so a new public field would break them. A later field is
+//! declared here instead. `later()` reads it, and `update_later` writes it.
+//!
+//! - The values live in the struct's field `unknown`. Stored bytes, JSON and OpenAPI have them beside the other fields.
+//! - Each field has `skip_serializing_if` for its default. The rules of [`unknown`](super::unknown) apply.
+//! - A stored value counts as unknown if this version cannot read it, or would write other bytes for it. So the type of
+//!   a later field may get further fields and variants.
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(doc)]
+use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
+
+/// The later options of a job.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LaterSpec {}
+
+/// The later fields of a [`Submission`]. An older node does not act on a job that has one.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LaterSubmission {}
+
+/// The later fields of a [`Job`]. Each merges by the greater encoded value.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LaterJob {}
+
+/// The later fields of an [`Attempt`]. Each merges by the greater encoded value.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LaterAttempt {}
