@@ -24,6 +24,8 @@
 //! - A vote is valid while its voter is live and neither the voter nor the suspect has said otherwise. The voter keeps
 //!   its vote against a `Down` member until the member returns or is forgotten, so the decision spreads.
 //! - `Left` is final for a generation, and so is being forgotten.
+//! - A later start at another address replaces no trusted start that answers. If the later start ends while the earlier
+//!   one still runs, the earlier one is the member again.
 //! - While a majority of the members is out of reach, no down member is forgotten because of time alone.
 //!
 //! This module does not send gossip, does not place jobs, and does not read the clock.
@@ -206,6 +208,8 @@ struct LocalKnowledge {
     /// Since when the member's answers contain a later incarnation than gossip does.
     ahead_of_gossip: Option<Moment>,
     later_start: Option<LaterStart>,
+    /// The latest earlier start at another address. It may still run, if the current start is a copy.
+    earlier_start: Option<Box<NodeInfo>>,
     contact: Contact,
 }
 
@@ -346,6 +350,10 @@ impl Membership {
             return;
         }
         self.record_contact(now);
+        if self.is_answer_of_later_start(&probe) {
+            return;
+        }
+        self.return_to_earlier_start(now, probe.from, probe.generation);
         self.note_heard(now, probe.from);
         if let ProbeBody::IndirectAck { seq, target, generation, .. } = probe.body
             && target == self.me
@@ -406,7 +414,10 @@ impl Membership {
         self.notice_pause(now);
         self.record_contact(now);
         self.note_heard(now, node);
-        self.detector.handle_message_from(now.moment, node);
+        // The connection may belong to the later start.
+        if self.known.get(&node).is_some_and(|known| known.later_start.is_none()) {
+            self.detector.handle_message_from(now.moment, node);
+        }
         if self.probe_if_suspected(now, node) {
             self.process_findings(now);
         }

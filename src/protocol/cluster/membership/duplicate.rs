@@ -6,7 +6,7 @@
 //! | other members follow | the process that must stop |
 //! |---|---|
 //! | one of the processes | each of the others |
-//! | different processes | the earlier start, because members replace a start only by a later one |
+//! | different processes | the earlier start, because members replace a live start only by a later one |
 //! | none of them | the later start |
 //!
 //! - Both processes reach the same result, because they ask the same members.

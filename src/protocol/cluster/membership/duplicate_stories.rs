@@ -148,6 +148,67 @@ fn one_of_two_copies_that_start_together_stops() {
     });
 }
 
+#[test]
+fn copy_that_answers_over_the_link_of_a_member_does_not_replace_the_running_node() {
+    for_each_seed("copy_that_answers_over_the_link_of_a_member_does_not_replace_the_running_node", 20, |seed| {
+        let mut world = World::running(seed, 3);
+        let copy = copy_of(&mut world, 2);
+        world.taken_links.insert((0, world.hosts[2].id), copy);
+        world.start(copy);
+        world.run(secs(1));
+        check_followed(&mut world, &[0, 1], 2)?;
+        ensure(run_and_stop(&mut world, secs(8)) == [copy], "only the copy stops")?;
+        check_serves(&mut world, 2)?;
+        check_followed(&mut world, &[0, 1], 2)
+    });
+}
+
+#[test]
+fn copy_that_answers_over_all_links_replaces_a_silent_node() {
+    for_each_seed("copy_that_answers_over_all_links_replaces_a_silent_node", 20, |seed| {
+        let mut world = World::running(seed, 3);
+        let (copy, id) = (copy_of(&mut world, 2), world.hosts[2].id);
+        world.freeze(2);
+        world.taken_links.extend([((0, id), copy), ((1, id), copy)]);
+        world.start(copy);
+        world.run(secs(1));
+        check_followed(&mut world, &[0, 1], copy)
+    });
+}
+
+#[test]
+fn members_return_to_the_running_node_when_the_followed_copy_ends() {
+    for_each_seed("members_return_to_the_running_node_when_the_followed_copy_ends", 20, |seed| {
+        let mut world = World::running(seed, 3);
+        let copy = copy_of(&mut world, 2);
+        world.freeze(2);
+        world.start(copy);
+        world.run(secs(3));
+        check_followed(&mut world, &[0, 1], copy)?;
+        let end = if seed % 2 == 0 { World::leave } else { World::crash };
+        end(&mut world, copy);
+        world.thaw(2);
+        ensure(run_and_stop(&mut world, secs(15)).is_empty(), "the original must not stop")?;
+        check_followed(&mut world, &[0, 1], 2)
+    });
+}
+
+#[test]
+fn new_member_that_first_hears_of_a_refused_copy_follows_the_running_node() {
+    for_each_seed("new_member_that_first_hears_of_a_refused_copy_follows_the_running_node", 20, |seed| {
+        let mut world = World::running(seed, 3);
+        let (copy, new) = (copy_of(&mut world, 2), world.add_host());
+        world.start(copy);
+        let left = NodeInfo { status: Status::Left, ..world.member(copy).me().clone() };
+        ensure(run_and_stop(&mut world, secs(8)) == [copy], "only the copy stops")?;
+        world.start(new);
+        let now = world.moment();
+        world.member(new).handle_node_infos(now, vec![left]);
+        world.run(secs(5));
+        check_followed(&mut world, &[0, 1, new], 2)
+    });
+}
+
 /// Starts the copy in a network partition together with the hosts of `its_side`. The partition heals after a minute.
 fn part_and_heal(world: &mut World, its_side: &[HostId]) -> (HostId, Vec<HostId>) {
     let copy = copy_of(world, 1);

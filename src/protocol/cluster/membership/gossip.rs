@@ -56,6 +56,7 @@ impl Membership {
             return;
         };
         if node_info.generation < member.info.generation {
+            self.note_earlier_start(node_info);
             return;
         }
         let moved = node_info.cluster_addr != member.info.cluster_addr;
@@ -90,7 +91,14 @@ impl Membership {
         self.votes.mark_changed(node);
         self.view.insert(node, Member { info: node_info, state: opinion.state(), since: now.moment });
         let contact = Contact::new(now.moment);
-        let known = LocalKnowledge { opinion, answered: false, ahead_of_gossip: None, later_start: None, contact };
+        let known = LocalKnowledge {
+            opinion,
+            answered: false,
+            ahead_of_gossip: None,
+            later_start: None,
+            earlier_start: None,
+            contact,
+        };
         self.known.insert(node, known);
         self.epoch += 1;
         self.update_probe_target(node);
@@ -149,12 +157,13 @@ impl Membership {
         self.probe_if_suspected(now, node);
     }
 
-    /// Replaces the known start of a member by a later one.
+    /// Replaces the known start of a member by another one.
     pub(super) fn replace_start(&mut self, now: Now, node_info: NodeInfo) {
         let node = node_info.node;
         self.withdraw_vote(node);
         let (Some(member), Some(known)) = (self.view.get_mut(&node), self.known.get_mut(&node)) else { return };
-        let reason = format!("restarted as generation {}", node_info.generation.0);
+        let verb = if node_info.generation < member.info.generation { "still runs" } else { "restarted" };
+        let reason = format!("{verb} as generation {}", node_info.generation.0);
         let was = member.state;
         self.votes.update(node, &member.info.suspicions, &node_info.suspicions);
         // Its votes may count only now, because it may have been down when it voted.
@@ -165,10 +174,49 @@ impl Membership {
         known.ahead_of_gossip = None;
         known.later_start = None;
         known.contact = Contact::new(now.moment);
-        *member = Member { info: node_info, state: known.opinion.state(), since: now.moment };
+        let new = Member { info: node_info, state: known.opinion.state(), since: now.moment };
+        let replaced = std::mem::replace(member, new);
+        self.note_earlier_start(replaced.info);
         self.epoch += 1;
         self.update_probe_target(node);
         self.report_change(now, node, Some(was), &reason);
+    }
+
+    /// Whether a later start at another address has answered a ping for the current start. A node has one link for each
+    /// id, and either process may be at its other end. Such an answer says nothing about the current start.
+    pub(super) fn is_answer_of_later_start(&self, probe: &Probe) -> bool {
+        let (node, generation) = match probe.body {
+            ProbeBody::Ack { generation, .. } => (probe.from, generation),
+            ProbeBody::IndirectAck { target, generation, .. } => (target, generation),
+            ProbeBody::Ping { .. } | ProbeBody::PingReq { .. } | ProbeBody::Nack { .. } => return false,
+        };
+        let later_start = self.known.get(&node).and_then(|known| known.later_start.as_ref());
+        later_start.is_some_and(|start| start.node_info.generation == generation) && !self.is_current(node, generation)
+    }
+
+    /// Keeps the node info if it describes the latest earlier start of a member that may still run.
+    fn note_earlier_start(&mut self, node_info: NodeInfo) {
+        let NodeInfo { node, generation, cluster_addr, status, .. } = node_info;
+        let (Some(member), Some(known)) = (self.view.get(&node), self.known.get_mut(&node)) else { return };
+        if status == Status::Left {
+            known.earlier_start.take_if(|start| start.generation == generation);
+        } else if generation < member.info.generation
+            && cluster_addr != member.info.cluster_addr
+            && known.earlier_start.as_ref().is_none_or(|start| start.generation <= generation)
+        {
+            known.earlier_start = Some(Box::new(node_info));
+        }
+    }
+
+    /// Replaces a start that is down or has left by the earlier start, if that one has just sent a packet with
+    /// `generation`. Otherwise a copy that has ended would hide the running node until its next restart.
+    pub(super) fn return_to_earlier_start(&mut self, now: Now, node: NodeId, generation: Generation) {
+        if !self.is_live(node)
+            && let Some(known) = self.known.get_mut(&node)
+            && let Some(start) = known.earlier_start.take_if(|start| start.generation == generation)
+        {
+            self.replace_start(now, *start);
+        }
     }
 
     /// Ends the suspicion of a member that has reported something newer than the votes against it.

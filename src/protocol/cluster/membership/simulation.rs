@@ -163,6 +163,9 @@ pub struct World {
     events: BTreeMap<u64, Event>,
     next_event: u64,
     links: BTreeSet<(HostId, HostId)>,
+    /// The process at which a host's link to a node ends, whatever address a packet has. A real node has one link for
+    /// each id, and a second process with that id can take it over.
+    pub(super) taken_links: BTreeMap<(HostId, NodeId), HostId>,
 }
 
 impl World {
@@ -183,6 +186,7 @@ impl World {
             events: BTreeMap::new(),
             next_event: 0,
             links: BTreeSet::new(),
+            taken_links: BTreeMap::new(),
         };
         for _ in 0..count {
             world.add_host();
@@ -619,7 +623,8 @@ impl World {
 
     fn send(&mut self, from: HostId, to: NodeId, addr: SocketAddr, probe: Probe, by_link: bool) {
         self.packets += 1;
-        let Some(host) = self.host_at(addr) else {
+        let taken_by = self.taken_links.get(&(from, to)).copied().filter(|host| by_link && self.is_running(*host));
+        let Some(host) = taken_by.or_else(|| self.host_at(addr)) else {
             if by_link {
                 let delivery = Delivery::Refused { node: to };
                 self.schedule(ms(1), Event::Deliver { host: from, delivery });

@@ -73,7 +73,7 @@ impl Membership {
         }
     }
 
-    fn is_current(&self, node: NodeId, generation: Generation) -> bool {
+    pub(super) fn is_current(&self, node: NodeId, generation: Generation) -> bool {
         self.view.get(&node).is_some_and(|member| member.info.generation == generation)
     }
 
@@ -110,9 +110,7 @@ impl Membership {
         if generation > member.info.generation {
             // The member has restarted, and the node info of the new start is on its way. Until it arrives, there is no
             // evidence against the member.
-            if known.later_start.as_ref().is_some_and(|start| start.node_info.generation <= generation) {
-                self.adopt_later_start(now, node);
-            } else if let Opinion::Suspected(suspicion) = &mut known.opinion {
+            if let Opinion::Suspected(suspicion) = &mut known.opinion {
                 suspicion.restart(now.moment);
                 self.withdraw_vote(node);
             }
