@@ -44,8 +44,10 @@ def check_rust(build: Build) -> Iterator[str]:
     if proof.returncode != 0:
         yield f"the tests of rust_items.py fail:\n{proof.stderr}"
     for version in builds.versions():
-        broken = rust_items.broken((HERE / version / "items.rs").read_text(), builds.compiled(build).options)
-        for name in sorted(broken.keys() - removed(version)):
+        lines, left_out = (HERE / version / "items.rs").read_text().splitlines(), removed(version)
+        text = "\n".join(line for line in lines if rust_items.item_of(line) not in left_out)
+        broken = rust_items.broken(text, builds.compiled(build).options)
+        for name in sorted(broken):
             yield f"{version} had: {name}\n    {broken[name]}"
 
 

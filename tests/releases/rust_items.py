@@ -82,20 +82,18 @@ def compile_errors(text: str, options: list[str]) -> dict[int, str]:
 
 def write(compiled: Compiled, earlier_paths: set[str]) -> str:
     """Returns the Rust file for a build. `earlier_paths` are the items that earlier releases documented."""
-
-    def library(*flags: str) -> Library:
-        return Library({crate.name: document(crate, [*compiled.options, *flags]) for crate in compiled.crates})
-
-    documented = library()
+    documents = {crate.name: document(crate, compiled.options) for crate in compiled.crates}
+    documented = Library(documents, with_hidden=False)
     hidden_paths = earlier_paths - {path for path, _ in documented.exports}
-    uses = sorted({*documented.uses(), *library("--document-hidden-items").shapes(hidden_paths)})
+    uses = sorted({*documented.uses(), *Library(documents, with_hidden=True).shapes(hidden_paths)})
     return "".join(f"{code.replace('fn _', f'fn _{at}', 1)} // {name}\n" for at, (name, code) in enumerate(uses))
 
 
 def document(crate: Crate, options: list[str]) -> Json:
     """Returns the description of a crate by rustdoc. Items that it re-exports from other crates have only a path."""
     with tempfile.TemporaryDirectory() as dir:
-        command = ["rustdoc", str(crate.root_file), f"--crate-name={crate.name}"]
+        # Without hidden items, rustdoc would also leave out the documented re-exports from hidden modules.
+        command = ["rustdoc", str(crate.root_file), f"--crate-name={crate.name}", "--document-hidden-items"]
         command += [f'--cfg=feature="{feature}"' for feature in crate.features]
         command += ["-Zunstable-options", "--output-format=json", "--cap-lints=allow", "--out-dir", dir, *options]
         variables = {"RUSTC_BOOTSTRAP": "1", "CARGO_PKG_VERSION": "0", "CARGO_MANIFEST_DIR": str(crate.manifest.parent)}
@@ -118,7 +116,7 @@ def with_global_ids(value: Any, crate: str, paths: Json) -> Any:
 class Library:
     """The public items of the crate `flockwork`, from the descriptions of all crates of its workspace."""
 
-    def __init__(self, documents: dict[str, Json]) -> None:
+    def __init__(self, documents: dict[str, Json], with_hidden: bool) -> None:
         self.crates = set(documents)
         self.index: dict[str, Json] = {}
         self.definitions: dict[str, Json] = {}
@@ -126,7 +124,8 @@ class Library:
             convert = partial(with_global_ids, crate=crate, paths=described["paths"])
             self.definitions |= {convert(int(id)): definition for id, definition in described["paths"].items()}
             for item in described["index"].values():
-                self.index[convert(item["id"])] = item | {"inner": convert(item["inner"])}
+                if with_hidden or {"other": "#[doc(hidden)]"} not in item["attrs"]:
+                    self.index[convert(item["id"])] = item | {"inner": convert(item["inner"])}
         self.exports = sorted(self.walk("module flockwork", "flockwork"))
         paths = {id: path for path, id in self.exports if self.kind(id) in TYPE_KINDS}
         counts = Counter(path.rpartition("::")[2] for path in paths.values())
@@ -139,6 +138,10 @@ class Library:
     def kind(self, id: str) -> str:
         return str(next(iter(self.index[id]["inner"])))
 
+    def visible(self, ids: list[str]) -> list[str]:
+        """Leaves out the private and hidden items."""
+        return [id for id in ids if id in self.index]
+
     def walk(self, module: str, prefix: str) -> Iterator[tuple[str, str]]:
         """Returns all public paths below a module."""
         for (name, _), id in self.children(module).items():
@@ -149,7 +152,7 @@ class Library:
     def children(self, module: str) -> dict[tuple[str, bool], str]:
         """Returns the items of a module by name and namespace. A named item shadows an item of `use other::*`."""
         named, globbed = {}, {}
-        for id in self.index[module]["inner"]["module"]["items"]:
+        for id in self.visible(self.index[module]["inner"]["module"]["items"]):
             item = self.index[id]
             use = item["inner"].get("use")
             name, target = (use["name"], use["id"]) if use else (item["name"], id)
@@ -190,7 +193,7 @@ class Library:
         """Uses the fields of a struct, or the variants of an enum with their fields."""
         self.self_type = self.with_parameters(id, inner)
         shapes = [("", inner["kind"])] if "kind" in inner else []
-        for variant in (self.index[variant] for variant in inner.get("variants", [])):
+        for variant in (self.index[variant] for variant in self.visible(inner.get("variants", []))):
             shapes.append((f"::{variant['name']}", variant["inner"]["variant"]["kind"]))
         for variant, shape in shapes:
             pattern = self.names[id] + variant
@@ -199,7 +202,7 @@ class Library:
                 form = "" if isinstance(shape, str) else "(..)" if "tuple" in shape else " { .. }"
                 yield path + variant, f"{head} {{ if let {pattern}{form} = it {{}} }}"
             content = [] if isinstance(shape, str) else next(iter(shape.values()))
-            for field in filter(None, content if isinstance(content, list) else content["fields"]):
+            for field in self.visible(content if isinstance(content, list) else content["fields"]):
                 name, kind = self.index[field]["name"], self.inferred(self.index[field]["inner"]["struct_field"])
                 body = f"if let {pattern} {{ {name}: x, .. }} = it {{ let _: &{kind} = x; }}"
                 yield f"{path}{variant}.{name}", f"{head} {{ {body if variant else f'let _: &{kind} = &it.{name};'} }}"
@@ -213,10 +216,10 @@ class Library:
                 yield f"the shape of {path}", f"{head} {{ let _: {own} = {self.names[id]}{fields}; }}"
             return
         patterns = []
-        for variant in inner["variants"]:
+        for variant in self.visible(inner["variants"]):
             fields = self.all_fields(variant, "_")
             patterns.append(f"{self.names[id]}::{self.index[variant]['name']}{' { .. }' if fields is None else fields}")
-        if inner["has_stripped_variants"] or "non_exhaustive" in self.index[id]["attrs"]:
+        if len(patterns) < len(inner["variants"]) or "non_exhaustive" in self.index[id]["attrs"]:
             patterns.append("_")
         arm = f"{' | '.join(patterns)} => {{}}" if patterns else ""
         yield f"the shape of {path}", f"{self.head([inner['generics']], [f'it: {own}'])} {{ match it {{ {arm} }} }}"
@@ -230,9 +233,10 @@ class Library:
             return ""
         (content,) = shape.values()
         if "tuple" in shape:
-            return None if None in content else f"({', '.join(value for _ in content)})"
-        fields = ", ".join(f"{self.index[field]['name']}: {value}" for field in content["fields"])
-        return None if content["has_stripped_fields"] else f" {{ {fields} }}"
+            return f"({', '.join(value for _ in content)})" if self.visible(content) == content else None
+        if content["has_stripped_fields"] or self.visible(content["fields"]) != content["fields"]:
+            return None
+        return " { " + ", ".join(f"{self.index[field]['name']}: {value}" for field in content["fields"]) + " }"
 
     def with_parameters(self, id: str, inner: Json) -> str:
         """Returns the name of a struct or enum with its generic parameters."""
@@ -242,7 +246,7 @@ class Library:
     def implementations(self, path: str, inner: Json) -> Iterator[tuple[str, str]]:
         """Uses the methods and constants of a type, and requires its traits."""
         traits = set()
-        for block in (self.index[id]["inner"]["impl"] for id in inner["impls"]):
+        for block in (self.index[id]["inner"]["impl"] for id in self.visible(inner["impls"])):
             if block["blanket_impl"] or block["is_negative"]:
                 continue
             try:
@@ -268,7 +272,7 @@ class Library:
 
     def members(self, path: str, owner: str, ids: list[str], outer: list[Json]) -> Iterator[tuple[str, str]]:
         """Uses the functions and constants of an implementation or a trait."""
-        for item in (self.index[id] for id in ids):
+        for item in (self.index[id] for id in self.visible(ids)):
             name, used = f"{path}::{item['name']}", f"{owner}::{item['name']}"
             if "function" in item["inner"]:
                 yield name, self.call(used, item["inner"]["function"], outer)

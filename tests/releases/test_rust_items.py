@@ -9,10 +9,10 @@ import rust_items
 from builds import BUILD_TIMEOUT_SECONDS, Compiled, Crate
 
 INNER = """
-    mod private {
+    #[doc(hidden)] pub mod hidden {
         pub struct Plain { pub a: u8 }
     }
-    pub use private::Plain;
+    pub use hidden::Plain;
     pub struct Tuple(pub u8);
     pub enum State { Idle, Busy { since: u8 } }
     pub struct Opaque { pub b: u8, c: u8 }

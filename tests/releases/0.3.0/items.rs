@@ -521,854 +521,867 @@ use flockwork::io::executor::LogWriter; // flockwork::io::executor::LogWriter
 async fn _519(a0: &LogWriter, a1: impl std::fmt::Display) { let _: std::io::Result<()> = <LogWriter>::line(a0, a1).await; } // flockwork::io::executor::LogWriter::line
 async fn _520(a0: &LogWriter, a1: impl std::convert::Into<Vec<u8>>) { let _: std::io::Result<()> = <LogWriter>::write(a0, a1).await; } // flockwork::io::executor::LogWriter::write
 fn _521() { let _: &u64 = &flockwork::io::executor::MAX_PROCESSES_APART; } // flockwork::io::executor::MAX_PROCESSES_APART
+use flockwork::io::executor::ReportError; // flockwork::io::executor::ReportError
+fn _523(it: &ReportError) { if let ReportError::Busy = it {} } // flockwork::io::executor::ReportError::Busy
+fn _524(it: &ReportError) { if let ReportError::Invalid { .. } = it {} } // flockwork::io::executor::ReportError::Invalid
+fn _525(it: &ReportError) { if let ReportError::Invalid { field: x, .. } = it { let _: &&'static str = x; } } // flockwork::io::executor::ReportError::Invalid.field
+fn _526(it: &ReportError) { if let ReportError::Invalid { message: x, .. } = it { let _: &String = x; } } // flockwork::io::executor::ReportError::Invalid.message
+fn _527(it: &ReportError) { if let ReportError::NoSpace = it {} } // flockwork::io::executor::ReportError::NoSpace
+fn _528(it: &ReportError) { if let ReportError::NotStored = it {} } // flockwork::io::executor::ReportError::NotStored
+fn _529(it: &ReportError) { if let ReportError::Overtaken = it {} } // flockwork::io::executor::ReportError::Overtaken
+fn _530(it: &ReportError) { if let ReportError::Stale = it {} } // flockwork::io::executor::ReportError::Stale
+fn _531(it: &ReportError) { if let ReportError::TooLarge { .. } = it {} } // flockwork::io::executor::ReportError::TooLarge
+fn _532(it: &ReportError) { if let ReportError::TooLarge { limit_bytes: x, .. } = it { let _: &u64 = x; } } // flockwork::io::executor::ReportError::TooLarge.limit_bytes
+fn _533(it: &ReportError) { if let ReportError::TooLarge { what: x, .. } = it { let _: &&'static str = x; } } // flockwork::io::executor::ReportError::TooLarge.what
+fn _534(it: &ReportError) { if let ReportError::Unavailable = it {} } // flockwork::io::executor::ReportError::Unavailable
 use flockwork::io::executor::Reporter; // flockwork::io::executor::Reporter
-async fn _523(a0: &Reporter, a1: impl std::convert::Into<bytes::Bytes>) { let _: _ = <Reporter>::checkpoint(a0, a1).await; } // flockwork::io::executor::Reporter::checkpoint
-fn _524(a0: &Reporter) { let _: _ = <Reporter>::heartbeat(a0); } // flockwork::io::executor::Reporter::heartbeat
-fn _525(a0: &Reporter, a1: f64, a2: impl std::convert::Into<String>) { let _: _ = <Reporter>::progress(a0, a1, a2); } // flockwork::io::executor::Reporter::progress
-async fn _526(a0: &Reporter, a1: impl std::convert::Into<bytes::Bytes>) { let _: _ = <Reporter>::result(a0, a1).await; } // flockwork::io::executor::Reporter::result
-fn _527() { let _: &&str = &flockwork::io::executor::TASKS_ARGUMENT; } // flockwork::io::executor::TASKS_ARGUMENT
-fn _528() { let _: _ = flockwork::io::executor::guard_main(); } // flockwork::io::executor::guard_main
+async fn _536(a0: &Reporter, a1: impl std::convert::Into<bytes::Bytes>) { let _: Result<Receipt, ReportError> = <Reporter>::checkpoint(a0, a1).await; } // flockwork::io::executor::Reporter::checkpoint
+fn _537(a0: &Reporter) { let _: Result<(), ReportError> = <Reporter>::heartbeat(a0); } // flockwork::io::executor::Reporter::heartbeat
+fn _538(a0: &Reporter, a1: f64, a2: impl std::convert::Into<String>) { let _: Result<(), ReportError> = <Reporter>::progress(a0, a1, a2); } // flockwork::io::executor::Reporter::progress
+async fn _539(a0: &Reporter, a1: impl std::convert::Into<bytes::Bytes>) { let _: Result<Receipt, ReportError> = <Reporter>::result(a0, a1).await; } // flockwork::io::executor::Reporter::result
+fn _540() { let _: &&str = &flockwork::io::executor::TASKS_ARGUMENT; } // flockwork::io::executor::TASKS_ARGUMENT
+fn _541() { let _: _ = flockwork::io::executor::guard_main(); } // flockwork::io::executor::guard_main
 use flockwork::io::gpus as _; // flockwork::io::gpus
 use flockwork::io::gpus::Found; // flockwork::io::gpus::Found
-fn _531(it: &Found) { let _: &Option<Vec<Gpu>> = &it.gpus; } // flockwork::io::gpus::Found.gpus
-fn _532(it: &Found) { let _: &Vec<String> = &it.warnings; } // flockwork::io::gpus::Found.warnings
+fn _544(it: &Found) { let _: &Option<Vec<Gpu>> = &it.gpus; } // flockwork::io::gpus::Found.gpus
+fn _545(it: &Found) { let _: &Vec<String> = &it.warnings; } // flockwork::io::gpus::Found.warnings
 use flockwork::io::gpus::GpuList; // flockwork::io::gpus::GpuList
-fn _534(a0: &GpuList, a1: usize) { let _: Vec<GpuList> = <GpuList>::split(a0, a1); } // flockwork::io::gpus::GpuList::split
-async fn _535(a0: Option<GpuList>) { let _: Found = flockwork::io::gpus::find(a0).await; } // flockwork::io::gpus::find
+fn _547(a0: &GpuList, a1: usize) { let _: Vec<GpuList> = <GpuList>::split(a0, a1); } // flockwork::io::gpus::GpuList::split
+async fn _548(a0: Option<GpuList>) { let _: Found = flockwork::io::gpus::find(a0).await; } // flockwork::io::gpus::find
 use flockwork::io::https as _; // flockwork::io::https
 use flockwork::io::https::Https; // flockwork::io::https::Https
-async fn _538<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + std::marker::Unpin>(a0: &Https, a1: S) { let _: std::io::Result<tokio_rustls::server::TlsStream<S>> = <Https>::accept::<S>(a0, a1).await; } // flockwork::io::https::Https::accept
-fn _539(a0: KeyId) { let _: Result<rustls::ClientConfig, rustls::Error> = flockwork::io::https::client_config(a0); } // flockwork::io::https::client_config
-fn _540(a0: &[u8]) { let _: Result<[u8; 32], rustls::Error> = flockwork::io::https::key_hash(a0); } // flockwork::io::https::key_hash
+async fn _551<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + std::marker::Unpin>(a0: &Https, a1: S) { let _: std::io::Result<tokio_rustls::server::TlsStream<S>> = <Https>::accept::<S>(a0, a1).await; } // flockwork::io::https::Https::accept
+fn _552(a0: KeyId) { let _: Result<rustls::ClientConfig, rustls::Error> = flockwork::io::https::client_config(a0); } // flockwork::io::https::client_config
+fn _553(a0: &[u8]) { let _: Result<[u8; 32], rustls::Error> = flockwork::io::https::key_hash(a0); } // flockwork::io::https::key_hash
 use flockwork::io::keys as _; // flockwork::io::keys
 use flockwork::io::keys::Key; // flockwork::io::keys::Key
-fn _543(a0: Secret) { let _: Result<Key, KeyError> = <Key>::from_secret(a0); } // flockwork::io::keys::Key::from_secret
-fn _544(a0: &Key) { let _: KeyId = <Key>::id(a0); } // flockwork::io::keys::Key::id
-fn _545(a0: &Key) { let _: &[u8] = <Key>::public(a0); } // flockwork::io::keys::Key::public
-fn _546() { let _: (Secret, Key) = <Key>::random(); } // flockwork::io::keys::Key::random
-fn _547(a0: &Key, a1: KeyId, a2: &Content) { let _: Result<Statement, KeyError> = <Key>::sign(a0, a1, a2); } // flockwork::io::keys::Key::sign
+fn _556(a0: Secret) { let _: Result<Key, KeyError> = <Key>::from_secret(a0); } // flockwork::io::keys::Key::from_secret
+fn _557(a0: &Key) { let _: KeyId = <Key>::id(a0); } // flockwork::io::keys::Key::id
+fn _558(a0: &Key) { let _: &[u8] = <Key>::public(a0); } // flockwork::io::keys::Key::public
+fn _559() { let _: (Secret, Key) = <Key>::random(); } // flockwork::io::keys::Key::random
+fn _560(a0: &Key, a1: KeyId, a2: &Content) { let _: Result<Statement, KeyError> = <Key>::sign(a0, a1, a2); } // flockwork::io::keys::Key::sign
 use flockwork::io::keys::KeyError; // flockwork::io::keys::KeyError
-fn _549(a0: Vec<String>) { let _: Invite = flockwork::io::keys::found_cluster(a0); } // flockwork::io::keys::found_cluster
-fn _550(a0: KeyId, a1: &Statement) { let _: bool = flockwork::io::keys::is_genuine(a0, a1); } // flockwork::io::keys::is_genuine
+fn _562(a0: Vec<String>) { let _: Invite = flockwork::io::keys::found_cluster(a0); } // flockwork::io::keys::found_cluster
+fn _563(a0: KeyId, a1: &Statement) { let _: bool = flockwork::io::keys::is_genuine(a0, a1); } // flockwork::io::keys::is_genuine
 use flockwork::io::machine as _; // flockwork::io::machine
 use flockwork::io::machine::DiskSpace; // flockwork::io::machine::DiskSpace
-fn _553(a0: &std::path::Path) { let _: DiskSpace = <DiskSpace>::at(a0); } // flockwork::io::machine::DiskSpace::at
-fn _554(a0: DiskSpace) { let _: u64 = <DiskSpace>::free_bytes_for_people(a0); } // flockwork::io::machine::DiskSpace::free_bytes_for_people
-fn _555(a0: DiskSpace, a1: u64) { let _: bool = <DiskSpace>::has_space_for_files(a0, a1); } // flockwork::io::machine::DiskSpace::has_space_for_files
+fn _566(a0: &std::path::Path) { let _: DiskSpace = <DiskSpace>::at(a0); } // flockwork::io::machine::DiskSpace::at
+fn _567(a0: DiskSpace) { let _: u64 = <DiskSpace>::free_bytes_for_people(a0); } // flockwork::io::machine::DiskSpace::free_bytes_for_people
+fn _568(a0: DiskSpace, a1: u64) { let _: bool = <DiskSpace>::has_space_for_files(a0, a1); } // flockwork::io::machine::DiskSpace::has_space_for_files
 use flockwork::io::machine::Machine; // flockwork::io::machine::Machine
-fn _557(a0: &Machine) { let _: Resources = <Machine>::capacity(a0); } // flockwork::io::machine::Machine::capacity
-fn _558(a0: &Machine) { let _: &std::path::Path = <Machine>::disk(a0); } // flockwork::io::machine::Machine::disk
-fn _559(a0: &Machine) { let _: u64 = <Machine>::free_disk_bytes(a0); } // flockwork::io::machine::Machine::free_disk_bytes
-fn _560(a0: &std::path::Path) { let _: Machine = <Machine>::new(a0); } // flockwork::io::machine::Machine::new
-fn _561(a0: &mut Machine) { let _: MachineLoad = <Machine>::sample(a0); } // flockwork::io::machine::Machine::sample
+fn _570(a0: &Machine) { let _: Resources = <Machine>::capacity(a0); } // flockwork::io::machine::Machine::capacity
+fn _571(a0: &Machine) { let _: &std::path::Path = <Machine>::disk(a0); } // flockwork::io::machine::Machine::disk
+fn _572(a0: &Machine) { let _: u64 = <Machine>::free_disk_bytes(a0); } // flockwork::io::machine::Machine::free_disk_bytes
+fn _573(a0: &std::path::Path) { let _: Machine = <Machine>::new(a0); } // flockwork::io::machine::Machine::new
+fn _574(a0: &mut Machine) { let _: MachineLoad = <Machine>::sample(a0); } // flockwork::io::machine::Machine::sample
 use flockwork::io::machine::MachineLoad; // flockwork::io::machine::MachineLoad
-fn _563(it: &MachineLoad) { let _: &u16 = &it.cpu_permille; } // flockwork::io::machine::MachineLoad.cpu_permille
-fn _564(it: &MachineLoad) { let _: &u64 = &it.memory_available_bytes; } // flockwork::io::machine::MachineLoad.memory_available_bytes
+fn _576(it: &MachineLoad) { let _: &u16 = &it.cpu_permille; } // flockwork::io::machine::MachineLoad.cpu_permille
+fn _577(it: &MachineLoad) { let _: &u64 = &it.memory_available_bytes; } // flockwork::io::machine::MachineLoad.memory_available_bytes
 use flockwork::io::machine::MemoryKills; // flockwork::io::machine::MemoryKills
-fn _566(it: &MemoryKills) { let _: &&'static str = &it.scope; } // flockwork::io::machine::MemoryKills.scope
-fn _567() { let _: MemoryKills = <MemoryKills>::around_this_process(); } // flockwork::io::machine::MemoryKills::around_this_process
-fn _568(a0: &MemoryKills) { let _: Option<u64> = <MemoryKills>::count(a0); } // flockwork::io::machine::MemoryKills::count
+fn _579(it: &MemoryKills) { let _: &&'static str = &it.scope; } // flockwork::io::machine::MemoryKills.scope
+fn _580() { let _: MemoryKills = <MemoryKills>::around_this_process(); } // flockwork::io::machine::MemoryKills::around_this_process
+fn _581(a0: &MemoryKills) { let _: Option<u64> = <MemoryKills>::count(a0); } // flockwork::io::machine::MemoryKills::count
 use flockwork::io::machine::OwnGroups; // flockwork::io::machine::OwnGroups
-fn _570(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.cpu; } // flockwork::io::machine::OwnGroups.cpu
-fn _571(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.memory; } // flockwork::io::machine::OwnGroups.memory
-fn _572(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.pids; } // flockwork::io::machine::OwnGroups.pids
-fn _573(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.unified; } // flockwork::io::machine::OwnGroups.unified
-fn _574(a0: &str) { let _: OwnGroups = <OwnGroups>::of_process(a0); } // flockwork::io::machine::OwnGroups::of_process
-fn _575() { let _: OwnGroups = <OwnGroups>::of_this_process(); } // flockwork::io::machine::OwnGroups::of_this_process
+fn _583(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.cpu; } // flockwork::io::machine::OwnGroups.cpu
+fn _584(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.memory; } // flockwork::io::machine::OwnGroups.memory
+fn _585(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.pids; } // flockwork::io::machine::OwnGroups.pids
+fn _586(it: &OwnGroups) { let _: &Option<std::path::PathBuf> = &it.unified; } // flockwork::io::machine::OwnGroups.unified
+fn _587(a0: &str) { let _: OwnGroups = <OwnGroups>::of_process(a0); } // flockwork::io::machine::OwnGroups::of_process
+fn _588() { let _: OwnGroups = <OwnGroups>::of_this_process(); } // flockwork::io::machine::OwnGroups::of_this_process
 use flockwork::io::machine::ProcessUsage; // flockwork::io::machine::ProcessUsage
-fn _577(it: &ProcessUsage) { let _: &f64 = &it.cpu_seconds; } // flockwork::io::machine::ProcessUsage.cpu_seconds
-fn _578(it: &ProcessUsage) { let _: &usize = &it.open_files; } // flockwork::io::machine::ProcessUsage.open_files
-fn _579(it: &ProcessUsage) { let _: &u64 = &it.resident_bytes; } // flockwork::io::machine::ProcessUsage.resident_bytes
-fn _580(it: &ProcessUsage) { let _: &f64 = &it.started_at; } // flockwork::io::machine::ProcessUsage.started_at
-fn _581() { let _: Option<ProcessUsage> = <ProcessUsage>::of_this_process(); } // flockwork::io::machine::ProcessUsage::of_this_process
-fn _582() { let _: Option<Timestamp> = flockwork::io::machine::booted_at(); } // flockwork::io::machine::booted_at
-fn _583() { let _: Option<String> = flockwork::io::machine::hostname(); } // flockwork::io::machine::hostname
-fn _584() { let _: u64 = flockwork::io::machine::max_processes(); } // flockwork::io::machine::max_processes
+fn _590(it: &ProcessUsage) { let _: &f64 = &it.cpu_seconds; } // flockwork::io::machine::ProcessUsage.cpu_seconds
+fn _591(it: &ProcessUsage) { let _: &usize = &it.open_files; } // flockwork::io::machine::ProcessUsage.open_files
+fn _592(it: &ProcessUsage) { let _: &u64 = &it.resident_bytes; } // flockwork::io::machine::ProcessUsage.resident_bytes
+fn _593(it: &ProcessUsage) { let _: &f64 = &it.started_at; } // flockwork::io::machine::ProcessUsage.started_at
+fn _594() { let _: Option<ProcessUsage> = <ProcessUsage>::of_this_process(); } // flockwork::io::machine::ProcessUsage::of_this_process
+fn _595() { let _: Option<Timestamp> = flockwork::io::machine::booted_at(); } // flockwork::io::machine::booted_at
+fn _596() { let _: Option<String> = flockwork::io::machine::hostname(); } // flockwork::io::machine::hostname
+fn _597() { let _: u64 = flockwork::io::machine::max_processes(); } // flockwork::io::machine::max_processes
 use flockwork::io::telemetry as _; // flockwork::io::telemetry
-fn _586() { let _: &&str = &flockwork::io::telemetry::FILTER_VARIABLE; } // flockwork::io::telemetry::FILTER_VARIABLE
+fn _599() { let _: &&str = &flockwork::io::telemetry::FILTER_VARIABLE; } // flockwork::io::telemetry::FILTER_VARIABLE
 use flockwork::io::telemetry::LogFormat; // flockwork::io::telemetry::LogFormat
-fn _588(it: &LogFormat) { if let LogFormat::Json = it {} } // flockwork::io::telemetry::LogFormat::Json
-fn _589(it: &LogFormat) { if let LogFormat::Text = it {} } // flockwork::io::telemetry::LogFormat::Text
+fn _601(it: &LogFormat) { if let LogFormat::Json = it {} } // flockwork::io::telemetry::LogFormat::Json
+fn _602(it: &LogFormat) { if let LogFormat::Text = it {} } // flockwork::io::telemetry::LogFormat::Text
 use flockwork::io::telemetry::TelemetryError; // flockwork::io::telemetry::TelemetryError
-fn _591(it: &TelemetryError) { if let TelemetryError::AlreadySet = it {} } // flockwork::io::telemetry::TelemetryError::AlreadySet
-fn _592(it: &TelemetryError) { if let TelemetryError::Filter { .. } = it {} } // flockwork::io::telemetry::TelemetryError::Filter
-fn _593(it: &TelemetryError) { if let TelemetryError::Filter { reason: x, .. } = it { let _: &String = x; } } // flockwork::io::telemetry::TelemetryError::Filter.reason
-fn _594(it: &TelemetryError) { if let TelemetryError::Filter { text: x, .. } = it { let _: &String = x; } } // flockwork::io::telemetry::TelemetryError::Filter.text
-fn _595(a0: LogFormat) { let _: Result<(), TelemetryError> = flockwork::io::telemetry::init(a0); } // flockwork::io::telemetry::init
-fn _596() { let _: u64 = flockwork::io::telemetry::panics(); } // flockwork::io::telemetry::panics
+fn _604(it: &TelemetryError) { if let TelemetryError::AlreadySet = it {} } // flockwork::io::telemetry::TelemetryError::AlreadySet
+fn _605(it: &TelemetryError) { if let TelemetryError::Filter { .. } = it {} } // flockwork::io::telemetry::TelemetryError::Filter
+fn _606(it: &TelemetryError) { if let TelemetryError::Filter { reason: x, .. } = it { let _: &String = x; } } // flockwork::io::telemetry::TelemetryError::Filter.reason
+fn _607(it: &TelemetryError) { if let TelemetryError::Filter { text: x, .. } = it { let _: &String = x; } } // flockwork::io::telemetry::TelemetryError::Filter.text
+fn _608(a0: LogFormat) { let _: Result<(), TelemetryError> = flockwork::io::telemetry::init(a0); } // flockwork::io::telemetry::init
+fn _609() { let _: u64 = flockwork::io::telemetry::panics(); } // flockwork::io::telemetry::panics
 use flockwork::model as _; // flockwork::model
 use flockwork::model::array as _; // flockwork::model::array
 use flockwork::model::array::Array; // flockwork::model::array::Array
-fn _600(it: &Array) { let _: &Vec<String> = &it.lines; } // flockwork::model::array::Array.lines
-fn _601(it: &Array) { let _: &Option<String> = &it.range; } // flockwork::model::array::Array.range
-fn _602(it: &Array) { let _: &Option<u32> = &it.tasks_per_job; } // flockwork::model::array::Array.tasks_per_job
-fn _603(a0: &mut Array) { let _: () = <Array>::choose_tasks_per_job(a0); } // flockwork::model::array::Array::choose_tasks_per_job
-fn _604(a0: &Array, a1: impl std::ops::Fn(u32) -> bool) { let _: Result<Array, InvalidField> = <Array>::filtered(a0, a1); } // flockwork::model::array::Array::filtered
-fn _605(a0: &Array) { let _: bool = <Array>::has_many_repeats(a0); } // flockwork::model::array::Array::has_many_repeats
-fn _606(a0: &Array, a1: usize, a2: u32) { let _: std::borrow::Cow<'_, str> = <Array>::input(a0, a1, a2); } // flockwork::model::array::Array::input
-fn _607(a0: &Array) { let _: Result<ArrayJobs, InvalidField> = <Array>::jobs(a0); } // flockwork::model::array::Array::jobs
-fn _608(a0: &Array) { let _: Result<Vec<u32>, InvalidField> = <Array>::numbers(a0); } // flockwork::model::array::Array::numbers
-fn _609(a0: impl std::convert::Into<String>) { let _: Array = <Array>::of_range(a0); } // flockwork::model::array::Array::of_range
-fn _610(a0: &Array) { let _: Result<Vec<(u32, std::borrow::Cow<'_, str>)>, InvalidField> = <Array>::tasks(a0); } // flockwork::model::array::Array::tasks
-fn _611(a0: &Array) { let _: u32 = <Array>::tasks_per_job(a0); } // flockwork::model::array::Array::tasks_per_job
+fn _613(it: &Array) { let _: &Vec<String> = &it.lines; } // flockwork::model::array::Array.lines
+fn _614(it: &Array) { let _: &Option<String> = &it.range; } // flockwork::model::array::Array.range
+fn _615(it: &Array) { let _: &Option<u32> = &it.tasks_per_job; } // flockwork::model::array::Array.tasks_per_job
+fn _616(a0: &mut Array) { let _: () = <Array>::choose_tasks_per_job(a0); } // flockwork::model::array::Array::choose_tasks_per_job
+fn _617(a0: &Array, a1: impl std::ops::Fn(u32) -> bool) { let _: Result<Array, InvalidField> = <Array>::filtered(a0, a1); } // flockwork::model::array::Array::filtered
+fn _618(a0: &Array) { let _: bool = <Array>::has_many_repeats(a0); } // flockwork::model::array::Array::has_many_repeats
+fn _619(a0: &Array, a1: usize, a2: u32) { let _: std::borrow::Cow<'_, str> = <Array>::input(a0, a1, a2); } // flockwork::model::array::Array::input
+fn _620(a0: &Array) { let _: Result<ArrayJobs, InvalidField> = <Array>::jobs(a0); } // flockwork::model::array::Array::jobs
+fn _621(a0: &Array) { let _: Result<Vec<u32>, InvalidField> = <Array>::numbers(a0); } // flockwork::model::array::Array::numbers
+fn _622(a0: impl std::convert::Into<String>) { let _: Array = <Array>::of_range(a0); } // flockwork::model::array::Array::of_range
+fn _623(a0: &Array) { let _: Result<Vec<(u32, std::borrow::Cow<'_, str>)>, InvalidField> = <Array>::tasks(a0); } // flockwork::model::array::Array::tasks
+fn _624(a0: &Array) { let _: u32 = <Array>::tasks_per_job(a0); } // flockwork::model::array::Array::tasks_per_job
 use flockwork::model::array::ArrayJobs; // flockwork::model::array::ArrayJobs
-fn _613(it: &ArrayJobs) { let _: &Vec<u32> = &it.numbers; } // flockwork::model::array::ArrayJobs.numbers
-fn _614(a0: &ArrayJobs, a1: u32) { let _: Option<usize> = <ArrayJobs>::position_of(a0, a1); } // flockwork::model::array::ArrayJobs::position_of
-fn _615(a0: &ArrayJobs, a1: &Array, a2: &Spec, a3: usize) { let _: Spec = <ArrayJobs>::spec(a0, a1, a2, a3); } // flockwork::model::array::ArrayJobs::spec
+fn _626(it: &ArrayJobs) { let _: &Vec<u32> = &it.numbers; } // flockwork::model::array::ArrayJobs.numbers
+fn _627(a0: &ArrayJobs, a1: u32) { let _: Option<usize> = <ArrayJobs>::position_of(a0, a1); } // flockwork::model::array::ArrayJobs::position_of
+fn _628(a0: &ArrayJobs, a1: &Array, a2: &Spec, a3: usize) { let _: Spec = <ArrayJobs>::spec(a0, a1, a2, a3); } // flockwork::model::array::ArrayJobs::spec
 use flockwork::model::array::ArrayProgress; // flockwork::model::array::ArrayProgress
-fn _617(it: &ArrayProgress) { let _: &Timestamp = &it.at; } // flockwork::model::array::ArrayProgress.at
-fn _618(it: &ArrayProgress) { let _: &bool = &it.is_halted; } // flockwork::model::array::ArrayProgress.is_halted
-fn _619(it: &ArrayProgress) { let _: &u64 = &it.revision; } // flockwork::model::array::ArrayProgress.revision
-fn _620(it: &ArrayProgress) { let _: &Timestamp = &it.started_at; } // flockwork::model::array::ArrayProgress.started_at
-fn _621(it: &ArrayProgress) { let _: &TaskCounts = &it.tasks; } // flockwork::model::array::ArrayProgress.tasks
-fn _622() { let _: &&str = &flockwork::model::array::COLUMN_PREFIX; } // flockwork::model::array::COLUMN_PREFIX
+fn _630(it: &ArrayProgress) { let _: &Timestamp = &it.at; } // flockwork::model::array::ArrayProgress.at
+fn _631(it: &ArrayProgress) { let _: &bool = &it.is_halted; } // flockwork::model::array::ArrayProgress.is_halted
+fn _632(it: &ArrayProgress) { let _: &u64 = &it.revision; } // flockwork::model::array::ArrayProgress.revision
+fn _633(it: &ArrayProgress) { let _: &Timestamp = &it.started_at; } // flockwork::model::array::ArrayProgress.started_at
+fn _634(it: &ArrayProgress) { let _: &TaskCounts = &it.tasks; } // flockwork::model::array::ArrayProgress.tasks
+fn _635() { let _: &&str = &flockwork::model::array::COLUMN_PREFIX; } // flockwork::model::array::COLUMN_PREFIX
 use flockwork::model::array::Halt; // flockwork::model::array::Halt
-fn _624(it: &Halt) { let _: &bool = &it.stops_running; } // flockwork::model::array::Halt.stops_running
-fn _625(a0: &Halt, a1: &TaskCounts) { let _: bool = <Halt>::applies(a0, a1); } // flockwork::model::array::Halt::applies
-fn _626(a0: &Halt, a1: &TaskCounts) { let _: bool = <Halt>::is_success(a0, a1); } // flockwork::model::array::Halt::is_success
-fn _627() { let _: &usize = &flockwork::model::array::MAX_TASKS; } // flockwork::model::array::MAX_TASKS
-fn _628() { let _: &u32 = &flockwork::model::array::MAX_TASKS_PER_JOB; } // flockwork::model::array::MAX_TASKS_PER_JOB
+fn _637(it: &Halt) { let _: &bool = &it.stops_running; } // flockwork::model::array::Halt.stops_running
+fn _638(a0: &Halt, a1: &TaskCounts) { let _: bool = <Halt>::applies(a0, a1); } // flockwork::model::array::Halt::applies
+fn _639(a0: &Halt, a1: &TaskCounts) { let _: bool = <Halt>::is_success(a0, a1); } // flockwork::model::array::Halt::is_success
+fn _640() { let _: &usize = &flockwork::model::array::MAX_TASKS; } // flockwork::model::array::MAX_TASKS
+fn _641() { let _: &u32 = &flockwork::model::array::MAX_TASKS_PER_JOB; } // flockwork::model::array::MAX_TASKS_PER_JOB
 use flockwork::model::array::Row; // flockwork::model::array::Row
-fn _630(it: &Row) { let _: &Vec<(String, Box<serde_json::value::RawValue>)> = &it.0; } // flockwork::model::array::Row.0
-fn _631(a0: &Row, a1: &str) { let _: Option<String> = <Row>::get(a0, a1); } // flockwork::model::array::Row::get
-fn _632<'a>(a0: impl Iterator<Item = (&'a str, &'a str)>) { let _: String = <Row>::line_of(a0); } // flockwork::model::array::Row::line_of
-fn _633(a0: &str) { let _: Option<Row> = <Row>::parse(a0); } // flockwork::model::array::Row::parse
-fn _634(a0: &str) { let _: String = <Row>::shown(a0); } // flockwork::model::array::Row::shown
-fn _635(a0: &serde_json::value::RawValue) { let _: String = <Row>::text_of(a0); } // flockwork::model::array::Row::text_of
+fn _643(it: &Row) { let _: &Vec<(String, Box<serde_json::value::RawValue>)> = &it.0; } // flockwork::model::array::Row.0
+fn _644(a0: &Row, a1: &str) { let _: Option<String> = <Row>::get(a0, a1); } // flockwork::model::array::Row::get
+fn _645<'a>(a0: impl Iterator<Item = (&'a str, &'a str)>) { let _: String = <Row>::line_of(a0); } // flockwork::model::array::Row::line_of
+fn _646(a0: &str) { let _: Option<Row> = <Row>::parse(a0); } // flockwork::model::array::Row::parse
+fn _647(a0: &str) { let _: String = <Row>::shown(a0); } // flockwork::model::array::Row::shown
+fn _648(a0: &serde_json::value::RawValue) { let _: String = <Row>::text_of(a0); } // flockwork::model::array::Row::text_of
 use flockwork::model::array::TaskCounts; // flockwork::model::array::TaskCounts
-fn _637(it: &TaskCounts) { let _: &u32 = &it.cancelled; } // flockwork::model::array::TaskCounts.cancelled
-fn _638(it: &TaskCounts) { let _: &u32 = &it.failed; } // flockwork::model::array::TaskCounts.failed
-fn _639(it: &TaskCounts) { let _: &u32 = &it.pending; } // flockwork::model::array::TaskCounts.pending
-fn _640(it: &TaskCounts) { let _: &u32 = &it.running; } // flockwork::model::array::TaskCounts.running
-fn _641(it: &TaskCounts) { let _: &u32 = &it.succeeded; } // flockwork::model::array::TaskCounts.succeeded
-fn _642(a0: &TaskCounts) { let _: u32 = <TaskCounts>::ended(a0); } // flockwork::model::array::TaskCounts::ended
-fn _643(a0: &mut TaskCounts, a1: flockwork::model::job::JobState) { let _: &mut u32 = <TaskCounts>::of(a0, a1); } // flockwork::model::array::TaskCounts::of
-fn _644(a0: &TaskCounts, a1: &str) { let _: String = <TaskCounts>::text(a0, a1); } // flockwork::model::array::TaskCounts::text
-fn _645(a0: &TaskCounts) { let _: u32 = <TaskCounts>::total(a0); } // flockwork::model::array::TaskCounts::total
-fn _646(a0: &TaskCounts) { let _: u32 = <TaskCounts>::unfinished(a0); } // flockwork::model::array::TaskCounts::unfinished
+fn _650(it: &TaskCounts) { let _: &u32 = &it.cancelled; } // flockwork::model::array::TaskCounts.cancelled
+fn _651(it: &TaskCounts) { let _: &u32 = &it.failed; } // flockwork::model::array::TaskCounts.failed
+fn _652(it: &TaskCounts) { let _: &u32 = &it.pending; } // flockwork::model::array::TaskCounts.pending
+fn _653(it: &TaskCounts) { let _: &u32 = &it.running; } // flockwork::model::array::TaskCounts.running
+fn _654(it: &TaskCounts) { let _: &u32 = &it.succeeded; } // flockwork::model::array::TaskCounts.succeeded
+fn _655(a0: &TaskCounts) { let _: u32 = <TaskCounts>::ended(a0); } // flockwork::model::array::TaskCounts::ended
+fn _656(a0: &mut TaskCounts, a1: flockwork::model::job::JobState) { let _: &mut u32 = <TaskCounts>::of(a0, a1); } // flockwork::model::array::TaskCounts::of
+fn _657(a0: &TaskCounts, a1: &str) { let _: String = <TaskCounts>::text(a0, a1); } // flockwork::model::array::TaskCounts::text
+fn _658(a0: &TaskCounts) { let _: u32 = <TaskCounts>::total(a0); } // flockwork::model::array::TaskCounts::total
+fn _659(a0: &TaskCounts) { let _: u32 = <TaskCounts>::unfinished(a0); } // flockwork::model::array::TaskCounts::unfinished
 use flockwork::model::array::TaskMemory; // flockwork::model::array::TaskMemory
-fn _648(it: &TaskMemory) { let _: &usize = &it.largest; } // flockwork::model::array::TaskMemory.largest
-fn _649(it: &TaskMemory) { let _: &usize = &it.total; } // flockwork::model::array::TaskMemory.total
+fn _661(it: &TaskMemory) { let _: &usize = &it.largest; } // flockwork::model::array::TaskMemory.largest
+fn _662(it: &TaskMemory) { let _: &usize = &it.total; } // flockwork::model::array::TaskMemory.total
 use flockwork::model::array::TaskOf; // flockwork::model::array::TaskOf
-fn _651(it: &TaskOf) { let _: &ObjectId = &it.array; } // flockwork::model::array::TaskOf.array
-fn _652(it: &TaskOf) { let _: &u32 = &it.number; } // flockwork::model::array::TaskOf.number
-fn _653(a0: &str) { let _: String = flockwork::model::array::column_placeholder(a0); } // flockwork::model::array::column_placeholder
-fn _654(a0: &str) { let _: _ = flockwork::model::array::columns_in(a0); } // flockwork::model::array::columns_in
-fn _655(a0: &str) { let _: bool = flockwork::model::array::differs_between_tasks(a0); } // flockwork::model::array::differs_between_tasks
-fn _656(a0: &str, a1: &str, a2: &str) { let _: String = flockwork::model::array::fill_text(a0, a1, a2); } // flockwork::model::array::fill_text
-fn _657(a0: &Spec) { let _: bool = flockwork::model::array::has_newer_placeholders(a0); } // flockwork::model::array::has_newer_placeholders
-fn _658(a0: &str) { let _: bool = flockwork::model::array::has_placeholder(a0); } // flockwork::model::array::has_placeholder
-fn _659(a0: &str) { let _: Result<Vec<u32>, InvalidField> = flockwork::model::array::numbers_of(a0); } // flockwork::model::array::numbers_of
-fn _660(a0: &[u32]) { let _: String = flockwork::model::array::range_text(a0); } // flockwork::model::array::range_text
-fn _661<'a>(a0: &Spec, a1: impl std::iter::IntoIterator<Item = &'a String>) { let _: Option<&'a String> = flockwork::model::array::repeated_cached_line(a0, a1); } // flockwork::model::array::repeated_cached_line
-fn _662(a0: &Spec, a1: u32, a2: &str) { let _: Spec = flockwork::model::array::task_spec(a0, a1, a2); } // flockwork::model::array::task_spec
-fn _663(a0: &Spec) { let _: Spec = flockwork::model::array::template(a0); } // flockwork::model::array::template
-fn _664(a0: &Spec) { let _: Result<TaskMemory, InvalidField> = flockwork::model::array::validate_tasks(a0); } // flockwork::model::array::validate_tasks
-fn _665(a0: &str) { let _: String = flockwork::model::array::with_literal_braces(a0); } // flockwork::model::array::with_literal_braces
+fn _664(it: &TaskOf) { let _: &ObjectId = &it.array; } // flockwork::model::array::TaskOf.array
+fn _665(it: &TaskOf) { let _: &u32 = &it.number; } // flockwork::model::array::TaskOf.number
+fn _666(a0: &str) { let _: String = flockwork::model::array::column_placeholder(a0); } // flockwork::model::array::column_placeholder
+fn _667(a0: &str) { let _: _ = flockwork::model::array::columns_in(a0); } // flockwork::model::array::columns_in
+fn _668(a0: &str) { let _: bool = flockwork::model::array::differs_between_tasks(a0); } // flockwork::model::array::differs_between_tasks
+fn _669(a0: &str, a1: &str, a2: &str) { let _: String = flockwork::model::array::fill_text(a0, a1, a2); } // flockwork::model::array::fill_text
+fn _670(a0: &Spec) { let _: bool = flockwork::model::array::has_newer_placeholders(a0); } // flockwork::model::array::has_newer_placeholders
+fn _671(a0: &str) { let _: bool = flockwork::model::array::has_placeholder(a0); } // flockwork::model::array::has_placeholder
+fn _672(a0: &str) { let _: Result<Vec<u32>, InvalidField> = flockwork::model::array::numbers_of(a0); } // flockwork::model::array::numbers_of
+fn _673(a0: &[u32]) { let _: String = flockwork::model::array::range_text(a0); } // flockwork::model::array::range_text
+fn _674<'a>(a0: &Spec, a1: impl std::iter::IntoIterator<Item = &'a String>) { let _: Option<&'a String> = flockwork::model::array::repeated_cached_line(a0, a1); } // flockwork::model::array::repeated_cached_line
+fn _675(a0: &Spec, a1: u32, a2: &str) { let _: Spec = flockwork::model::array::task_spec(a0, a1, a2); } // flockwork::model::array::task_spec
+fn _676(a0: &Spec) { let _: Spec = flockwork::model::array::template(a0); } // flockwork::model::array::template
+fn _677(a0: &Spec) { let _: Result<TaskMemory, InvalidField> = flockwork::model::array::validate_tasks(a0); } // flockwork::model::array::validate_tasks
+fn _678(a0: &str) { let _: String = flockwork::model::array::with_literal_braces(a0); } // flockwork::model::array::with_literal_braces
 use flockwork::model::attempt as _; // flockwork::model::attempt
 use flockwork::model::attempt::Attempt; // flockwork::model::attempt::Attempt
-fn _668(it: &Attempt) { let _: &Extended<Claim> = &it.claim; } // flockwork::model::attempt::Attempt.claim
-fn _669(it: &Attempt) { let _: &bool = &it.cut_off; } // flockwork::model::attempt::Attempt.cut_off
-fn _670(it: &Attempt) { let _: &bool = &it.failed_cut_off; } // flockwork::model::attempt::Attempt.failed_cut_off
-fn _671(it: &Attempt) { let _: &Option<FileRef> = &it.files; } // flockwork::model::attempt::Attempt.files
-fn _672(it: &Attempt) { let _: &u32 = &it.mark; } // flockwork::model::attempt::Attempt.mark
-fn _673(it: &Attempt) { let _: &Extended<AttemptOutcome> = &it.outcome; } // flockwork::model::attempt::Attempt.outcome
-fn _674(it: &Attempt) { let _: &Option<Progress> = &it.progress; } // flockwork::model::attempt::Attempt.progress
-fn _675(it: &Attempt) { let _: &Option<ResultRef> = &it.result; } // flockwork::model::attempt::Attempt.result
-fn _676(it: &Attempt) { let _: &Option<Box<Round>> = &it.round; } // flockwork::model::attempt::Attempt.round
-fn _677(it: &Attempt) { let _: &Option<Timestamp> = &it.started_at; } // flockwork::model::attempt::Attempt.started_at
-fn _678(it: &Attempt) { let _: &LogTails = &it.tails; } // flockwork::model::attempt::Attempt.tails
-fn _679(it: &Attempt) { let _: &UnknownFields = &it.unknown; } // flockwork::model::attempt::Attempt.unknown
-fn _680(it: &Attempt) { let _: &Option<Box<Usage>> = &it.usage; } // flockwork::model::attempt::Attempt.usage
-fn _681<'de, __D>(a0: __D) where __D: serde::de::Deserializer<'de> { let _: Result<Attempt, __D::Error> = <Attempt>::deserialize::<__D>(a0); } // flockwork::model::attempt::Attempt::deserialize
-fn _682(a0: &Attempt) { let _: Option<&str> = <Attempt>::executor_note(a0); } // flockwork::model::attempt::Attempt::executor_note
-fn _683(a0: &Attempt) { let _: Fence = <Attempt>::fence(a0); } // flockwork::model::attempt::Attempt::fence
-fn _684(a0: &Attempt) { let _: &[Rank] = <Attempt>::followers(a0); } // flockwork::model::attempt::Attempt::followers
-fn _685(a0: &Attempt) { let _: bool = <Attempt>::is_live(a0); } // flockwork::model::attempt::Attempt::is_live
-fn _686(a0: &Attempt) { let _: bool = <Attempt>::is_protected(a0); } // flockwork::model::attempt::Attempt::is_protected
-fn _687(a0: &Attempt) { let _: Option<LostMark> = <Attempt>::lost_mark(a0); } // flockwork::model::attempt::Attempt::lost_mark
-fn _688(a0: &Attempt) { let _: bool = <Attempt>::may_have_run(a0); } // flockwork::model::attempt::Attempt::may_have_run
-fn _689(a0: &Attempt) { let _: NodeId = <Attempt>::node_of_outcome(a0); } // flockwork::model::attempt::Attempt::node_of_outcome
-fn _690(a0: &Attempt) { let _: _ = <Attempt>::nodes(a0); } // flockwork::model::attempt::Attempt::nodes
-fn _691(a0: &Attempt) { let _: Phase = <Attempt>::phase(a0); } // flockwork::model::attempt::Attempt::phase
-fn _692(a0: &Attempt) { let _: Option<&str> = <Attempt>::reason_for_stopping(a0); } // flockwork::model::attempt::Attempt::reason_for_stopping
-fn _693<__S>(a0: &Attempt, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <Attempt>::serialize::<__S>(a0, a1); } // flockwork::model::attempt::Attempt::serialize
-fn _694(a0: &Attempt) { let _: _ = <Attempt>::unreported_followers(a0); } // flockwork::model::attempt::Attempt::unreported_followers
-fn _695(a0: &Attempt) { let _: bool = <Attempt>::was_cut_off(a0); } // flockwork::model::attempt::Attempt::was_cut_off
-fn _696(a0: &Attempt) { let _: bool = <Attempt>::was_revived(a0); } // flockwork::model::attempt::Attempt::was_revived
+fn _681(it: &Attempt) { let _: &Extended<Claim> = &it.claim; } // flockwork::model::attempt::Attempt.claim
+fn _682(it: &Attempt) { let _: &bool = &it.cut_off; } // flockwork::model::attempt::Attempt.cut_off
+fn _683(it: &Attempt) { let _: &bool = &it.failed_cut_off; } // flockwork::model::attempt::Attempt.failed_cut_off
+fn _684(it: &Attempt) { let _: &Option<FileRef> = &it.files; } // flockwork::model::attempt::Attempt.files
+fn _685(it: &Attempt) { let _: &u32 = &it.mark; } // flockwork::model::attempt::Attempt.mark
+fn _686(it: &Attempt) { let _: &Extended<AttemptOutcome> = &it.outcome; } // flockwork::model::attempt::Attempt.outcome
+fn _687(it: &Attempt) { let _: &Option<Progress> = &it.progress; } // flockwork::model::attempt::Attempt.progress
+fn _688(it: &Attempt) { let _: &Option<ResultRef> = &it.result; } // flockwork::model::attempt::Attempt.result
+fn _689(it: &Attempt) { let _: &Option<Box<Round>> = &it.round; } // flockwork::model::attempt::Attempt.round
+fn _690(it: &Attempt) { let _: &Option<Timestamp> = &it.started_at; } // flockwork::model::attempt::Attempt.started_at
+fn _691(it: &Attempt) { let _: &LogTails = &it.tails; } // flockwork::model::attempt::Attempt.tails
+fn _692(it: &Attempt) { let _: &UnknownFields = &it.unknown; } // flockwork::model::attempt::Attempt.unknown
+fn _693(it: &Attempt) { let _: &Option<Box<Usage>> = &it.usage; } // flockwork::model::attempt::Attempt.usage
+fn _694<'de, __D>(a0: __D) where __D: serde::de::Deserializer<'de> { let _: Result<Attempt, __D::Error> = <Attempt>::deserialize::<__D>(a0); } // flockwork::model::attempt::Attempt::deserialize
+fn _695(a0: &Attempt) { let _: Option<&str> = <Attempt>::executor_note(a0); } // flockwork::model::attempt::Attempt::executor_note
+fn _696(a0: &Attempt) { let _: Fence = <Attempt>::fence(a0); } // flockwork::model::attempt::Attempt::fence
+fn _697(a0: &Attempt) { let _: &[Rank] = <Attempt>::followers(a0); } // flockwork::model::attempt::Attempt::followers
+fn _698(a0: &Attempt) { let _: bool = <Attempt>::is_live(a0); } // flockwork::model::attempt::Attempt::is_live
+fn _699(a0: &Attempt) { let _: bool = <Attempt>::is_protected(a0); } // flockwork::model::attempt::Attempt::is_protected
+fn _700(a0: &Attempt) { let _: Option<LostMark> = <Attempt>::lost_mark(a0); } // flockwork::model::attempt::Attempt::lost_mark
+fn _701(a0: &Attempt) { let _: bool = <Attempt>::may_have_run(a0); } // flockwork::model::attempt::Attempt::may_have_run
+fn _702(a0: &Attempt) { let _: NodeId = <Attempt>::node_of_outcome(a0); } // flockwork::model::attempt::Attempt::node_of_outcome
+fn _703(a0: &Attempt) { let _: _ = <Attempt>::nodes(a0); } // flockwork::model::attempt::Attempt::nodes
+fn _704(a0: &Attempt) { let _: Phase = <Attempt>::phase(a0); } // flockwork::model::attempt::Attempt::phase
+fn _705(a0: &Attempt) { let _: Option<&str> = <Attempt>::reason_for_stopping(a0); } // flockwork::model::attempt::Attempt::reason_for_stopping
+fn _706<__S>(a0: &Attempt, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <Attempt>::serialize::<__S>(a0, a1); } // flockwork::model::attempt::Attempt::serialize
+fn _707(a0: &Attempt) { let _: _ = <Attempt>::unreported_followers(a0); } // flockwork::model::attempt::Attempt::unreported_followers
+fn _708(a0: &Attempt) { let _: bool = <Attempt>::was_cut_off(a0); } // flockwork::model::attempt::Attempt::was_cut_off
+fn _709(a0: &Attempt) { let _: bool = <Attempt>::was_revived(a0); } // flockwork::model::attempt::Attempt::was_revived
 use flockwork::model::attempt::AttemptOutcome; // flockwork::model::attempt::AttemptOutcome
-fn _698(it: &AttemptOutcome) { let _: &Timestamp = &it.at; } // flockwork::model::attempt::AttemptOutcome.at
-fn _699(it: &AttemptOutcome) { let _: &Dot = &it.dot; } // flockwork::model::attempt::AttemptOutcome.dot
-fn _700(it: &AttemptOutcome) { let _: &Option<Exit> = &it.exit; } // flockwork::model::attempt::AttemptOutcome.exit
-fn _701(it: &AttemptOutcome) { let _: &Phase = &it.phase; } // flockwork::model::attempt::AttemptOutcome.phase
-fn _702(it: &AttemptOutcome) { let _: &String = &it.reason; } // flockwork::model::attempt::AttemptOutcome.reason
-fn _703(it: &AttemptOutcome) { let _: &bool = &it.reported_by_executor; } // flockwork::model::attempt::AttemptOutcome.reported_by_executor
+fn _711(it: &AttemptOutcome) { let _: &Timestamp = &it.at; } // flockwork::model::attempt::AttemptOutcome.at
+fn _712(it: &AttemptOutcome) { let _: &Dot = &it.dot; } // flockwork::model::attempt::AttemptOutcome.dot
+fn _713(it: &AttemptOutcome) { let _: &Option<Exit> = &it.exit; } // flockwork::model::attempt::AttemptOutcome.exit
+fn _714(it: &AttemptOutcome) { let _: &Phase = &it.phase; } // flockwork::model::attempt::AttemptOutcome.phase
+fn _715(it: &AttemptOutcome) { let _: &String = &it.reason; } // flockwork::model::attempt::AttemptOutcome.reason
+fn _716(it: &AttemptOutcome) { let _: &bool = &it.reported_by_executor; } // flockwork::model::attempt::AttemptOutcome.reported_by_executor
 use flockwork::model::attempt::Claim; // flockwork::model::attempt::Claim
-fn _705(it: &Claim) { let _: &Timestamp = &it.at; } // flockwork::model::attempt::Claim.at
-fn _706(it: &Claim) { let _: &Actor = &it.executor; } // flockwork::model::attempt::Claim.executor
-fn _707(it: &Claim) { let _: &flockwork::model::id::Clock = &it.known_writes; } // flockwork::model::attempt::Claim.known_writes
-fn _708(it: &Claim) { let _: &Option<bool> = &it.majority; } // flockwork::model::attempt::Claim.majority
-fn _709(it: &Claim) { let _: &u32 = &it.number; } // flockwork::model::attempt::Claim.number
-fn _710(it: &Claim) { let _: &Option<u64> = &it.queue_fence; } // flockwork::model::attempt::Claim.queue_fence
-fn _711(it: &Claim) { let _: &Option<u32> = &it.resumed_from; } // flockwork::model::attempt::Claim.resumed_from
-fn _712(a0: &Claim) { let _: u32 = <Claim>::chain(a0); } // flockwork::model::attempt::Claim::chain
+fn _718(it: &Claim) { let _: &Timestamp = &it.at; } // flockwork::model::attempt::Claim.at
+fn _719(it: &Claim) { let _: &Actor = &it.executor; } // flockwork::model::attempt::Claim.executor
+fn _720(it: &Claim) { let _: &flockwork::model::id::Clock = &it.known_writes; } // flockwork::model::attempt::Claim.known_writes
+fn _721(it: &Claim) { let _: &Option<bool> = &it.majority; } // flockwork::model::attempt::Claim.majority
+fn _722(it: &Claim) { let _: &u32 = &it.number; } // flockwork::model::attempt::Claim.number
+fn _723(it: &Claim) { let _: &Option<u64> = &it.queue_fence; } // flockwork::model::attempt::Claim.queue_fence
+fn _724(it: &Claim) { let _: &Option<u32> = &it.resumed_from; } // flockwork::model::attempt::Claim.resumed_from
+fn _725(a0: &Claim) { let _: u32 = <Claim>::chain(a0); } // flockwork::model::attempt::Claim::chain
 use flockwork::model::attempt::Exit; // flockwork::model::attempt::Exit
-fn _714(it: &Exit) { if let Exit::Code(..) = it {} } // flockwork::model::attempt::Exit::Code
-fn _715(it: &Exit) { if let Exit::Code { 0: x, .. } = it { let _: &i32 = x; } } // flockwork::model::attempt::Exit::Code.0
-fn _716() { let _: Exit = <Exit>::KILLED; } // flockwork::model::attempt::Exit::KILLED
-fn _717(it: &Exit) { if let Exit::Signal(..) = it {} } // flockwork::model::attempt::Exit::Signal
-fn _718(it: &Exit) { if let Exit::Signal { 0: x, .. } = it { let _: &i32 = x; } } // flockwork::model::attempt::Exit::Signal.0
-fn _719(it: &Exit) { if let Exit::TimedOut = it {} } // flockwork::model::attempt::Exit::TimedOut
-fn _720(a0: Exit) { let _: String = <Exit>::text(a0); } // flockwork::model::attempt::Exit::text
+fn _727(it: &Exit) { if let Exit::Code(..) = it {} } // flockwork::model::attempt::Exit::Code
+fn _728(it: &Exit) { if let Exit::Code { 0: x, .. } = it { let _: &i32 = x; } } // flockwork::model::attempt::Exit::Code.0
+fn _729() { let _: Exit = <Exit>::KILLED; } // flockwork::model::attempt::Exit::KILLED
+fn _730(it: &Exit) { if let Exit::Signal(..) = it {} } // flockwork::model::attempt::Exit::Signal
+fn _731(it: &Exit) { if let Exit::Signal { 0: x, .. } = it { let _: &i32 = x; } } // flockwork::model::attempt::Exit::Signal.0
+fn _732(it: &Exit) { if let Exit::TimedOut = it {} } // flockwork::model::attempt::Exit::TimedOut
+fn _733(a0: Exit) { let _: String = <Exit>::text(a0); } // flockwork::model::attempt::Exit::text
 use flockwork::model::attempt::Fate; // flockwork::model::attempt::Fate
 use flockwork::model::attempt::LostMark; // flockwork::model::attempt::LostMark
-fn _723(it: &LostMark) { if let LostMark::Firm = it {} } // flockwork::model::attempt::LostMark::Firm
-fn _724(it: &LostMark) { if let LostMark::Provisional = it {} } // flockwork::model::attempt::LostMark::Provisional
-fn _725() { let _: &&str = &flockwork::model::attempt::NOTE_PREFIX; } // flockwork::model::attempt::NOTE_PREFIX
+fn _736(it: &LostMark) { if let LostMark::Firm = it {} } // flockwork::model::attempt::LostMark::Firm
+fn _737(it: &LostMark) { if let LostMark::Provisional = it {} } // flockwork::model::attempt::LostMark::Provisional
+fn _738() { let _: &&str = &flockwork::model::attempt::NOTE_PREFIX; } // flockwork::model::attempt::NOTE_PREFIX
 use flockwork::model::attempt::Overlap as _; // flockwork::model::attempt::Overlap
-fn _727(it: &flockwork::model::attempt::Overlap) { let _: &bool = &it.certain; } // flockwork::model::attempt::Overlap.certain
-fn _728(it: &flockwork::model::attempt::Overlap) { let _: &Dot = &it.first; } // flockwork::model::attempt::Overlap.first
-fn _729(it: &flockwork::model::attempt::Overlap) { let _: &Dot = &it.second; } // flockwork::model::attempt::Overlap.second
+fn _740(it: &flockwork::model::attempt::Overlap) { let _: &bool = &it.certain; } // flockwork::model::attempt::Overlap.certain
+fn _741(it: &flockwork::model::attempt::Overlap) { let _: &Dot = &it.first; } // flockwork::model::attempt::Overlap.first
+fn _742(it: &flockwork::model::attempt::Overlap) { let _: &Dot = &it.second; } // flockwork::model::attempt::Overlap.second
 use flockwork::model::attempt::Phase; // flockwork::model::attempt::Phase
-fn _731(it: &Phase) { if let Phase::Claimed = it {} } // flockwork::model::attempt::Phase::Claimed
-fn _732(it: &Phase) { if let Phase::Failed = it {} } // flockwork::model::attempt::Phase::Failed
-fn _733(it: &Phase) { if let Phase::Lost = it {} } // flockwork::model::attempt::Phase::Lost
-fn _734(it: &Phase) { if let Phase::Returned = it {} } // flockwork::model::attempt::Phase::Returned
-fn _735(it: &Phase) { if let Phase::Running = it {} } // flockwork::model::attempt::Phase::Running
-fn _736(it: &Phase) { if let Phase::Stopped = it {} } // flockwork::model::attempt::Phase::Stopped
-fn _737(it: &Phase) { if let Phase::Succeeded = it {} } // flockwork::model::attempt::Phase::Succeeded
-fn _738(a0: Phase) { let _: bool = <Phase>::is_live(a0); } // flockwork::model::attempt::Phase::is_live
+fn _744(it: &Phase) { if let Phase::Claimed = it {} } // flockwork::model::attempt::Phase::Claimed
+fn _745(it: &Phase) { if let Phase::Failed = it {} } // flockwork::model::attempt::Phase::Failed
+fn _746(it: &Phase) { if let Phase::Lost = it {} } // flockwork::model::attempt::Phase::Lost
+fn _747(it: &Phase) { if let Phase::Returned = it {} } // flockwork::model::attempt::Phase::Returned
+fn _748(it: &Phase) { if let Phase::Running = it {} } // flockwork::model::attempt::Phase::Running
+fn _749(it: &Phase) { if let Phase::Stopped = it {} } // flockwork::model::attempt::Phase::Stopped
+fn _750(it: &Phase) { if let Phase::Succeeded = it {} } // flockwork::model::attempt::Phase::Succeeded
+fn _751(a0: Phase) { let _: bool = <Phase>::is_live(a0); } // flockwork::model::attempt::Phase::is_live
 use flockwork::model::attempt::Usage; // flockwork::model::attempt::Usage
-fn _740(it: &Usage) { let _: &Option<u64> = &it.cpu_ms; } // flockwork::model::attempt::Usage.cpu_ms
-fn _741(it: &Usage) { let _: &Option<u64> = &it.peak_memory_bytes; } // flockwork::model::attempt::Usage.peak_memory_bytes
+fn _753(it: &Usage) { let _: &Option<u64> = &it.cpu_ms; } // flockwork::model::attempt::Usage.cpu_ms
+fn _754(it: &Usage) { let _: &Option<u64> = &it.peak_memory_bytes; } // flockwork::model::attempt::Usage.peak_memory_bytes
 use flockwork::model::blob as _; // flockwork::model::blob
 use flockwork::model::blob::Blob; // flockwork::model::blob::Blob
-fn _744(a0: &Blob) { let _: &bytes::Bytes = <Blob>::bytes(a0); } // flockwork::model::blob::Blob::bytes
-fn _745(a0: &Blob) { let _: BlobId = <Blob>::id(a0); } // flockwork::model::blob::Blob::id
-fn _746(a0: impl std::convert::Into<bytes::Bytes>) { let _: Blob = <Blob>::new(a0); } // flockwork::model::blob::Blob::new
-fn _747(a0: &Blob) { let _: BlobRef = <Blob>::reference(a0); } // flockwork::model::blob::Blob::reference
-fn _748(a0: &Blob) { let _: u64 = <Blob>::size(a0); } // flockwork::model::blob::Blob::size
+fn _757(a0: &Blob) { let _: &bytes::Bytes = <Blob>::bytes(a0); } // flockwork::model::blob::Blob::bytes
+fn _758(a0: &Blob) { let _: BlobId = <Blob>::id(a0); } // flockwork::model::blob::Blob::id
+fn _759(a0: impl std::convert::Into<bytes::Bytes>) { let _: Blob = <Blob>::new(a0); } // flockwork::model::blob::Blob::new
+fn _760(a0: &Blob) { let _: BlobRef = <Blob>::reference(a0); } // flockwork::model::blob::Blob::reference
+fn _761(a0: &Blob) { let _: u64 = <Blob>::size(a0); } // flockwork::model::blob::Blob::size
 use flockwork::model::blob::BlobId; // flockwork::model::blob::BlobId
-fn _750(it: &BlobId) { let _: &[u8; 32] = &it.0; } // flockwork::model::blob::BlobId.0
+fn _763(it: &BlobId) { let _: &[u8; 32] = &it.0; } // flockwork::model::blob::BlobId.0
 use flockwork::model::blob::BlobRef; // flockwork::model::blob::BlobRef
-fn _752(it: &BlobRef) { let _: &BlobId = &it.id; } // flockwork::model::blob::BlobRef.id
-fn _753(it: &BlobRef) { let _: &u64 = &it.size; } // flockwork::model::blob::BlobRef.size
-fn _754() { let _: &u64 = &flockwork::model::blob::MAX_CHECKPOINT_BYTES; } // flockwork::model::blob::MAX_CHECKPOINT_BYTES
-fn _755() { let _: &u64 = &flockwork::model::blob::MAX_RESULT_BYTES; } // flockwork::model::blob::MAX_RESULT_BYTES
-fn _756() { let _: &u64 = &flockwork::model::blob::MAX_TAIL_BYTES; } // flockwork::model::blob::MAX_TAIL_BYTES
+fn _765(it: &BlobRef) { let _: &BlobId = &it.id; } // flockwork::model::blob::BlobRef.id
+fn _766(it: &BlobRef) { let _: &u64 = &it.size; } // flockwork::model::blob::BlobRef.size
+fn _767() { let _: &u64 = &flockwork::model::blob::MAX_CHECKPOINT_BYTES; } // flockwork::model::blob::MAX_CHECKPOINT_BYTES
+fn _768() { let _: &u64 = &flockwork::model::blob::MAX_RESULT_BYTES; } // flockwork::model::blob::MAX_RESULT_BYTES
+fn _769() { let _: &u64 = &flockwork::model::blob::MAX_TAIL_BYTES; } // flockwork::model::blob::MAX_TAIL_BYTES
 use flockwork::model::blob::ParseBlobIdError; // flockwork::model::blob::ParseBlobIdError
 use flockwork::model::config as _; // flockwork::model::config
 use flockwork::model::config::Config; // flockwork::model::config::Config
-fn _760(it: &Config) { let _: &Resources = &it.capacity; } // flockwork::model::config::Config.capacity
-fn _761(it: &Config) { let _: &ClusterSettings = &it.cluster; } // flockwork::model::config::Config.cluster
-fn _762(it: &Config) { let _: &std::collections::BTreeSet<Driver> = &it.drivers; } // flockwork::model::config::Config.drivers
-fn _763(it: &Config) { let _: &std::time::Duration = &it.file_retention; } // flockwork::model::config::Config.file_retention
-fn _764(it: &Config) { let _: &Option<Vec<Gpu>> = &it.gpus; } // flockwork::model::config::Config.gpus
-fn _765(it: &Config) { let _: &std::collections::BTreeMap<String, String> = &it.labels; } // flockwork::model::config::Config.labels
-fn _766(it: &Config) { let _: &bool = &it.leaves_when_idle; } // flockwork::model::config::Config.leaves_when_idle
-fn _767(it: &Config) { let _: &std::time::Duration = &it.retention; } // flockwork::model::config::Config.retention
-fn _768(it: &Config) { let _: &Timing = &it.timing; } // flockwork::model::config::Config.timing
-fn _769(it: &Config) { let _: &u16 = &it.weight; } // flockwork::model::config::Config.weight
-fn _770(a0: Profile, a1: Resources) { let _: Config = <Config>::new(a0, a1); } // flockwork::model::config::Config::new
-fn _771(a0: &Config) { let _: Result<(), InvalidField> = <Config>::validate(a0); } // flockwork::model::config::Config::validate
-fn _772() { let _: &std::time::Duration = &flockwork::model::config::DEFAULT_RETENTION; } // flockwork::model::config::DEFAULT_RETENTION
-fn _773() { let _: &u16 = &flockwork::model::config::MAX_WEIGHT; } // flockwork::model::config::MAX_WEIGHT
-fn _774() { let _: &std::time::Duration = &flockwork::model::config::MIN_RETENTION; } // flockwork::model::config::MIN_RETENTION
+fn _773(it: &Config) { let _: &Resources = &it.capacity; } // flockwork::model::config::Config.capacity
+fn _774(it: &Config) { let _: &ClusterSettings = &it.cluster; } // flockwork::model::config::Config.cluster
+fn _775(it: &Config) { let _: &std::collections::BTreeSet<Driver> = &it.drivers; } // flockwork::model::config::Config.drivers
+fn _776(it: &Config) { let _: &std::time::Duration = &it.file_retention; } // flockwork::model::config::Config.file_retention
+fn _777(it: &Config) { let _: &Option<Vec<Gpu>> = &it.gpus; } // flockwork::model::config::Config.gpus
+fn _778(it: &Config) { let _: &std::collections::BTreeMap<String, String> = &it.labels; } // flockwork::model::config::Config.labels
+fn _779(it: &Config) { let _: &bool = &it.leaves_when_idle; } // flockwork::model::config::Config.leaves_when_idle
+fn _780(it: &Config) { let _: &std::time::Duration = &it.retention; } // flockwork::model::config::Config.retention
+fn _781(it: &Config) { let _: &Timing = &it.timing; } // flockwork::model::config::Config.timing
+fn _782(it: &Config) { let _: &u16 = &it.weight; } // flockwork::model::config::Config.weight
+fn _783(a0: Profile, a1: Resources) { let _: Config = <Config>::new(a0, a1); } // flockwork::model::config::Config::new
+fn _784(a0: &Config) { let _: Result<(), InvalidField> = <Config>::validate(a0); } // flockwork::model::config::Config::validate
+fn _785() { let _: &std::time::Duration = &flockwork::model::config::DEFAULT_RETENTION; } // flockwork::model::config::DEFAULT_RETENTION
+fn _786() { let _: &u16 = &flockwork::model::config::MAX_WEIGHT; } // flockwork::model::config::MAX_WEIGHT
+fn _787() { let _: &std::time::Duration = &flockwork::model::config::MIN_RETENTION; } // flockwork::model::config::MIN_RETENTION
 use flockwork::model::config::Profile; // flockwork::model::config::Profile
-fn _776(it: &Profile) { if let Profile::Lan = it {} } // flockwork::model::config::Profile::Lan
-fn _777(it: &Profile) { if let Profile::Local = it {} } // flockwork::model::config::Profile::Local
-fn _778(it: &Profile) { if let Profile::Wan = it {} } // flockwork::model::config::Profile::Wan
+fn _789(it: &Profile) { if let Profile::Lan = it {} } // flockwork::model::config::Profile::Lan
+fn _790(it: &Profile) { if let Profile::Local = it {} } // flockwork::model::config::Profile::Local
+fn _791(it: &Profile) { if let Profile::Wan = it {} } // flockwork::model::config::Profile::Wan
 use flockwork::model::config::Timing; // flockwork::model::config::Timing
-fn _780(it: &Timing) { let _: &std::time::Duration = &it.acknowledge_within; } // flockwork::model::config::Timing.acknowledge_within
-fn _781(it: &Timing) { let _: &std::time::Duration = &it.compare_interval; } // flockwork::model::config::Timing.compare_interval
-fn _782(it: &Timing) { let _: &std::time::Duration = &it.gossip_interval; } // flockwork::model::config::Timing.gossip_interval
-fn _783(it: &Timing) { let _: &std::time::Duration = &it.join_grace; } // flockwork::model::config::Timing.join_grace
-fn _784(it: &Timing) { let _: &std::time::Duration = &it.probe_interval; } // flockwork::model::config::Timing.probe_interval
-fn _785(it: &Timing) { let _: &std::time::Duration = &it.probe_timeout; } // flockwork::model::config::Timing.probe_timeout
-fn _786(it: &Timing) { let _: &std::time::Duration = &it.repair_after; } // flockwork::model::config::Timing.repair_after
-fn _787(it: &Timing) { let _: &std::time::Duration = &it.resend_after; } // flockwork::model::config::Timing.resend_after
-fn _788(it: &Timing) { let _: &std::time::Duration = &it.suspicion_max; } // flockwork::model::config::Timing.suspicion_max
-fn _789(it: &Timing) { let _: &std::time::Duration = &it.suspicion_min; } // flockwork::model::config::Timing.suspicion_min
-fn _790(it: &Timing) { let _: &std::time::Duration = &it.suspicion_refused; } // flockwork::model::config::Timing.suspicion_refused
-fn _791(a0: Profile) { let _: Timing = <Timing>::of(a0); } // flockwork::model::config::Timing::of
+fn _793(it: &Timing) { let _: &std::time::Duration = &it.acknowledge_within; } // flockwork::model::config::Timing.acknowledge_within
+fn _794(it: &Timing) { let _: &std::time::Duration = &it.compare_interval; } // flockwork::model::config::Timing.compare_interval
+fn _795(it: &Timing) { let _: &std::time::Duration = &it.gossip_interval; } // flockwork::model::config::Timing.gossip_interval
+fn _796(it: &Timing) { let _: &std::time::Duration = &it.join_grace; } // flockwork::model::config::Timing.join_grace
+fn _797(it: &Timing) { let _: &std::time::Duration = &it.probe_interval; } // flockwork::model::config::Timing.probe_interval
+fn _798(it: &Timing) { let _: &std::time::Duration = &it.probe_timeout; } // flockwork::model::config::Timing.probe_timeout
+fn _799(it: &Timing) { let _: &std::time::Duration = &it.repair_after; } // flockwork::model::config::Timing.repair_after
+fn _800(it: &Timing) { let _: &std::time::Duration = &it.resend_after; } // flockwork::model::config::Timing.resend_after
+fn _801(it: &Timing) { let _: &std::time::Duration = &it.suspicion_max; } // flockwork::model::config::Timing.suspicion_max
+fn _802(it: &Timing) { let _: &std::time::Duration = &it.suspicion_min; } // flockwork::model::config::Timing.suspicion_min
+fn _803(it: &Timing) { let _: &std::time::Duration = &it.suspicion_refused; } // flockwork::model::config::Timing.suspicion_refused
+fn _804(a0: Profile) { let _: Timing = <Timing>::of(a0); } // flockwork::model::config::Timing::of
 use flockwork::model::dependency as _; // flockwork::model::dependency
 use flockwork::model::dependency::Condition; // flockwork::model::dependency::Condition
-fn _794(it: &Condition) { if let Condition::Ended = it {} } // flockwork::model::dependency::Condition::Ended
-fn _795(it: &Condition) { if let Condition::Failed = it {} } // flockwork::model::dependency::Condition::Failed
-fn _796(it: &Condition) { if let Condition::Succeeded = it {} } // flockwork::model::dependency::Condition::Succeeded
-fn _797(a0: Condition) { let _: &'static str = <Condition>::as_str(a0); } // flockwork::model::dependency::Condition::as_str
+fn _807(it: &Condition) { if let Condition::Ended = it {} } // flockwork::model::dependency::Condition::Ended
+fn _808(it: &Condition) { if let Condition::Failed = it {} } // flockwork::model::dependency::Condition::Failed
+fn _809(it: &Condition) { if let Condition::Succeeded = it {} } // flockwork::model::dependency::Condition::Succeeded
+fn _810(a0: Condition) { let _: &'static str = <Condition>::as_str(a0); } // flockwork::model::dependency::Condition::as_str
 use flockwork::model::dependency::Dependency; // flockwork::model::dependency::Dependency
-fn _799(it: &Dependency) { let _: &Condition = &it.condition; } // flockwork::model::dependency::Dependency.condition
-fn _800(it: &Dependency) { let _: &ObjectId = &it.job; } // flockwork::model::dependency::Dependency.job
-fn _801(a0: &Dependency, a1: &Job) { let _: Option<bool> = <Dependency>::holds(a0, a1); } // flockwork::model::dependency::Dependency::holds
-fn _802(a0: &Dependency) { let _: &'static str = <Dependency>::verb(a0); } // flockwork::model::dependency::Dependency::verb
-fn _803() { let _: &usize = &flockwork::model::dependency::MAX_DEPENDENCIES; } // flockwork::model::dependency::MAX_DEPENDENCIES
+fn _812(it: &Dependency) { let _: &Condition = &it.condition; } // flockwork::model::dependency::Dependency.condition
+fn _813(it: &Dependency) { let _: &ObjectId = &it.job; } // flockwork::model::dependency::Dependency.job
+fn _814(a0: &Dependency, a1: &Job) { let _: Option<bool> = <Dependency>::holds(a0, a1); } // flockwork::model::dependency::Dependency::holds
+fn _815(a0: &Dependency) { let _: &'static str = <Dependency>::verb(a0); } // flockwork::model::dependency::Dependency::verb
+fn _816() { let _: &usize = &flockwork::model::dependency::MAX_DEPENDENCIES; } // flockwork::model::dependency::MAX_DEPENDENCIES
 use flockwork::model::export as _; // flockwork::model::export
 use flockwork::model::export::Entry; // flockwork::model::export::Entry
-fn _806(it: &Entry) { if let Entry::End(..) = it {} } // flockwork::model::export::Entry::End
-fn _807(it: &Entry) { if let Entry::End { 0: x, .. } = it { let _: &BlobId = x; } } // flockwork::model::export::Entry::End.0
-fn _808(it: &Entry) { if let Entry::Gap(..) = it {} } // flockwork::model::export::Entry::Gap
-fn _809(it: &Entry) { if let Entry::Gap { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::export::Entry::Gap.0
-fn _810(it: &Entry) { if let Entry::Job(..) = it {} } // flockwork::model::export::Entry::Job
-fn _811(it: &Entry) { if let Entry::Job { 0: x, .. } = it { let _: &Box<ExportedJob> = x; } } // flockwork::model::export::Entry::Job.0
-fn _812(it: &Entry) { if let Entry::Parts(..) = it {} } // flockwork::model::export::Entry::Parts
-fn _813(it: &Entry) { if let Entry::Parts { 0: x, .. } = it { let _: &FileContent = x; } } // flockwork::model::export::Entry::Parts.0
-fn _814(it: &Entry) { if let Entry::Piece(..) = it {} } // flockwork::model::export::Entry::Piece
-fn _815(it: &Entry) { if let Entry::Piece { 0: x, .. } = it { let _: &Blob = x; } } // flockwork::model::export::Entry::Piece.0
-fn _816(it: &Entry) { if let Entry::Start(..) = it {} } // flockwork::model::export::Entry::Start
-fn _817(it: &Entry) { if let Entry::Start { 0: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::export::Entry::Start.0
-fn _818(it: &Entry) { if let Entry::Warning(..) = it {} } // flockwork::model::export::Entry::Warning
-fn _819(it: &Entry) { if let Entry::Warning { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::export::Entry::Warning.0
-fn _820(a0: &[u8]) { let _: Result<Entry, ReadError> = <Entry>::decode(a0); } // flockwork::model::export::Entry::decode
-fn _821() { let _: &u32 = &flockwork::model::export::FORMAT_VERSION; } // flockwork::model::export::FORMAT_VERSION
-fn _822() { let _: &usize = &flockwork::model::export::MAX_ENTRY_BYTES; } // flockwork::model::export::MAX_ENTRY_BYTES
+fn _819(it: &Entry) { if let Entry::End(..) = it {} } // flockwork::model::export::Entry::End
+fn _820(it: &Entry) { if let Entry::End { 0: x, .. } = it { let _: &BlobId = x; } } // flockwork::model::export::Entry::End.0
+fn _821(it: &Entry) { if let Entry::Gap(..) = it {} } // flockwork::model::export::Entry::Gap
+fn _822(it: &Entry) { if let Entry::Gap { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::export::Entry::Gap.0
+fn _823(it: &Entry) { if let Entry::Job(..) = it {} } // flockwork::model::export::Entry::Job
+fn _824(it: &Entry) { if let Entry::Job { 0: x, .. } = it { let _: &Box<ExportedJob> = x; } } // flockwork::model::export::Entry::Job.0
+fn _825(it: &Entry) { if let Entry::Parts(..) = it {} } // flockwork::model::export::Entry::Parts
+fn _826(it: &Entry) { if let Entry::Parts { 0: x, .. } = it { let _: &FileContent = x; } } // flockwork::model::export::Entry::Parts.0
+fn _827(it: &Entry) { if let Entry::Piece(..) = it {} } // flockwork::model::export::Entry::Piece
+fn _828(it: &Entry) { if let Entry::Piece { 0: x, .. } = it { let _: &Blob = x; } } // flockwork::model::export::Entry::Piece.0
+fn _829(it: &Entry) { if let Entry::Start(..) = it {} } // flockwork::model::export::Entry::Start
+fn _830(it: &Entry) { if let Entry::Start { 0: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::export::Entry::Start.0
+fn _831(it: &Entry) { if let Entry::Warning(..) = it {} } // flockwork::model::export::Entry::Warning
+fn _832(it: &Entry) { if let Entry::Warning { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::export::Entry::Warning.0
+fn _833(a0: &[u8]) { let _: Result<Entry, ReadError> = <Entry>::decode(a0); } // flockwork::model::export::Entry::decode
+fn _834() { let _: &u32 = &flockwork::model::export::FORMAT_VERSION; } // flockwork::model::export::FORMAT_VERSION
+fn _835() { let _: &usize = &flockwork::model::export::MAX_ENTRY_BYTES; } // flockwork::model::export::MAX_ENTRY_BYTES
 use flockwork::model::export::ReadError; // flockwork::model::export::ReadError
-fn _824(it: &ReadError) { if let ReadError::Damaged(..) = it {} } // flockwork::model::export::ReadError::Damaged
-fn _825(it: &ReadError) { if let ReadError::Damaged { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::export::ReadError::Damaged.0
-fn _826(it: &ReadError) { if let ReadError::Foreign = it {} } // flockwork::model::export::ReadError::Foreign
-fn _827(it: &ReadError) { if let ReadError::LaterFormat(..) = it {} } // flockwork::model::export::ReadError::LaterFormat
-fn _828(it: &ReadError) { if let ReadError::LaterFormat { 0: x, .. } = it { let _: &u32 = x; } } // flockwork::model::export::ReadError::LaterFormat.0
-fn _829(it: &ReadError) { if let ReadError::Truncated = it {} } // flockwork::model::export::ReadError::Truncated
+fn _837(it: &ReadError) { if let ReadError::Damaged(..) = it {} } // flockwork::model::export::ReadError::Damaged
+fn _838(it: &ReadError) { if let ReadError::Damaged { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::export::ReadError::Damaged.0
+fn _839(it: &ReadError) { if let ReadError::Foreign = it {} } // flockwork::model::export::ReadError::Foreign
+fn _840(it: &ReadError) { if let ReadError::LaterFormat(..) = it {} } // flockwork::model::export::ReadError::LaterFormat
+fn _841(it: &ReadError) { if let ReadError::LaterFormat { 0: x, .. } = it { let _: &u32 = x; } } // flockwork::model::export::ReadError::LaterFormat.0
+fn _842(it: &ReadError) { if let ReadError::Truncated = it {} } // flockwork::model::export::ReadError::Truncated
 use flockwork::model::export::Reader; // flockwork::model::export::Reader
-fn _831(a0: Reader) { let _: Result<(), ReadError> = <Reader>::finish(a0); } // flockwork::model::export::Reader::finish
-fn _832(a0: &mut Reader, a1: &[u8]) { let _: () = <Reader>::handle_bytes(a0, a1); } // flockwork::model::export::Reader::handle_bytes
-fn _833(a0: &mut Reader) { let _: Result<Option<(std::ops::Range<u64>, Entry)>, ReadError> = <Reader>::poll_entry(a0); } // flockwork::model::export::Reader::poll_entry
-fn _834() { let _: &&str = &flockwork::model::export::SIGNATURE; } // flockwork::model::export::SIGNATURE
+fn _844(a0: Reader) { let _: Result<(), ReadError> = <Reader>::finish(a0); } // flockwork::model::export::Reader::finish
+fn _845(a0: &mut Reader, a1: &[u8]) { let _: () = <Reader>::handle_bytes(a0, a1); } // flockwork::model::export::Reader::handle_bytes
+fn _846(a0: &mut Reader) { let _: Result<Option<(std::ops::Range<u64>, Entry)>, ReadError> = <Reader>::poll_entry(a0); } // flockwork::model::export::Reader::poll_entry
+fn _847() { let _: &&str = &flockwork::model::export::SIGNATURE; } // flockwork::model::export::SIGNATURE
 use flockwork::model::export::Writer; // flockwork::model::export::Writer
-fn _836() { let _: (Writer, Vec<u8>) = <Writer>::begin(); } // flockwork::model::export::Writer::begin
-fn _837(a0: Writer) { let _: Vec<u8> = <Writer>::finish(a0); } // flockwork::model::export::Writer::finish
-fn _838(a0: &mut Writer, a1: &Entry) { let _: Vec<u8> = <Writer>::write(a0, a1); } // flockwork::model::export::Writer::write
+fn _849() { let _: (Writer, Vec<u8>) = <Writer>::begin(); } // flockwork::model::export::Writer::begin
+fn _850(a0: Writer) { let _: Vec<u8> = <Writer>::finish(a0); } // flockwork::model::export::Writer::finish
+fn _851(a0: &mut Writer, a1: &Entry) { let _: Vec<u8> = <Writer>::write(a0, a1); } // flockwork::model::export::Writer::write
 use flockwork::model::export::records as _; // flockwork::model::export::records
 use flockwork::model::export::records::ExportedJob; // flockwork::model::export::records::ExportedJob
-fn _841(it: &ExportedJob) { let _: &Vec<Blob> = &it.blobs; } // flockwork::model::export::records::ExportedJob.blobs
-fn _842(it: &ExportedJob) { let _: &Job = &it.record; } // flockwork::model::export::records::ExportedJob.record
-fn _843(a0: &mut ExportedJob) { let _: () = <ExportedJob>::await_tasks(a0); } // flockwork::model::export::records::ExportedJob::await_tasks
-fn _844(a0: &mut ExportedJob, a1: BlobRef) { let _: () = <ExportedJob>::leave_out(a0, a1); } // flockwork::model::export::records::ExportedJob::leave_out
-fn _845(a0: &mut ExportedJob, a1: NodeId, a2: Vec<NodeId>, a3: &std::collections::BTreeMap<KeyId, KeyId>) { let _: () = <ExportedJob>::move_to(a0, a1, a2, a3); } // flockwork::model::export::records::ExportedJob::move_to
-fn _846(a0: &mut ExportedJob) { let _: () = <ExportedJob>::release_tasks(a0); } // flockwork::model::export::records::ExportedJob::release_tasks
-fn _847(a0: &ExportedJob) { let _: _ = <ExportedJob>::specs(a0); } // flockwork::model::export::records::ExportedJob::specs
-fn _848(a0: &ExportedJob) { let _: Result<(), InvalidField> = <ExportedJob>::validate(a0); } // flockwork::model::export::records::ExportedJob::validate
-fn _849(a0: &Job) { let _: ExportedJob = <ExportedJob>::without_blobs(a0); } // flockwork::model::export::records::ExportedJob::without_blobs
+fn _854(it: &ExportedJob) { let _: &Vec<Blob> = &it.blobs; } // flockwork::model::export::records::ExportedJob.blobs
+fn _855(it: &ExportedJob) { let _: &Job = &it.record; } // flockwork::model::export::records::ExportedJob.record
+fn _856(a0: &mut ExportedJob) { let _: () = <ExportedJob>::await_tasks(a0); } // flockwork::model::export::records::ExportedJob::await_tasks
+fn _857(a0: &mut ExportedJob, a1: BlobRef) { let _: () = <ExportedJob>::leave_out(a0, a1); } // flockwork::model::export::records::ExportedJob::leave_out
+fn _858(a0: &mut ExportedJob, a1: NodeId, a2: Vec<NodeId>, a3: &std::collections::BTreeMap<KeyId, KeyId>) { let _: () = <ExportedJob>::move_to(a0, a1, a2, a3); } // flockwork::model::export::records::ExportedJob::move_to
+fn _859(a0: &mut ExportedJob) { let _: () = <ExportedJob>::release_tasks(a0); } // flockwork::model::export::records::ExportedJob::release_tasks
+fn _860(a0: &ExportedJob) { let _: _ = <ExportedJob>::specs(a0); } // flockwork::model::export::records::ExportedJob::specs
+fn _861(a0: &ExportedJob) { let _: Result<(), InvalidField> = <ExportedJob>::validate(a0); } // flockwork::model::export::records::ExportedJob::validate
+fn _862(a0: &Job) { let _: ExportedJob = <ExportedJob>::without_blobs(a0); } // flockwork::model::export::records::ExportedJob::without_blobs
 use flockwork::model::features as _; // flockwork::model::features
-fn _851() { let _: &u16 = &flockwork::model::features::FEATURE_LEVEL; } // flockwork::model::features::FEATURE_LEVEL
-fn _852() { let _: &u16 = &flockwork::model::features::FLOWS_LEVEL; } // flockwork::model::features::FLOWS_LEVEL
-fn _853() { let _: &u16 = &flockwork::model::features::OUTPUT_ORDER_LEVEL; } // flockwork::model::features::OUTPUT_ORDER_LEVEL
-fn _854() { let _: &u16 = &flockwork::model::features::PROTECTED_ATTEMPTS_LEVEL; } // flockwork::model::features::PROTECTED_ATTEMPTS_LEVEL
-fn _855() { let _: &u16 = &flockwork::model::features::SCHEDULE_ACTIONS_LEVEL; } // flockwork::model::features::SCHEDULE_ACTIONS_LEVEL
-fn _856() { let _: &u16 = &flockwork::model::features::UNCREATED_TASKS_LEVEL; } // flockwork::model::features::UNCREATED_TASKS_LEVEL
-fn _857(a0: &mut Spec, a1: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::fit_to_members(a0, a1); } // flockwork::model::features::fit_to_members
-fn _858(a0: &ClusterView) { let _: u16 = flockwork::model::features::lowest_level(a0); } // flockwork::model::features::lowest_level
-fn _859(a0: &ClusterView) { let _: u16 = flockwork::model::features::lowest_level_of_all(a0); } // flockwork::model::features::lowest_level_of_all
-fn _860(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_changes(a0); } // flockwork::model::features::require_changes
-fn _861(a0: &FileContent, a1: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_content(a0, a1); } // flockwork::model::features::require_content
-fn _862(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_files(a0); } // flockwork::model::features::require_files
-fn _863(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_imports(a0); } // flockwork::model::features::require_imports
-fn _864(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_schedule_actions(a0); } // flockwork::model::features::require_schedule_actions
-fn _865(a0: &Spec) { let _: u16 = flockwork::model::features::required_level(a0); } // flockwork::model::features::required_level
+fn _864() { let _: &u16 = &flockwork::model::features::FEATURE_LEVEL; } // flockwork::model::features::FEATURE_LEVEL
+fn _865() { let _: &u16 = &flockwork::model::features::FLOWS_LEVEL; } // flockwork::model::features::FLOWS_LEVEL
+fn _866() { let _: &u16 = &flockwork::model::features::OUTPUT_ORDER_LEVEL; } // flockwork::model::features::OUTPUT_ORDER_LEVEL
+fn _867() { let _: &u16 = &flockwork::model::features::PROTECTED_ATTEMPTS_LEVEL; } // flockwork::model::features::PROTECTED_ATTEMPTS_LEVEL
+fn _868() { let _: &u16 = &flockwork::model::features::SCHEDULE_ACTIONS_LEVEL; } // flockwork::model::features::SCHEDULE_ACTIONS_LEVEL
+fn _869() { let _: &u16 = &flockwork::model::features::UNCREATED_TASKS_LEVEL; } // flockwork::model::features::UNCREATED_TASKS_LEVEL
+fn _870(a0: &mut Spec, a1: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::fit_to_members(a0, a1); } // flockwork::model::features::fit_to_members
+fn _871(a0: &ClusterView) { let _: u16 = flockwork::model::features::lowest_level(a0); } // flockwork::model::features::lowest_level
+fn _872(a0: &ClusterView) { let _: u16 = flockwork::model::features::lowest_level_of_all(a0); } // flockwork::model::features::lowest_level_of_all
+fn _873(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_changes(a0); } // flockwork::model::features::require_changes
+fn _874(a0: &FileContent, a1: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_content(a0, a1); } // flockwork::model::features::require_content
+fn _875(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_files(a0); } // flockwork::model::features::require_files
+fn _876(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_imports(a0); } // flockwork::model::features::require_imports
+fn _877(a0: &ClusterView) { let _: Result<(), RequestError> = flockwork::model::features::require_schedule_actions(a0); } // flockwork::model::features::require_schedule_actions
+fn _878(a0: &Spec) { let _: u16 = flockwork::model::features::required_level(a0); } // flockwork::model::features::required_level
 use flockwork::model::file as _; // flockwork::model::file
-fn _867() { let _: &&str = &flockwork::model::file::ATTRIBUTES_FILE; } // flockwork::model::file::ATTRIBUTES_FILE
+fn _880() { let _: &&str = &flockwork::model::file::ATTRIBUTES_FILE; } // flockwork::model::file::ATTRIBUTES_FILE
 use flockwork::model::file::Attributes; // flockwork::model::file::Attributes
-fn _869(it: &Attributes) { let _: &std::collections::BTreeMap<String, u32> = &it.directories; } // flockwork::model::file::Attributes.directories
-fn _870(it: &Attributes) { let _: &std::collections::BTreeMap<String, String> = &it.links; } // flockwork::model::file::Attributes.links
-fn _871(it: &Attributes) { let _: &std::collections::BTreeMap<String, u32> = &it.modes; } // flockwork::model::file::Attributes.modes
-fn _872(a0: &[u8]) { let _: Result<Attributes, InvalidField> = <Attributes>::decode(a0); } // flockwork::model::file::Attributes::decode
-fn _873(a0: &Attributes) { let _: Result<Vec<u8>, InvalidField> = <Attributes>::encode(a0); } // flockwork::model::file::Attributes::encode
-fn _874(a0: &Attributes) { let _: bool = <Attributes>::is_empty(a0); } // flockwork::model::file::Attributes::is_empty
-fn _875() { let _: &u32 = &flockwork::model::file::DIRECTORY_MODE; } // flockwork::model::file::DIRECTORY_MODE
+fn _882(it: &Attributes) { let _: &std::collections::BTreeMap<String, u32> = &it.directories; } // flockwork::model::file::Attributes.directories
+fn _883(it: &Attributes) { let _: &std::collections::BTreeMap<String, String> = &it.links; } // flockwork::model::file::Attributes.links
+fn _884(it: &Attributes) { let _: &std::collections::BTreeMap<String, u32> = &it.modes; } // flockwork::model::file::Attributes.modes
+fn _885(a0: &[u8]) { let _: Result<Attributes, InvalidField> = <Attributes>::decode(a0); } // flockwork::model::file::Attributes::decode
+fn _886(a0: &Attributes) { let _: Result<Vec<u8>, InvalidField> = <Attributes>::encode(a0); } // flockwork::model::file::Attributes::encode
+fn _887(a0: &Attributes) { let _: bool = <Attributes>::is_empty(a0); } // flockwork::model::file::Attributes::is_empty
+fn _888() { let _: &u32 = &flockwork::model::file::DIRECTORY_MODE; } // flockwork::model::file::DIRECTORY_MODE
 use flockwork::model::file::FileContent; // flockwork::model::file::FileContent
-fn _877(it: &FileContent) { if let FileContent::Directory(..) = it {} } // flockwork::model::file::FileContent::Directory
-fn _878(it: &FileContent) { if let FileContent::Directory { 0: x, .. } = it { let _: &std::collections::BTreeMap<String, FileRef> = x; } } // flockwork::model::file::FileContent::Directory.0
-fn _879(it: &FileContent) { if let FileContent::Piece(..) = it {} } // flockwork::model::file::FileContent::Piece
-fn _880(it: &FileContent) { if let FileContent::Piece { 0: x, .. } = it { let _: &BlobRef = x; } } // flockwork::model::file::FileContent::Piece.0
-fn _881(it: &FileContent) { if let FileContent::Pieces(..) = it {} } // flockwork::model::file::FileContent::Pieces
-fn _882(it: &FileContent) { if let FileContent::Pieces { 0: x, .. } = it { let _: &Vec<FileRef> = x; } } // flockwork::model::file::FileContent::Pieces.0
-fn _883(a0: &FileContent) { let _: ObjectId = <FileContent>::id(a0); } // flockwork::model::file::FileContent::id
-fn _884(a0: &FileContent) { let _: bool = <FileContent>::needs_attributes_level(a0); } // flockwork::model::file::FileContent::needs_attributes_level
-fn _885(a0: &FileContent) { let _: _ = <FileContent>::parts(a0); } // flockwork::model::file::FileContent::parts
-fn _886(a0: &FileContent) { let _: FileRef = <FileContent>::reference(a0); } // flockwork::model::file::FileContent::reference
-fn _887(a0: &FileContent) { let _: u64 = <FileContent>::size(a0); } // flockwork::model::file::FileContent::size
-fn _888(a0: &FileContent) { let _: Result<(), InvalidField> = <FileContent>::validate(a0); } // flockwork::model::file::FileContent::validate
+fn _890(it: &FileContent) { if let FileContent::Directory(..) = it {} } // flockwork::model::file::FileContent::Directory
+fn _891(it: &FileContent) { if let FileContent::Directory { 0: x, .. } = it { let _: &std::collections::BTreeMap<String, FileRef> = x; } } // flockwork::model::file::FileContent::Directory.0
+fn _892(it: &FileContent) { if let FileContent::Piece(..) = it {} } // flockwork::model::file::FileContent::Piece
+fn _893(it: &FileContent) { if let FileContent::Piece { 0: x, .. } = it { let _: &BlobRef = x; } } // flockwork::model::file::FileContent::Piece.0
+fn _894(it: &FileContent) { if let FileContent::Pieces(..) = it {} } // flockwork::model::file::FileContent::Pieces
+fn _895(it: &FileContent) { if let FileContent::Pieces { 0: x, .. } = it { let _: &Vec<FileRef> = x; } } // flockwork::model::file::FileContent::Pieces.0
+fn _896(a0: &FileContent) { let _: ObjectId = <FileContent>::id(a0); } // flockwork::model::file::FileContent::id
+fn _897(a0: &FileContent) { let _: bool = <FileContent>::needs_attributes_level(a0); } // flockwork::model::file::FileContent::needs_attributes_level
+fn _898(a0: &FileContent) { let _: _ = <FileContent>::parts(a0); } // flockwork::model::file::FileContent::parts
+fn _899(a0: &FileContent) { let _: FileRef = <FileContent>::reference(a0); } // flockwork::model::file::FileContent::reference
+fn _900(a0: &FileContent) { let _: u64 = <FileContent>::size(a0); } // flockwork::model::file::FileContent::size
+fn _901(a0: &FileContent) { let _: Result<(), InvalidField> = <FileContent>::validate(a0); } // flockwork::model::file::FileContent::validate
 use flockwork::model::file::FileRef; // flockwork::model::file::FileRef
-fn _890(it: &FileRef) { let _: &bool = &it.executable; } // flockwork::model::file::FileRef.executable
-fn _891(it: &FileRef) { let _: &ObjectId = &it.id; } // flockwork::model::file::FileRef.id
-fn _892(it: &FileRef) { let _: &u64 = &it.size; } // flockwork::model::file::FileRef.size
-fn _893() { let _: &usize = &flockwork::model::file::MAX_ASKED_PIECES; } // flockwork::model::file::MAX_ASKED_PIECES
-fn _894() { let _: &usize = &flockwork::model::file::MAX_DIRECTORY_FILES; } // flockwork::model::file::MAX_DIRECTORY_FILES
-fn _895() { let _: &usize = &flockwork::model::file::MAX_DIRECTORY_PATH_BYTES; } // flockwork::model::file::MAX_DIRECTORY_PATH_BYTES
-fn _896() { let _: &u64 = &flockwork::model::file::MAX_FILE_BYTES; } // flockwork::model::file::MAX_FILE_BYTES
-fn _897() { let _: &usize = &flockwork::model::file::MAX_INPUT_FILES; } // flockwork::model::file::MAX_INPUT_FILES
-fn _898() { let _: &usize = &flockwork::model::file::MAX_PIECES; } // flockwork::model::file::MAX_PIECES
-fn _899() { let _: &u32 = &flockwork::model::file::MODE_BITS; } // flockwork::model::file::MODE_BITS
-fn _900() { let _: &usize = &flockwork::model::file::PIECE_BYTES; } // flockwork::model::file::PIECE_BYTES
-fn _901() { let _: &&str = &flockwork::model::file::RESULT_FILE; } // flockwork::model::file::RESULT_FILE
-fn _902() { let _: &&str = &flockwork::model::file::TOP; } // flockwork::model::file::TOP
+fn _903(it: &FileRef) { let _: &bool = &it.executable; } // flockwork::model::file::FileRef.executable
+fn _904(it: &FileRef) { let _: &ObjectId = &it.id; } // flockwork::model::file::FileRef.id
+fn _905(it: &FileRef) { let _: &u64 = &it.size; } // flockwork::model::file::FileRef.size
+fn _906() { let _: &usize = &flockwork::model::file::MAX_ASKED_PIECES; } // flockwork::model::file::MAX_ASKED_PIECES
+fn _907() { let _: &usize = &flockwork::model::file::MAX_DIRECTORY_FILES; } // flockwork::model::file::MAX_DIRECTORY_FILES
+fn _908() { let _: &usize = &flockwork::model::file::MAX_DIRECTORY_PATH_BYTES; } // flockwork::model::file::MAX_DIRECTORY_PATH_BYTES
+fn _909() { let _: &u64 = &flockwork::model::file::MAX_FILE_BYTES; } // flockwork::model::file::MAX_FILE_BYTES
+fn _910() { let _: &usize = &flockwork::model::file::MAX_INPUT_FILES; } // flockwork::model::file::MAX_INPUT_FILES
+fn _911() { let _: &usize = &flockwork::model::file::MAX_PIECES; } // flockwork::model::file::MAX_PIECES
+fn _912() { let _: &u32 = &flockwork::model::file::MODE_BITS; } // flockwork::model::file::MODE_BITS
+fn _913() { let _: &usize = &flockwork::model::file::PIECE_BYTES; } // flockwork::model::file::PIECE_BYTES
+fn _914() { let _: &&str = &flockwork::model::file::RESULT_FILE; } // flockwork::model::file::RESULT_FILE
+fn _915() { let _: &&str = &flockwork::model::file::TOP; } // flockwork::model::file::TOP
 use flockwork::model::file::Tree; // flockwork::model::file::Tree
-fn _904(it: &Tree) { let _: &Attributes = &it.attributes; } // flockwork::model::file::Tree.attributes
-fn _905(it: &Tree) { let _: &std::collections::BTreeMap<String, FileRef> = &it.files; } // flockwork::model::file::Tree.files
-fn _906(a0: &mut Tree, a1: impl std::iter::IntoIterator<Item = (String, u32)>) { let _: () = <Tree>::add_directories(a0, a1); } // flockwork::model::file::Tree::add_directories
-fn _907(a0: &mut Tree, a1: String, a2: FileRef, a3: u32) { let _: () = <Tree>::add_file(a0, a1, a2, a3); } // flockwork::model::file::Tree::add_file
-fn _908(a0: &Tree) { let _: usize = <Tree>::entries(a0); } // flockwork::model::file::Tree::entries
-fn _909(a0: &mut Tree, a1: &Tree, a2: &mut std::collections::BTreeSet<String>) { let _: Result<(), String> = <Tree>::merge(a0, a1, a2); } // flockwork::model::file::Tree::merge
-fn _910(a0: &Tree, a1: &str, a2: FileRef) { let _: u32 = <Tree>::mode_of(a0, a1, a2); } // flockwork::model::file::Tree::mode_of
-fn _911(a0: &Tree, a1: &str) { let _: Tree = <Tree>::moved_below(a0, a1); } // flockwork::model::file::Tree::moved_below
-fn _912(a0: &Tree) { let _: _ = <Tree>::paths(a0); } // flockwork::model::file::Tree::paths
-fn _913(a0: &Tree) { let _: _ = <Tree>::paths_that_need_attributes(a0); } // flockwork::model::file::Tree::paths_that_need_attributes
-fn _914(a0: &Tree) { let _: Result<FileRef, InvalidField> = <Tree>::reference(a0); } // flockwork::model::file::Tree::reference
-fn _915(a0: &mut Tree, a1: &std::collections::BTreeSet<String>) { let _: () = <Tree>::remove_all(a0, a1); } // flockwork::model::file::Tree::remove_all
-fn _916(a0: &Tree, a1: &str) { let _: Option<Tree> = <Tree>::select(a0, a1); } // flockwork::model::file::Tree::select
-fn _917(a0: &str, a1: &str) { let _: Result<(), InvalidField> = flockwork::model::file::check_path(a0, a1); } // flockwork::model::file::check_path
-fn _918<'a>(a0: impl std::iter::IntoIterator<Item = &'a str>) { let _: usize = flockwork::model::file::count_with_directories(a0); } // flockwork::model::file::count_with_directories
-fn _919(a0: &str, a1: &std::collections::BTreeSet<String>) { let _: bool = flockwork::model::file::is_within(a0, a1); } // flockwork::model::file::is_within
-fn _920(a0: &str, a1: &str) { let _: Option<String> = flockwork::model::file::link_destination(a0, a1); } // flockwork::model::file::link_destination
-fn _921(a0: impl std::iter::IntoIterator<Item = String>, a1: usize) { let _: Option<String> = flockwork::model::file::listed(a0, a1); } // flockwork::model::file::listed
-fn _922(a0: Stream) { let _: &'static str = flockwork::model::file::output_file(a0); } // flockwork::model::file::output_file
-fn _923(a0: &str) { let _: String = flockwork::model::file::plain_path(a0); } // flockwork::model::file::plain_path
-fn _924(a0: &str) { let _: String = flockwork::model::file::plain_pattern(a0); } // flockwork::model::file::plain_pattern
-fn _925(a0: &str) { let _: String = flockwork::model::file::quoted_pattern(a0); } // flockwork::model::file::quoted_pattern
-fn _926(a0: FileRef) { let _: u32 = flockwork::model::file::usual_mode(a0); } // flockwork::model::file::usual_mode
+fn _917(it: &Tree) { let _: &Attributes = &it.attributes; } // flockwork::model::file::Tree.attributes
+fn _918(it: &Tree) { let _: &std::collections::BTreeMap<String, FileRef> = &it.files; } // flockwork::model::file::Tree.files
+fn _919(a0: &mut Tree, a1: impl std::iter::IntoIterator<Item = (String, u32)>) { let _: () = <Tree>::add_directories(a0, a1); } // flockwork::model::file::Tree::add_directories
+fn _920(a0: &mut Tree, a1: String, a2: FileRef, a3: u32) { let _: () = <Tree>::add_file(a0, a1, a2, a3); } // flockwork::model::file::Tree::add_file
+fn _921(a0: &Tree) { let _: usize = <Tree>::entries(a0); } // flockwork::model::file::Tree::entries
+fn _922(a0: &mut Tree, a1: &Tree, a2: &mut std::collections::BTreeSet<String>) { let _: Result<(), String> = <Tree>::merge(a0, a1, a2); } // flockwork::model::file::Tree::merge
+fn _923(a0: &Tree, a1: &str, a2: FileRef) { let _: u32 = <Tree>::mode_of(a0, a1, a2); } // flockwork::model::file::Tree::mode_of
+fn _924(a0: &Tree, a1: &str) { let _: Tree = <Tree>::moved_below(a0, a1); } // flockwork::model::file::Tree::moved_below
+fn _925(a0: &Tree) { let _: _ = <Tree>::paths(a0); } // flockwork::model::file::Tree::paths
+fn _926(a0: &Tree) { let _: _ = <Tree>::paths_that_need_attributes(a0); } // flockwork::model::file::Tree::paths_that_need_attributes
+fn _927(a0: &Tree) { let _: Result<FileRef, InvalidField> = <Tree>::reference(a0); } // flockwork::model::file::Tree::reference
+fn _928(a0: &mut Tree, a1: &std::collections::BTreeSet<String>) { let _: () = <Tree>::remove_all(a0, a1); } // flockwork::model::file::Tree::remove_all
+fn _929(a0: &Tree, a1: &str) { let _: Option<Tree> = <Tree>::select(a0, a1); } // flockwork::model::file::Tree::select
+fn _930(a0: &str, a1: &str) { let _: Result<(), InvalidField> = flockwork::model::file::check_path(a0, a1); } // flockwork::model::file::check_path
+fn _931<'a>(a0: impl std::iter::IntoIterator<Item = &'a str>) { let _: usize = flockwork::model::file::count_with_directories(a0); } // flockwork::model::file::count_with_directories
+fn _932(a0: &str, a1: &std::collections::BTreeSet<String>) { let _: bool = flockwork::model::file::is_within(a0, a1); } // flockwork::model::file::is_within
+fn _933(a0: &str, a1: &str) { let _: Option<String> = flockwork::model::file::link_destination(a0, a1); } // flockwork::model::file::link_destination
+fn _934(a0: impl std::iter::IntoIterator<Item = String>, a1: usize) { let _: Option<String> = flockwork::model::file::listed(a0, a1); } // flockwork::model::file::listed
+fn _935(a0: Stream) { let _: &'static str = flockwork::model::file::output_file(a0); } // flockwork::model::file::output_file
+fn _936(a0: &str) { let _: String = flockwork::model::file::plain_path(a0); } // flockwork::model::file::plain_path
+fn _937(a0: &str) { let _: String = flockwork::model::file::plain_pattern(a0); } // flockwork::model::file::plain_pattern
+fn _938(a0: &str) { let _: String = flockwork::model::file::quoted_pattern(a0); } // flockwork::model::file::quoted_pattern
+fn _939(a0: FileRef) { let _: u32 = flockwork::model::file::usual_mode(a0); } // flockwork::model::file::usual_mode
 use flockwork::model::flow as _; // flockwork::model::flow
-fn _928() { let _: &usize = &flockwork::model::flow::MAX_STEPS; } // flockwork::model::flow::MAX_STEPS
+fn _941() { let _: &usize = &flockwork::model::flow::MAX_STEPS; } // flockwork::model::flow::MAX_STEPS
 use flockwork::model::flow::Step; // flockwork::model::flow::Step
-fn _930(it: &Step) { let _: &Vec<String> = &it.after; } // flockwork::model::flow::Step.after
-fn _931(it: &Step) { let _: &std::collections::BTreeMap<String, String> = &it.files_from; } // flockwork::model::flow::Step.files_from
-fn _932(it: &Step) { let _: &String = &it.name; } // flockwork::model::flow::Step.name
-fn _933(it: &Step) { let _: &Option<ObjectId> = &it.retry_of; } // flockwork::model::flow::Step.retry_of
-fn _934(it: &Step) { let _: &Spec = &it.spec; } // flockwork::model::flow::Step.spec
-fn _935(a0: &Step) { let _: _ = <Step>::awaited(a0); } // flockwork::model::flow::Step::awaited
-fn _936(a0: &Step, a1: &str) { let _: String = <Step>::field(a0, a1); } // flockwork::model::flow::Step::field
-fn _937(a0: &Step, a1: &std::collections::BTreeMap<&str, ObjectId>) { let _: Spec = <Step>::spec_after(a0, a1); } // flockwork::model::flow::Step::spec_after
-fn _938<'a>(a0: impl Iterator<Item = &'a Spec>) { let _: bool = flockwork::model::flow::fits_one_flow(a0); } // flockwork::model::flow::fits_one_flow
+fn _943(it: &Step) { let _: &Vec<String> = &it.after; } // flockwork::model::flow::Step.after
+fn _944(it: &Step) { let _: &std::collections::BTreeMap<String, String> = &it.files_from; } // flockwork::model::flow::Step.files_from
+fn _945(it: &Step) { let _: &String = &it.name; } // flockwork::model::flow::Step.name
+fn _946(it: &Step) { let _: &Option<ObjectId> = &it.retry_of; } // flockwork::model::flow::Step.retry_of
+fn _947(it: &Step) { let _: &Spec = &it.spec; } // flockwork::model::flow::Step.spec
+fn _948(a0: &Step) { let _: _ = <Step>::awaited(a0); } // flockwork::model::flow::Step::awaited
+fn _949(a0: &Step, a1: &str) { let _: String = <Step>::field(a0, a1); } // flockwork::model::flow::Step::field
+fn _950(a0: &Step, a1: &std::collections::BTreeMap<&str, ObjectId>) { let _: Spec = <Step>::spec_after(a0, a1); } // flockwork::model::flow::Step::spec_after
+fn _951<'a>(a0: impl Iterator<Item = &'a Spec>) { let _: bool = flockwork::model::flow::fits_one_flow(a0); } // flockwork::model::flow::fits_one_flow
 use flockwork::model::gpu as _; // flockwork::model::gpu
 use flockwork::model::gpu::Gpu; // flockwork::model::gpu::Gpu
-fn _941(it: &Gpu) { let _: &String = &it.index; } // flockwork::model::gpu::Gpu.index
-fn _942(it: &Gpu) { let _: &Option<Memory> = &it.memory; } // flockwork::model::gpu::Gpu.memory
-fn _943(it: &Gpu) { let _: &Option<String> = &it.model; } // flockwork::model::gpu::Gpu.model
-fn _944(a0: &Gpu) { let _: Option<String> = <Gpu>::model_label(a0); } // flockwork::model::gpu::Gpu::model_label
+fn _954(it: &Gpu) { let _: &String = &it.index; } // flockwork::model::gpu::Gpu.index
+fn _955(it: &Gpu) { let _: &Option<Memory> = &it.memory; } // flockwork::model::gpu::Gpu.memory
+fn _956(it: &Gpu) { let _: &Option<String> = &it.model; } // flockwork::model::gpu::Gpu.model
+fn _957(a0: &Gpu) { let _: Option<String> = <Gpu>::model_label(a0); } // flockwork::model::gpu::Gpu::model_label
 use flockwork::model::gpu::GpuShares; // flockwork::model::gpu::GpuShares
-fn _946(a0: &GpuShares, a1: &GpuShares) { let _: GpuShares = <GpuShares>::choose(a0, a1); } // flockwork::model::gpu::GpuShares::choose
-fn _947(a0: &GpuShares, a1: &GpuShares) { let _: bool = <GpuShares>::fits(a0, a1); } // flockwork::model::gpu::GpuShares::fits
-fn _948(a0: &GpuShares) { let _: bool = <GpuShares>::is_empty(a0); } // flockwork::model::gpu::GpuShares::is_empty
-fn _949(a0: &GpuShares) { let _: usize = <GpuShares>::len(a0); } // flockwork::model::gpu::GpuShares::len
-fn _950(a0: &GpuShares, a1: &GpuShares) { let _: GpuShares = <GpuShares>::minus(a0, a1); } // flockwork::model::gpu::GpuShares::minus
-fn _951(a0: Gpus) { let _: GpuShares = <GpuShares>::needed(a0); } // flockwork::model::gpu::GpuShares::needed
-fn _952(a0: &GpuShares, a1: &GpuShares) { let _: GpuShares = <GpuShares>::plus(a0, a1); } // flockwork::model::gpu::GpuShares::plus
-fn _953(a0: &GpuShares) { let _: _ = <GpuShares>::positions(a0); } // flockwork::model::gpu::GpuShares::positions
-fn _954(a0: &GpuShares, a1: usize) { let _: Gpus = <GpuShares>::share(a0, a1); } // flockwork::model::gpu::GpuShares::share
-fn _955(a0: &GpuShares, a1: &GpuShares, a2: u32) { let _: (u32, GpuShares) = <GpuShares>::take(a0, a1, a2); } // flockwork::model::gpu::GpuShares::take
-fn _956(a0: &GpuShares) { let _: Gpus = <GpuShares>::total(a0); } // flockwork::model::gpu::GpuShares::total
-fn _957(a0: usize) { let _: GpuShares = <GpuShares>::whole(a0); } // flockwork::model::gpu::GpuShares::whole
-fn _958() { let _: &usize = &flockwork::model::gpu::MAX_GPUS; } // flockwork::model::gpu::MAX_GPUS
-fn _959() { let _: &usize = &flockwork::model::gpu::MAX_GPU_TEXT_BYTES; } // flockwork::model::gpu::MAX_GPU_TEXT_BYTES
+fn _959(a0: &GpuShares, a1: &GpuShares) { let _: GpuShares = <GpuShares>::choose(a0, a1); } // flockwork::model::gpu::GpuShares::choose
+fn _960(a0: &GpuShares, a1: &GpuShares) { let _: bool = <GpuShares>::fits(a0, a1); } // flockwork::model::gpu::GpuShares::fits
+fn _961(a0: &GpuShares) { let _: bool = <GpuShares>::is_empty(a0); } // flockwork::model::gpu::GpuShares::is_empty
+fn _962(a0: &GpuShares) { let _: usize = <GpuShares>::len(a0); } // flockwork::model::gpu::GpuShares::len
+fn _963(a0: &GpuShares, a1: &GpuShares) { let _: GpuShares = <GpuShares>::minus(a0, a1); } // flockwork::model::gpu::GpuShares::minus
+fn _964(a0: Gpus) { let _: GpuShares = <GpuShares>::needed(a0); } // flockwork::model::gpu::GpuShares::needed
+fn _965(a0: &GpuShares, a1: &GpuShares) { let _: GpuShares = <GpuShares>::plus(a0, a1); } // flockwork::model::gpu::GpuShares::plus
+fn _966(a0: &GpuShares) { let _: _ = <GpuShares>::positions(a0); } // flockwork::model::gpu::GpuShares::positions
+fn _967(a0: &GpuShares, a1: usize) { let _: Gpus = <GpuShares>::share(a0, a1); } // flockwork::model::gpu::GpuShares::share
+fn _968(a0: &GpuShares, a1: &GpuShares, a2: u32) { let _: (u32, GpuShares) = <GpuShares>::take(a0, a1, a2); } // flockwork::model::gpu::GpuShares::take
+fn _969(a0: &GpuShares) { let _: Gpus = <GpuShares>::total(a0); } // flockwork::model::gpu::GpuShares::total
+fn _970(a0: usize) { let _: GpuShares = <GpuShares>::whole(a0); } // flockwork::model::gpu::GpuShares::whole
+fn _971() { let _: &usize = &flockwork::model::gpu::MAX_GPUS; } // flockwork::model::gpu::MAX_GPUS
+fn _972() { let _: &usize = &flockwork::model::gpu::MAX_GPU_TEXT_BYTES; } // flockwork::model::gpu::MAX_GPU_TEXT_BYTES
 use flockwork::model::hook as _; // flockwork::model::hook
 use flockwork::model::hook::HookOf; // flockwork::model::hook::HookOf
-fn _962(it: &HookOf) { let _: &ObjectId = &it.job; } // flockwork::model::hook::HookOf.job
-fn _963(it: &HookOf) { let _: &ObjectId = &it.source; } // flockwork::model::hook::HookOf.source
-fn _964(it: &HookOf) { let _: &[Option<BlobRef>; 2] = &it.tails; } // flockwork::model::hook::HookOf.tails
-fn _965() { let _: &&str = &flockwork::model::hook::OUTPUT_VARIABLE; } // flockwork::model::hook::OUTPUT_VARIABLE
+fn _975(it: &HookOf) { let _: &ObjectId = &it.job; } // flockwork::model::hook::HookOf.job
+fn _976(it: &HookOf) { let _: &ObjectId = &it.source; } // flockwork::model::hook::HookOf.source
+fn _977(it: &HookOf) { let _: &[Option<BlobRef>; 2] = &it.tails; } // flockwork::model::hook::HookOf.tails
+fn _978() { let _: &&str = &flockwork::model::hook::OUTPUT_VARIABLE; } // flockwork::model::hook::OUTPUT_VARIABLE
 use flockwork::model::hook::Reported; // flockwork::model::hook::Reported
 use flockwork::model::hook::Trigger; // flockwork::model::hook::Trigger
-fn _968() { let _: [Trigger; _] = <Trigger>::ALL; } // flockwork::model::hook::Trigger::ALL
-fn _969(it: &Trigger) { if let Trigger::End = it {} } // flockwork::model::hook::Trigger::End
-fn _970(it: &Trigger) { if let Trigger::Failure = it {} } // flockwork::model::hook::Trigger::Failure
-fn _971(a0: Trigger, a1: &Spec) { let _: Option<&str> = <Trigger>::command(a0, a1); } // flockwork::model::hook::Trigger::command
-fn _972(a0: Trigger) { let _: &'static str = <Trigger>::field(a0); } // flockwork::model::hook::Trigger::field
-fn _973<'a>(a0: impl std::iter::IntoIterator<Item = &'a [u8]>) { let _: String = flockwork::model::hook::output_text(a0); } // flockwork::model::hook::output_text
+fn _981() { let _: [Trigger; _] = <Trigger>::ALL; } // flockwork::model::hook::Trigger::ALL
+fn _982(it: &Trigger) { if let Trigger::End = it {} } // flockwork::model::hook::Trigger::End
+fn _983(it: &Trigger) { if let Trigger::Failure = it {} } // flockwork::model::hook::Trigger::Failure
+fn _984(a0: Trigger, a1: &Spec) { let _: Option<&str> = <Trigger>::command(a0, a1); } // flockwork::model::hook::Trigger::command
+fn _985(a0: Trigger) { let _: &'static str = <Trigger>::field(a0); } // flockwork::model::hook::Trigger::field
+fn _986<'a>(a0: impl std::iter::IntoIterator<Item = &'a [u8]>) { let _: String = flockwork::model::hook::output_text(a0); } // flockwork::model::hook::output_text
 use flockwork::model::id as _; // flockwork::model::id
 use flockwork::model::id::Actor; // flockwork::model::id::Actor
-fn _976(it: &Actor) { let _: &Generation = &it.generation; } // flockwork::model::id::Actor.generation
-fn _977(it: &Actor) { let _: &NodeId = &it.node; } // flockwork::model::id::Actor.node
+fn _989(it: &Actor) { let _: &Generation = &it.generation; } // flockwork::model::id::Actor.generation
+fn _990(it: &Actor) { let _: &NodeId = &it.node; } // flockwork::model::id::Actor.node
 use flockwork::model::id::AttemptKey; // flockwork::model::id::AttemptKey
-fn _979(it: &AttemptKey) { let _: &Dot = &it.claim; } // flockwork::model::id::AttemptKey.claim
-fn _980(it: &AttemptKey) { let _: &ObjectId = &it.job; } // flockwork::model::id::AttemptKey.job
+fn _992(it: &AttemptKey) { let _: &Dot = &it.claim; } // flockwork::model::id::AttemptKey.claim
+fn _993(it: &AttemptKey) { let _: &ObjectId = &it.job; } // flockwork::model::id::AttemptKey.job
 use flockwork::model::id::Clock as _; // flockwork::model::id::Clock
 use flockwork::model::id::Dot; // flockwork::model::id::Dot
-fn _983(it: &Dot) { let _: &Actor = &it.actor; } // flockwork::model::id::Dot.actor
-fn _984(it: &Dot) { let _: &u64 = &it.counter; } // flockwork::model::id::Dot.counter
+fn _996(it: &Dot) { let _: &Actor = &it.actor; } // flockwork::model::id::Dot.actor
+fn _997(it: &Dot) { let _: &u64 = &it.counter; } // flockwork::model::id::Dot.counter
 use flockwork::model::id::Fence; // flockwork::model::id::Fence
-fn _986(a0: u32, a1: NodeId) { let _: Fence = <Fence>::new(a0, a1); } // flockwork::model::id::Fence::new
-fn _987(a0: u64) { let _: Fence = <Fence>::of_queue(a0); } // flockwork::model::id::Fence::of_queue
+fn _999(a0: u32, a1: NodeId) { let _: Fence = <Fence>::new(a0, a1); } // flockwork::model::id::Fence::new
+fn _1000(a0: u64) { let _: Fence = <Fence>::of_queue(a0); } // flockwork::model::id::Fence::of_queue
 use flockwork::model::id::Generation; // flockwork::model::id::Generation
-fn _989(it: &Generation) { let _: &u64 = &it.0; } // flockwork::model::id::Generation.0
+fn _1002(it: &Generation) { let _: &u64 = &it.0; } // flockwork::model::id::Generation.0
 use flockwork::model::id::Incarnation; // flockwork::model::id::Incarnation
-fn _991(it: &Incarnation) { let _: &u64 = &it.0; } // flockwork::model::id::Incarnation.0
+fn _1004(it: &Incarnation) { let _: &u64 = &it.0; } // flockwork::model::id::Incarnation.0
 use flockwork::model::id::JobId; // flockwork::model::id::JobId
 use flockwork::model::id::JobIdPrefix; // flockwork::model::id::JobIdPrefix
-fn _994(it: &JobIdPrefix) { let _: &ObjectId = &it.high; } // flockwork::model::id::JobIdPrefix.high
-fn _995(it: &JobIdPrefix) { let _: &ObjectId = &it.low; } // flockwork::model::id::JobIdPrefix.low
-fn _996(it: &JobIdPrefix) { let _: &Option<u32> = &it.task; } // flockwork::model::id::JobIdPrefix.task
-fn _997() { let _: usize = <JobIdPrefix>::MIN_DIGITS; } // flockwork::model::id::JobIdPrefix::MIN_DIGITS
+fn _1007(it: &JobIdPrefix) { let _: &ObjectId = &it.high; } // flockwork::model::id::JobIdPrefix.high
+fn _1008(it: &JobIdPrefix) { let _: &ObjectId = &it.low; } // flockwork::model::id::JobIdPrefix.low
+fn _1009(it: &JobIdPrefix) { let _: &Option<u32> = &it.task; } // flockwork::model::id::JobIdPrefix.task
+fn _1010() { let _: usize = <JobIdPrefix>::MIN_DIGITS; } // flockwork::model::id::JobIdPrefix::MIN_DIGITS
 use flockwork::model::id::KeyId; // flockwork::model::id::KeyId
-fn _999(it: &KeyId) { let _: &u128 = &it.0; } // flockwork::model::id::KeyId.0
-fn _1000(a0: &[u8]) { let _: KeyId = <KeyId>::of(a0); } // flockwork::model::id::KeyId::of
-fn _1001(a0: KeyId) { let _: String = <KeyId>::short(a0); } // flockwork::model::id::KeyId::short
+fn _1012(it: &KeyId) { let _: &u128 = &it.0; } // flockwork::model::id::KeyId.0
+fn _1013(a0: &[u8]) { let _: KeyId = <KeyId>::of(a0); } // flockwork::model::id::KeyId::of
+fn _1014(a0: KeyId) { let _: String = <KeyId>::short(a0); } // flockwork::model::id::KeyId::short
 use flockwork::model::id::NodeId; // flockwork::model::id::NodeId
-fn _1003(it: &NodeId) { let _: &u32 = &it.0; } // flockwork::model::id::NodeId.0
+fn _1016(it: &NodeId) { let _: &u32 = &it.0; } // flockwork::model::id::NodeId.0
 use flockwork::model::id::ObjectId; // flockwork::model::id::ObjectId
-fn _1005(it: &ObjectId) { let _: &u128 = &it.0; } // flockwork::model::id::ObjectId.0
-fn _1006(a0: &[u8; 32], a1: &[u8; 32]) { let _: ObjectId = <ObjectId>::from_key(a0, a1); } // flockwork::model::id::ObjectId::from_key
-fn _1007(a0: ObjectId, a1: &str) { let _: ObjectId = <ObjectId>::in_queue(a0, a1); } // flockwork::model::id::ObjectId::in_queue
-fn _1008(a0: ObjectId) { let _: (ObjectId, ObjectId) = <ObjectId>::key_range(a0); } // flockwork::model::id::ObjectId::key_range
-fn _1009(a0: ObjectId, a1: u32) { let _: ObjectId = <ObjectId>::of_task(a0, a1); } // flockwork::model::id::ObjectId::of_task
-fn _1010(a0: ObjectId, a1: u32) { let _: Partition = <ObjectId>::partition(a0, a1); } // flockwork::model::id::ObjectId::partition
-fn _1011(a0: ObjectId) { let _: u32 = <ObjectId>::task_number(a0); } // flockwork::model::id::ObjectId::task_number
-fn _1012(a0: ObjectId) { let _: u128 = <ObjectId>::without_task_number(a0); } // flockwork::model::id::ObjectId::without_task_number
+fn _1018(it: &ObjectId) { let _: &u128 = &it.0; } // flockwork::model::id::ObjectId.0
+fn _1019(a0: &[u8; 32], a1: &[u8; 32]) { let _: ObjectId = <ObjectId>::from_key(a0, a1); } // flockwork::model::id::ObjectId::from_key
+fn _1020(a0: ObjectId, a1: &str) { let _: ObjectId = <ObjectId>::in_queue(a0, a1); } // flockwork::model::id::ObjectId::in_queue
+fn _1021(a0: ObjectId) { let _: (ObjectId, ObjectId) = <ObjectId>::key_range(a0); } // flockwork::model::id::ObjectId::key_range
+fn _1022(a0: ObjectId, a1: u32) { let _: ObjectId = <ObjectId>::of_task(a0, a1); } // flockwork::model::id::ObjectId::of_task
+fn _1023(a0: ObjectId, a1: u32) { let _: Partition = <ObjectId>::partition(a0, a1); } // flockwork::model::id::ObjectId::partition
+fn _1024(a0: ObjectId) { let _: u32 = <ObjectId>::task_number(a0); } // flockwork::model::id::ObjectId::task_number
+fn _1025(a0: ObjectId) { let _: u128 = <ObjectId>::without_task_number(a0); } // flockwork::model::id::ObjectId::without_task_number
 use flockwork::model::id::ParseIdError; // flockwork::model::id::ParseIdError
 use flockwork::model::id::Partition; // flockwork::model::id::Partition
-fn _1015(it: &Partition) { let _: &u16 = &it.0; } // flockwork::model::id::Partition.0
+fn _1028(it: &Partition) { let _: &u16 = &it.0; } // flockwork::model::id::Partition.0
 use flockwork::model::invite as _; // flockwork::model::invite
 use flockwork::model::invite::Invite; // flockwork::model::invite::Invite
-fn _1018(it: &Invite) { let _: &Vec<String> = &it.addresses; } // flockwork::model::invite::Invite.addresses
-fn _1019(it: &Invite) { let _: &KeyId = &it.cluster; } // flockwork::model::invite::Invite.cluster
-fn _1020(it: &Invite) { let _: &Secret = &it.secret; } // flockwork::model::invite::Invite.secret
+fn _1031(it: &Invite) { let _: &Vec<String> = &it.addresses; } // flockwork::model::invite::Invite.addresses
+fn _1032(it: &Invite) { let _: &KeyId = &it.cluster; } // flockwork::model::invite::Invite.cluster
+fn _1033(it: &Invite) { let _: &Secret = &it.secret; } // flockwork::model::invite::Invite.secret
 use flockwork::model::invite::ParseInviteError; // flockwork::model::invite::ParseInviteError
-fn _1022(it: &ParseInviteError) { if let ParseInviteError::Damaged = it {} } // flockwork::model::invite::ParseInviteError::Damaged
-fn _1023(it: &ParseInviteError) { if let ParseInviteError::NoInvite = it {} } // flockwork::model::invite::ParseInviteError::NoInvite
+fn _1035(it: &ParseInviteError) { if let ParseInviteError::Damaged = it {} } // flockwork::model::invite::ParseInviteError::Damaged
+fn _1036(it: &ParseInviteError) { if let ParseInviteError::NoInvite = it {} } // flockwork::model::invite::ParseInviteError::NoInvite
 use flockwork::model::invite::ParseTokenError; // flockwork::model::invite::ParseTokenError
-fn _1025(it: &ParseTokenError) { if let ParseTokenError::Damaged = it {} } // flockwork::model::invite::ParseTokenError::Damaged
-fn _1026(it: &ParseTokenError) { if let ParseTokenError::NoToken = it {} } // flockwork::model::invite::ParseTokenError::NoToken
+fn _1038(it: &ParseTokenError) { if let ParseTokenError::Damaged = it {} } // flockwork::model::invite::ParseTokenError::Damaged
+fn _1039(it: &ParseTokenError) { if let ParseTokenError::NoToken = it {} } // flockwork::model::invite::ParseTokenError::NoToken
 use flockwork::model::invite::Secret; // flockwork::model::invite::Secret
-fn _1028(it: &Secret) { let _: &[u8; 16] = &it.0; } // flockwork::model::invite::Secret.0
+fn _1041(it: &Secret) { let _: &[u8; 16] = &it.0; } // flockwork::model::invite::Secret.0
 use flockwork::model::invite::Token; // flockwork::model::invite::Token
-fn _1030(it: &Token) { let _: &Vec<String> = &it.addresses; } // flockwork::model::invite::Token.addresses
-fn _1031(it: &Token) { let _: &KeyId = &it.cluster; } // flockwork::model::invite::Token.cluster
-fn _1032(it: &Token) { let _: &Secret = &it.secret; } // flockwork::model::invite::Token.secret
-fn _1033(a0: &Token) { let _: KeyId = <Token>::id(a0); } // flockwork::model::invite::Token::id
-fn _1034(a0: &Token) { let _: String = <Token>::to_header(a0); } // flockwork::model::invite::Token::to_header
+fn _1043(it: &Token) { let _: &Vec<String> = &it.addresses; } // flockwork::model::invite::Token.addresses
+fn _1044(it: &Token) { let _: &KeyId = &it.cluster; } // flockwork::model::invite::Token.cluster
+fn _1045(it: &Token) { let _: &Secret = &it.secret; } // flockwork::model::invite::Token.secret
+fn _1046(a0: &Token) { let _: KeyId = <Token>::id(a0); } // flockwork::model::invite::Token::id
+fn _1047(a0: &Token) { let _: String = <Token>::to_header(a0); } // flockwork::model::invite::Token::to_header
 use flockwork::model::job as _; // flockwork::model::job
 use flockwork::model::job::CacheKey; // flockwork::model::job::CacheKey
 use flockwork::model::job::Changes; // flockwork::model::job::Changes
-fn _1038(a0: &Changes) { let _: Option<Changes> = <Changes>::for_tasks(a0); } // flockwork::model::job::Changes::for_tasks
-fn _1039(a0: &Changes) { let _: Vec<&'static str> = <Changes>::names(a0); } // flockwork::model::job::Changes::names
+fn _1051(a0: &Changes) { let _: Option<Changes> = <Changes>::for_tasks(a0); } // flockwork::model::job::Changes::for_tasks
+fn _1052(a0: &Changes) { let _: Vec<&'static str> = <Changes>::names(a0); } // flockwork::model::job::Changes::names
 use flockwork::model::job::EqualJob; // flockwork::model::job::EqualJob
-fn _1041(it: &EqualJob) { let _: &Attempt = &it.attempt; } // flockwork::model::job::EqualJob.attempt
-fn _1042(it: &EqualJob) { let _: &CacheKey = &it.key; } // flockwork::model::job::EqualJob.key
-fn _1043(it: &EqualJob) { let _: &Reuse = &it.reuse; } // flockwork::model::job::EqualJob.reuse
+fn _1054(it: &EqualJob) { let _: &Attempt = &it.attempt; } // flockwork::model::job::EqualJob.attempt
+fn _1055(it: &EqualJob) { let _: &CacheKey = &it.key; } // flockwork::model::job::EqualJob.key
+fn _1056(it: &EqualJob) { let _: &Reuse = &it.reuse; } // flockwork::model::job::EqualJob.reuse
 use flockwork::model::job::Job; // flockwork::model::job::Job
-fn _1045(it: &Job) { let _: &std::collections::BTreeMap<Dot, Box<Attempt>> = &it.attempts; } // flockwork::model::job::Job.attempts
-fn _1046(it: &Job) { let _: &Option<Box<Changes>> = &it.changes; } // flockwork::model::job::Job.changes
-fn _1047(it: &Job) { let _: &Option<Box<Extended<Checkpoint>>> = &it.checkpoint; } // flockwork::model::job::Job.checkpoint
-fn _1048(it: &Job) { let _: &flockwork::model::id::Clock = &it.clock; } // flockwork::model::job::Job.clock
-fn _1049(it: &Job) { let _: &Option<Timestamp> = &it.handled_until; } // flockwork::model::job::Job.handled_until
-fn _1050(it: &Job) { let _: &ObjectId = &it.id; } // flockwork::model::job::Job.id
-fn _1051(it: &Job) { let _: &Option<Box<CacheKey>> = &it.inputs_hash; } // flockwork::model::job::Job.inputs_hash
-fn _1052(it: &Job) { let _: &Option<Timestamp> = &it.kept_until; } // flockwork::model::job::Job.kept_until
-fn _1053(it: &Job) { let _: &u32 = &it.pauses; } // flockwork::model::job::Job.pauses
-fn _1054(it: &Job) { let _: &Option<Timestamp> = &it.released_at; } // flockwork::model::job::Job.released_at
-fn _1055(it: &Job) { let _: &Option<Box<Reported>> = &it.reported; } // flockwork::model::job::Job.reported
-fn _1056(it: &Job) { let _: &Option<Box<Reuse>> = &it.reused; } // flockwork::model::job::Job.reused
-fn _1057(it: &Job) { let _: &Option<Box<Extended<flockwork::model::job::Seal>>> = &it.seal; } // flockwork::model::job::Job.seal
-fn _1058(it: &Job) { let _: &Option<Box<Extended<StopRequest>>> = &it.stop; } // flockwork::model::job::Job.stop
-fn _1059(it: &Job) { let _: &std::sync::Arc<flockwork::model::job::Submission> = &it.submission; } // flockwork::model::job::Job.submission
-fn _1060(it: &Job) { let _: &Option<Box<Extended<ArrayProgress>>> = &it.tasks; } // flockwork::model::job::Job.tasks
-fn _1061(it: &Job) { let _: &UnknownFields = &it.unknown; } // flockwork::model::job::Job.unknown
-fn _1062(a0: &mut Job, a1: Dot, a2: &Changes) { let _: () = <Job>::add_changes(a0, a1, a2); } // flockwork::model::job::Job::add_changes
-fn _1063(a0: &mut Job, a1: Dot, a2: AttemptOutcome) { let _: () = <Job>::advance(a0, a1, a2); } // flockwork::model::job::Job::advance
-fn _1064(a0: &Job) { let _: bool = <Job>::awaits_imported_tasks(a0); } // flockwork::model::job::Job::awaits_imported_tasks
-fn _1065(a0: &Job) { let _: std::collections::BTreeSet<BlobRef> = <Job>::blobs(a0); } // flockwork::model::job::Job::blobs
-fn _1066(a0: &Job) { let _: Option<CacheKey> = <Job>::cache_key(a0); } // flockwork::model::job::Job::cache_key
-fn _1067(a0: &mut Job, a1: Dot, a2: Dot, a3: usize, a4: impl std::ops::FnOnce(&mut Rank)) { let _: () = <Job>::change_rank(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::change_rank
-fn _1068(a0: &Job, a1: u32, a2: &str) { let _: Result<(), RequestError> = <Job>::check_own_number(a0, a1, a2); } // flockwork::model::job::Job::check_own_number
-fn _1069(a0: &Job, a1: &Update) { let _: Result<(), RequestError> = <Job>::check_update(a0, a1); } // flockwork::model::job::Job::check_update
-fn _1070(a0: &Job) { let _: Option<&Checkpoint> = <Job>::checkpoint(a0); } // flockwork::model::job::Job::checkpoint
-fn _1071(a0: &mut Job, a1: Dot, a2: Actor, a3: Timestamp) { let _: () = <Job>::claim(a0, a1, a2, a3); } // flockwork::model::job::Job::claim
-fn _1072(a0: &mut Job, a1: Dot, a2: Actor, a3: Timestamp, a4: Option<u64>) { let _: () = <Job>::claim_in_queue(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::claim_in_queue
-fn _1073(a0: &mut Job, a1: Dot, a2: Actor, a3: Timestamp, a4: Option<u64>, a5: Option<bool>) { let _: () = <Job>::claim_with_majority(a0, a1, a2, a3, a4, a5); } // flockwork::model::job::Job::claim_with_majority
-fn _1074(a0: &mut Job, a1: Dot, a2: ArrayProgress) { let _: () = <Job>::count_tasks(a0, a1, a2); } // flockwork::model::job::Job::count_tasks
-fn _1075(a0: &Job) { let _: _ = <Job>::counted_failures(a0); } // flockwork::model::job::Job::counted_failures
-fn _1076(a0: &Job) { let _: Option<String> = <Job>::counts_text(a0); } // flockwork::model::job::Job::counts_text
-fn _1077(a0: &Job) { let _: Option<(Dot, &Attempt)> = <Job>::current_attempt(a0); } // flockwork::model::job::Job::current_attempt
-fn _1078(a0: &Job) { let _: std::borrow::Cow<'_, Spec> = <Job>::current_spec(a0); } // flockwork::model::job::Job::current_spec
-fn _1079<'de, __D>(a0: __D) where __D: serde::de::Deserializer<'de> { let _: Result<Job, __D::Error> = <Job>::deserialize::<__D>(a0); } // flockwork::model::job::Job::deserialize
-fn _1080(a0: &Job, a1: &mut Vec<u8>) { let _: () = <Job>::encode(a0, a1); } // flockwork::model::job::Job::encode
-fn _1081(a0: &Job) { let _: Option<Timestamp> = <Job>::ended_at(a0); } // flockwork::model::job::Job::ended_at
-fn _1082(a0: &Job) { let _: Option<u32> = <Job>::expires_hour(a0); } // flockwork::model::job::Job::expires_hour
-fn _1083(a0: &Job) { let _: u32 = <Job>::failures(a0); } // flockwork::model::job::Job::failures
-fn _1084(a0: &Job) { let _: _ = <Job>::files(a0); } // flockwork::model::job::Job::files
-fn _1085(a0: &Job) { let _: Option<String> = <Job>::flow_text(a0); } // flockwork::model::job::Job::flow_text
-fn _1086(a0: &Job) { let _: Option<Halt> = <Job>::halt(a0); } // flockwork::model::job::Job::halt
-fn _1087(a0: &mut Job, a1: Dot, a2: Option<Timestamp>) { let _: () = <Job>::handle_until(a0, a1, a2); } // flockwork::model::job::Job::handle_until
-fn _1088(a0: &Job) { let _: bool = <Job>::has_provisional_loss(a0); } // flockwork::model::job::Job::has_provisional_loss
-fn _1089(a0: &Job) { let _: bool = <Job>::has_stored_steps(a0); } // flockwork::model::job::Job::has_stored_steps
-fn _1090(a0: &Job) { let _: bool = <Job>::has_tasks(a0); } // flockwork::model::job::Job::has_tasks
-fn _1091(a0: &Job, a1: &Update) { let _: bool = <Job>::has_update(a0, a1); } // flockwork::model::job::Job::has_update
-fn _1092(a0: &Job) { let _: &[ObjectId] = <Job>::hooks(a0); } // flockwork::model::job::Job::hooks
-fn _1093(a0: &Job) { let _: bool = <Job>::is_file(a0); } // flockwork::model::job::Job::is_file
-fn _1094(a0: &Job) { let _: bool = <Job>::is_final(a0); } // flockwork::model::job::Job::is_final
-fn _1095(a0: &Job) { let _: bool = <Job>::is_flow(a0); } // flockwork::model::job::Job::is_flow
-fn _1096(a0: &Job) { let _: bool = <Job>::is_held(a0); } // flockwork::model::job::Job::is_held
-fn _1097(a0: &Job) { let _: bool = <Job>::is_hook(a0); } // flockwork::model::job::Job::is_hook
-fn _1098(a0: &Job) { let _: bool = <Job>::is_listed(a0); } // flockwork::model::job::Job::is_listed
-fn _1099(a0: &Job) { let _: bool = <Job>::is_out_of_attempts(a0); } // flockwork::model::job::Job::is_out_of_attempts
-fn _1100(a0: &Job) { let _: bool = <Job>::is_out_of_retries_while_cut_off(a0); } // flockwork::model::job::Job::is_out_of_retries_while_cut_off
-fn _1101(a0: &Job) { let _: bool = <Job>::is_paused(a0); } // flockwork::model::job::Job::is_paused
-fn _1102(a0: &Job) { let _: bool = <Job>::is_reusable(a0); } // flockwork::model::job::Job::is_reusable
-fn _1103(a0: &Job, a1: Dot) { let _: bool = <Job>::is_superseded(a0, a1); } // flockwork::model::job::Job::is_superseded
-fn _1104(a0: &Job) { let _: bool = <Job>::is_uncreated(a0); } // flockwork::model::job::Job::is_uncreated
-fn _1105(a0: &mut Job, a1: Dot, a2: Timestamp) { let _: () = <Job>::keep_until(a0, a1, a2); } // flockwork::model::job::Job::keep_until
-fn _1106(a0: &Job) { let _: Kind = <Job>::kind(a0); } // flockwork::model::job::Job::kind
-fn _1107(a0: &Job, a1: &Changes) { let _: bool = <Job>::lacks_changes(a0, a1); } // flockwork::model::job::Job::lacks_changes
-fn _1108(a0: &Job) { let _: Option<Timestamp> = <Job>::last_attempt_ended_at(a0); } // flockwork::model::job::Job::last_attempt_ended_at
-fn _1109(a0: &Job) { let _: _ = <Job>::live_executors(a0); } // flockwork::model::job::Job::live_executors
-fn _1110(a0: &Job) { let _: u32 = <Job>::losses(a0); } // flockwork::model::job::Job::losses
-fn _1111(a0: &mut Job, a1: Dot, a2: Dot, a3: LostMark, a4: Timestamp, a5: String) { let _: () = <Job>::mark_lost(a0, a1, a2, a3, a4, a5); } // flockwork::model::job::Job::mark_lost
-fn _1112(a0: &Job) { let _: bool = <Job>::may_reuse(a0); } // flockwork::model::job::Job::may_reuse
-fn _1113(a0: &mut Job, a1: &Job) { let _: () = <Job>::merge(a0, a1); } // flockwork::model::job::Job::merge
-fn _1114(a0: &Job) { let _: bool = <Job>::names_blobs(a0); } // flockwork::model::job::Job::names_blobs
-fn _1115(a0: &Job) { let _: Resources = <Job>::need(a0); } // flockwork::model::job::Job::need
-fn _1116(a0: ObjectId, a1: std::sync::Arc<flockwork::model::job::Submission>, a2: Dot) { let _: Job = <Job>::new(a0, a1, a2); } // flockwork::model::job::Job::new
-fn _1117(a0: &Job, a1: Timestamp, a2: usize) { let _: Vec<Timestamp> = <Job>::next_runs(a0, a1, a2); } // flockwork::model::job::Job::next_runs
-fn _1118(a0: &mut Job, a1: Dot, a2: Dot) { let _: () = <Job>::note_cut_off(a0, a1, a2); } // flockwork::model::job::Job::note_cut_off
-fn _1119(a0: &mut Job, a1: Dot, a2: Dot) { let _: () = <Job>::note_failure_while_cut_off(a0, a1, a2); } // flockwork::model::job::Job::note_failure_while_cut_off
-fn _1120(a0: &mut Job, a1: Dot, a2: &[ObjectId]) { let _: () = <Job>::note_hooks(a0, a1, a2); } // flockwork::model::job::Job::note_hooks
-fn _1121(a0: &Job, a1: CacheKey, a2: NodeId) { let _: Option<EqualJob> = <Job>::offer_for_reuse(a0, a1, a2); } // flockwork::model::job::Job::offer_for_reuse
-fn _1122(a0: &Job) { let _: Vec<flockwork::model::attempt::Overlap> = <Job>::overlaps(a0); } // flockwork::model::job::Job::overlaps
-fn _1123(a0: &Job) { let _: bool = <Job>::owes_hooks(a0); } // flockwork::model::job::Job::owes_hooks
-fn _1124(a0: &Job) { let _: Option<u32> = <Job>::parallel(a0); } // flockwork::model::job::Job::parallel
-fn _1125(a0: &mut Job, a1: Dot, a2: u32) { let _: () = <Job>::postpone_expiry(a0, a1, a2); } // flockwork::model::job::Job::postpone_expiry
-fn _1126(a0: &Job) { let _: i32 = <Job>::priority(a0); } // flockwork::model::job::Job::priority
-fn _1127(a0: &mut Job, a1: Dot, a2: Attempt) { let _: () = <Job>::recall(a0, a1, a2); } // flockwork::model::job::Job::recall
-fn _1128(a0: &mut Job, a1: Dot, a2: Dot, a3: Usage) { let _: () = <Job>::record_usage(a0, a1, a2, a3); } // flockwork::model::job::Job::record_usage
-fn _1129(a0: &mut Job, a1: Dot, a2: Timestamp) { let _: () = <Job>::release(a0, a1, a2); } // flockwork::model::job::Job::release
-fn _1130(a0: &mut Job, a1: Dot, a2: Dot, a3: Progress) { let _: () = <Job>::report_progress(a0, a1, a2, a3); } // flockwork::model::job::Job::report_progress
-fn _1131(a0: &Job) { let _: Option<&Attempt> = <Job>::representative_attempt(a0); } // flockwork::model::job::Job::representative_attempt
-fn _1132(a0: &Job) { let _: Option<&Reuse> = <Job>::representative_reuse(a0); } // flockwork::model::job::Job::representative_reuse
-fn _1133(a0: &mut Job, a1: impl std::convert::Into<Extended<StopRequest>>) { let _: () = <Job>::request_stop(a0, a1); } // flockwork::model::job::Job::request_stop
-fn _1134(a0: &Job) { let _: Option<(&Attempt, ResultRef)> = <Job>::result(a0); } // flockwork::model::job::Job::result
-fn _1135(a0: &mut Job, a1: Dot, a2: &EqualJob) { let _: () = <Job>::reuse(a0, a1, a2); } // flockwork::model::job::Job::reuse
-fn _1136(a0: &Job, a1: Dot) { let _: Option<&Reuse> = <Job>::reuse_of(a0, a1); } // flockwork::model::job::Job::reuse_of
-fn _1137(a0: &mut Job, a1: Dot, a2: Dot) { let _: () = <Job>::revive(a0, a1, a2); } // flockwork::model::job::Job::revive
-fn _1138(a0: &Job, a1: Dot) { let _: Option<&Round> = <Job>::round(a0, a1); } // flockwork::model::job::Job::round
-fn _1139(a0: &mut Job, a1: Dot, a2: Checkpoint) { let _: bool = <Job>::save_checkpoint(a0, a1, a2); } // flockwork::model::job::Job::save_checkpoint
-fn _1140(a0: &mut Job, a1: Dot, a2: Dot, a3: FileRef) { let _: () = <Job>::save_files(a0, a1, a2, a3); } // flockwork::model::job::Job::save_files
-fn _1141(a0: &mut Job, a1: Dot, a2: Dot, a3: Option<ResultRef>, a4: LogTails) { let _: () = <Job>::save_result_and_tails(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::save_result_and_tails
-fn _1142(a0: &mut Job, a1: flockwork::model::job::Seal) { let _: () = <Job>::seal(a0, a1); } // flockwork::model::job::Job::seal
-fn _1143<__S>(a0: &Job, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <Job>::serialize::<__S>(a0, a1); } // flockwork::model::job::Job::serialize
-fn _1144(a0: &mut Job, a1: Dot, a2: CacheKey) { let _: () = <Job>::set_inputs_hash(a0, a1, a2); } // flockwork::model::job::Job::set_inputs_hash
-fn _1145(a0: &mut Job, a1: Dot, a2: bool, a3: Timestamp) { let _: () = <Job>::set_paused(a0, a1, a2, a3); } // flockwork::model::job::Job::set_paused
-fn _1146(a0: &mut Job, a1: Dot, a2: Vec<Rank>) { let _: () = <Job>::set_ranks(a0, a1, a2); } // flockwork::model::job::Job::set_ranks
-fn _1147(a0: &Job) { let _: String = <Job>::shown_id(a0); } // flockwork::model::job::Job::shown_id
-fn _1148(a0: &Job) { let _: &Spec = <Job>::spec(a0); } // flockwork::model::job::Job::spec
-fn _1149(a0: &mut Job, a1: Dot, a2: Dot, a3: Timestamp) { let _: () = <Job>::start(a0, a1, a2, a3); } // flockwork::model::job::Job::start
-fn _1150(a0: &mut Job, a1: Dot, a2: Dot, a3: Timestamp, a4: String) { let _: () = <Job>::start_with_note(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::start_with_note
-fn _1151(a0: &Job) { let _: flockwork::model::job::JobState = <Job>::state(a0); } // flockwork::model::job::Job::state
-fn _1152(a0: &Job) { let _: Vec<(ObjectId, JobDraft)> = <Job>::steps(a0); } // flockwork::model::job::Job::steps
-fn _1153(a0: &Job) { let _: Option<std::time::Duration> = <Job>::timeout(a0); } // flockwork::model::job::Job::timeout
-fn _1154(a0: &Job) { let _: Option<std::time::Duration> = <Job>::total_timeout(a0); } // flockwork::model::job::Job::total_timeout
-fn _1155(a0: &Job) { let _: _ = <Job>::unreported_attempts(a0); } // flockwork::model::job::Job::unreported_attempts
-fn _1156(a0: &Job) { let _: _ = <Job>::unreported_nodes(a0); } // flockwork::model::job::Job::unreported_nodes
-fn _1157(a0: &Job) { let _: std::collections::BTreeSet<NodeId> = <Job>::unsuitable_nodes(a0); } // flockwork::model::job::Job::unsuitable_nodes
-fn _1158(a0: &mut Job, a1: Dot, a2: Timestamp, a3: &Update) { let _: () = <Job>::update(a0, a1, a2, a3); } // flockwork::model::job::Job::update
-fn _1159(a0: &Job) { let _: Result<(), InvalidField> = <Job>::validate(a0); } // flockwork::model::job::Job::validate
-fn _1160(a0: &Job) { let _: flockwork::model::job::Version = <Job>::version(a0); } // flockwork::model::job::Job::version
-fn _1161(a0: &Job) { let _: bool = <Job>::waits_for_a_time(a0); } // flockwork::model::job::Job::waits_for_a_time
+fn _1058(it: &Job) { let _: &std::collections::BTreeMap<Dot, Box<Attempt>> = &it.attempts; } // flockwork::model::job::Job.attempts
+fn _1059(it: &Job) { let _: &Option<Box<Changes>> = &it.changes; } // flockwork::model::job::Job.changes
+fn _1060(it: &Job) { let _: &Option<Box<Extended<Checkpoint>>> = &it.checkpoint; } // flockwork::model::job::Job.checkpoint
+fn _1061(it: &Job) { let _: &flockwork::model::id::Clock = &it.clock; } // flockwork::model::job::Job.clock
+fn _1062(it: &Job) { let _: &Option<Timestamp> = &it.handled_until; } // flockwork::model::job::Job.handled_until
+fn _1063(it: &Job) { let _: &ObjectId = &it.id; } // flockwork::model::job::Job.id
+fn _1064(it: &Job) { let _: &Option<Box<CacheKey>> = &it.inputs_hash; } // flockwork::model::job::Job.inputs_hash
+fn _1065(it: &Job) { let _: &Option<Timestamp> = &it.kept_until; } // flockwork::model::job::Job.kept_until
+fn _1066(it: &Job) { let _: &u32 = &it.pauses; } // flockwork::model::job::Job.pauses
+fn _1067(it: &Job) { let _: &Option<Timestamp> = &it.released_at; } // flockwork::model::job::Job.released_at
+fn _1068(it: &Job) { let _: &Option<Box<Reported>> = &it.reported; } // flockwork::model::job::Job.reported
+fn _1069(it: &Job) { let _: &Option<Box<Reuse>> = &it.reused; } // flockwork::model::job::Job.reused
+fn _1070(it: &Job) { let _: &Option<Box<Extended<flockwork::model::job::Seal>>> = &it.seal; } // flockwork::model::job::Job.seal
+fn _1071(it: &Job) { let _: &Option<Box<Extended<StopRequest>>> = &it.stop; } // flockwork::model::job::Job.stop
+fn _1072(it: &Job) { let _: &std::sync::Arc<flockwork::model::job::Submission> = &it.submission; } // flockwork::model::job::Job.submission
+fn _1073(it: &Job) { let _: &Option<Box<Extended<ArrayProgress>>> = &it.tasks; } // flockwork::model::job::Job.tasks
+fn _1074(it: &Job) { let _: &UnknownFields = &it.unknown; } // flockwork::model::job::Job.unknown
+fn _1075(a0: &mut Job, a1: Dot, a2: &Changes) { let _: () = <Job>::add_changes(a0, a1, a2); } // flockwork::model::job::Job::add_changes
+fn _1076(a0: &mut Job, a1: Dot, a2: AttemptOutcome) { let _: () = <Job>::advance(a0, a1, a2); } // flockwork::model::job::Job::advance
+fn _1077(a0: &Job) { let _: bool = <Job>::awaits_imported_tasks(a0); } // flockwork::model::job::Job::awaits_imported_tasks
+fn _1078(a0: &Job) { let _: std::collections::BTreeSet<BlobRef> = <Job>::blobs(a0); } // flockwork::model::job::Job::blobs
+fn _1079(a0: &Job) { let _: Option<CacheKey> = <Job>::cache_key(a0); } // flockwork::model::job::Job::cache_key
+fn _1080(a0: &mut Job, a1: Dot, a2: Dot, a3: usize, a4: impl std::ops::FnOnce(&mut Rank)) { let _: () = <Job>::change_rank(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::change_rank
+fn _1081(a0: &Job, a1: u32, a2: &str) { let _: Result<(), RequestError> = <Job>::check_own_number(a0, a1, a2); } // flockwork::model::job::Job::check_own_number
+fn _1082(a0: &Job, a1: &Update) { let _: Result<(), RequestError> = <Job>::check_update(a0, a1); } // flockwork::model::job::Job::check_update
+fn _1083(a0: &Job) { let _: Option<&Checkpoint> = <Job>::checkpoint(a0); } // flockwork::model::job::Job::checkpoint
+fn _1084(a0: &mut Job, a1: Dot, a2: Actor, a3: Timestamp) { let _: () = <Job>::claim(a0, a1, a2, a3); } // flockwork::model::job::Job::claim
+fn _1085(a0: &mut Job, a1: Dot, a2: Actor, a3: Timestamp, a4: Option<u64>) { let _: () = <Job>::claim_in_queue(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::claim_in_queue
+fn _1086(a0: &mut Job, a1: Dot, a2: Actor, a3: Timestamp, a4: Option<u64>, a5: Option<bool>) { let _: () = <Job>::claim_with_majority(a0, a1, a2, a3, a4, a5); } // flockwork::model::job::Job::claim_with_majority
+fn _1087(a0: &mut Job, a1: Dot, a2: ArrayProgress) { let _: () = <Job>::count_tasks(a0, a1, a2); } // flockwork::model::job::Job::count_tasks
+fn _1088(a0: &Job) { let _: _ = <Job>::counted_failures(a0); } // flockwork::model::job::Job::counted_failures
+fn _1089(a0: &Job) { let _: Option<String> = <Job>::counts_text(a0); } // flockwork::model::job::Job::counts_text
+fn _1090(a0: &Job) { let _: Option<(Dot, &Attempt)> = <Job>::current_attempt(a0); } // flockwork::model::job::Job::current_attempt
+fn _1091(a0: &Job) { let _: std::borrow::Cow<'_, Spec> = <Job>::current_spec(a0); } // flockwork::model::job::Job::current_spec
+fn _1092<'de, __D>(a0: __D) where __D: serde::de::Deserializer<'de> { let _: Result<Job, __D::Error> = <Job>::deserialize::<__D>(a0); } // flockwork::model::job::Job::deserialize
+fn _1093(a0: &Job, a1: &mut Vec<u8>) { let _: () = <Job>::encode(a0, a1); } // flockwork::model::job::Job::encode
+fn _1094(a0: &Job) { let _: Option<Timestamp> = <Job>::ended_at(a0); } // flockwork::model::job::Job::ended_at
+fn _1095(a0: &Job) { let _: Option<u32> = <Job>::expires_hour(a0); } // flockwork::model::job::Job::expires_hour
+fn _1096(a0: &Job) { let _: u32 = <Job>::failures(a0); } // flockwork::model::job::Job::failures
+fn _1097(a0: &Job) { let _: _ = <Job>::files(a0); } // flockwork::model::job::Job::files
+fn _1098(a0: &Job) { let _: Option<String> = <Job>::flow_text(a0); } // flockwork::model::job::Job::flow_text
+fn _1099(a0: &Job) { let _: Option<Halt> = <Job>::halt(a0); } // flockwork::model::job::Job::halt
+fn _1100(a0: &mut Job, a1: Dot, a2: Option<Timestamp>) { let _: () = <Job>::handle_until(a0, a1, a2); } // flockwork::model::job::Job::handle_until
+fn _1101(a0: &Job) { let _: bool = <Job>::has_provisional_loss(a0); } // flockwork::model::job::Job::has_provisional_loss
+fn _1102(a0: &Job) { let _: bool = <Job>::has_stored_steps(a0); } // flockwork::model::job::Job::has_stored_steps
+fn _1103(a0: &Job) { let _: bool = <Job>::has_tasks(a0); } // flockwork::model::job::Job::has_tasks
+fn _1104(a0: &Job, a1: &Update) { let _: bool = <Job>::has_update(a0, a1); } // flockwork::model::job::Job::has_update
+fn _1105(a0: &Job) { let _: &[ObjectId] = <Job>::hooks(a0); } // flockwork::model::job::Job::hooks
+fn _1106(a0: &Job) { let _: bool = <Job>::is_file(a0); } // flockwork::model::job::Job::is_file
+fn _1107(a0: &Job) { let _: bool = <Job>::is_final(a0); } // flockwork::model::job::Job::is_final
+fn _1108(a0: &Job) { let _: bool = <Job>::is_flow(a0); } // flockwork::model::job::Job::is_flow
+fn _1109(a0: &Job) { let _: bool = <Job>::is_held(a0); } // flockwork::model::job::Job::is_held
+fn _1110(a0: &Job) { let _: bool = <Job>::is_hook(a0); } // flockwork::model::job::Job::is_hook
+fn _1111(a0: &Job) { let _: bool = <Job>::is_listed(a0); } // flockwork::model::job::Job::is_listed
+fn _1112(a0: &Job) { let _: bool = <Job>::is_out_of_attempts(a0); } // flockwork::model::job::Job::is_out_of_attempts
+fn _1113(a0: &Job) { let _: bool = <Job>::is_out_of_retries_while_cut_off(a0); } // flockwork::model::job::Job::is_out_of_retries_while_cut_off
+fn _1114(a0: &Job) { let _: bool = <Job>::is_paused(a0); } // flockwork::model::job::Job::is_paused
+fn _1115(a0: &Job) { let _: bool = <Job>::is_reusable(a0); } // flockwork::model::job::Job::is_reusable
+fn _1116(a0: &Job, a1: Dot) { let _: bool = <Job>::is_superseded(a0, a1); } // flockwork::model::job::Job::is_superseded
+fn _1117(a0: &Job) { let _: bool = <Job>::is_uncreated(a0); } // flockwork::model::job::Job::is_uncreated
+fn _1118(a0: &mut Job, a1: Dot, a2: Timestamp) { let _: () = <Job>::keep_until(a0, a1, a2); } // flockwork::model::job::Job::keep_until
+fn _1119(a0: &Job) { let _: Kind = <Job>::kind(a0); } // flockwork::model::job::Job::kind
+fn _1120(a0: &Job, a1: &Changes) { let _: bool = <Job>::lacks_changes(a0, a1); } // flockwork::model::job::Job::lacks_changes
+fn _1121(a0: &Job) { let _: Option<Timestamp> = <Job>::last_attempt_ended_at(a0); } // flockwork::model::job::Job::last_attempt_ended_at
+fn _1122(a0: &Job) { let _: _ = <Job>::live_executors(a0); } // flockwork::model::job::Job::live_executors
+fn _1123(a0: &Job) { let _: u32 = <Job>::losses(a0); } // flockwork::model::job::Job::losses
+fn _1124(a0: &mut Job, a1: Dot, a2: Dot, a3: LostMark, a4: Timestamp, a5: String) { let _: () = <Job>::mark_lost(a0, a1, a2, a3, a4, a5); } // flockwork::model::job::Job::mark_lost
+fn _1125(a0: &Job) { let _: bool = <Job>::may_reuse(a0); } // flockwork::model::job::Job::may_reuse
+fn _1126(a0: &mut Job, a1: &Job) { let _: () = <Job>::merge(a0, a1); } // flockwork::model::job::Job::merge
+fn _1127(a0: &Job) { let _: bool = <Job>::names_blobs(a0); } // flockwork::model::job::Job::names_blobs
+fn _1128(a0: &Job) { let _: Resources = <Job>::need(a0); } // flockwork::model::job::Job::need
+fn _1129(a0: ObjectId, a1: std::sync::Arc<flockwork::model::job::Submission>, a2: Dot) { let _: Job = <Job>::new(a0, a1, a2); } // flockwork::model::job::Job::new
+fn _1130(a0: &Job, a1: Timestamp, a2: usize) { let _: Vec<Timestamp> = <Job>::next_runs(a0, a1, a2); } // flockwork::model::job::Job::next_runs
+fn _1131(a0: &mut Job, a1: Dot, a2: Dot) { let _: () = <Job>::note_cut_off(a0, a1, a2); } // flockwork::model::job::Job::note_cut_off
+fn _1132(a0: &mut Job, a1: Dot, a2: Dot) { let _: () = <Job>::note_failure_while_cut_off(a0, a1, a2); } // flockwork::model::job::Job::note_failure_while_cut_off
+fn _1133(a0: &mut Job, a1: Dot, a2: &[ObjectId]) { let _: () = <Job>::note_hooks(a0, a1, a2); } // flockwork::model::job::Job::note_hooks
+fn _1134(a0: &Job, a1: CacheKey, a2: NodeId) { let _: Option<EqualJob> = <Job>::offer_for_reuse(a0, a1, a2); } // flockwork::model::job::Job::offer_for_reuse
+fn _1135(a0: &Job) { let _: Vec<flockwork::model::attempt::Overlap> = <Job>::overlaps(a0); } // flockwork::model::job::Job::overlaps
+fn _1136(a0: &Job) { let _: bool = <Job>::owes_hooks(a0); } // flockwork::model::job::Job::owes_hooks
+fn _1137(a0: &Job) { let _: Option<u32> = <Job>::parallel(a0); } // flockwork::model::job::Job::parallel
+fn _1138(a0: &mut Job, a1: Dot, a2: u32) { let _: () = <Job>::postpone_expiry(a0, a1, a2); } // flockwork::model::job::Job::postpone_expiry
+fn _1139(a0: &Job) { let _: i32 = <Job>::priority(a0); } // flockwork::model::job::Job::priority
+fn _1140(a0: &mut Job, a1: Dot, a2: Attempt) { let _: () = <Job>::recall(a0, a1, a2); } // flockwork::model::job::Job::recall
+fn _1141(a0: &mut Job, a1: Dot, a2: Dot, a3: Usage) { let _: () = <Job>::record_usage(a0, a1, a2, a3); } // flockwork::model::job::Job::record_usage
+fn _1142(a0: &mut Job, a1: Dot, a2: Timestamp) { let _: () = <Job>::release(a0, a1, a2); } // flockwork::model::job::Job::release
+fn _1143(a0: &mut Job, a1: Dot, a2: Dot, a3: Progress) { let _: () = <Job>::report_progress(a0, a1, a2, a3); } // flockwork::model::job::Job::report_progress
+fn _1144(a0: &Job) { let _: Option<&Attempt> = <Job>::representative_attempt(a0); } // flockwork::model::job::Job::representative_attempt
+fn _1145(a0: &Job) { let _: Option<&Reuse> = <Job>::representative_reuse(a0); } // flockwork::model::job::Job::representative_reuse
+fn _1146(a0: &mut Job, a1: impl std::convert::Into<Extended<StopRequest>>) { let _: () = <Job>::request_stop(a0, a1); } // flockwork::model::job::Job::request_stop
+fn _1147(a0: &Job) { let _: Option<(&Attempt, ResultRef)> = <Job>::result(a0); } // flockwork::model::job::Job::result
+fn _1148(a0: &mut Job, a1: Dot, a2: &EqualJob) { let _: () = <Job>::reuse(a0, a1, a2); } // flockwork::model::job::Job::reuse
+fn _1149(a0: &Job, a1: Dot) { let _: Option<&Reuse> = <Job>::reuse_of(a0, a1); } // flockwork::model::job::Job::reuse_of
+fn _1150(a0: &mut Job, a1: Dot, a2: Dot) { let _: () = <Job>::revive(a0, a1, a2); } // flockwork::model::job::Job::revive
+fn _1151(a0: &Job, a1: Dot) { let _: Option<&Round> = <Job>::round(a0, a1); } // flockwork::model::job::Job::round
+fn _1152(a0: &mut Job, a1: Dot, a2: Checkpoint) { let _: bool = <Job>::save_checkpoint(a0, a1, a2); } // flockwork::model::job::Job::save_checkpoint
+fn _1153(a0: &mut Job, a1: Dot, a2: Dot, a3: FileRef) { let _: () = <Job>::save_files(a0, a1, a2, a3); } // flockwork::model::job::Job::save_files
+fn _1154(a0: &mut Job, a1: Dot, a2: Dot, a3: Option<ResultRef>, a4: LogTails) { let _: () = <Job>::save_result_and_tails(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::save_result_and_tails
+fn _1155(a0: &mut Job, a1: flockwork::model::job::Seal) { let _: () = <Job>::seal(a0, a1); } // flockwork::model::job::Job::seal
+fn _1156<__S>(a0: &Job, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <Job>::serialize::<__S>(a0, a1); } // flockwork::model::job::Job::serialize
+fn _1157(a0: &mut Job, a1: Dot, a2: CacheKey) { let _: () = <Job>::set_inputs_hash(a0, a1, a2); } // flockwork::model::job::Job::set_inputs_hash
+fn _1158(a0: &mut Job, a1: Dot, a2: bool, a3: Timestamp) { let _: () = <Job>::set_paused(a0, a1, a2, a3); } // flockwork::model::job::Job::set_paused
+fn _1159(a0: &mut Job, a1: Dot, a2: Vec<Rank>) { let _: () = <Job>::set_ranks(a0, a1, a2); } // flockwork::model::job::Job::set_ranks
+fn _1160(a0: &Job) { let _: String = <Job>::shown_id(a0); } // flockwork::model::job::Job::shown_id
+fn _1161(a0: &Job) { let _: &Spec = <Job>::spec(a0); } // flockwork::model::job::Job::spec
+fn _1162(a0: &mut Job, a1: Dot, a2: Dot, a3: Timestamp) { let _: () = <Job>::start(a0, a1, a2, a3); } // flockwork::model::job::Job::start
+fn _1163(a0: &mut Job, a1: Dot, a2: Dot, a3: Timestamp, a4: String) { let _: () = <Job>::start_with_note(a0, a1, a2, a3, a4); } // flockwork::model::job::Job::start_with_note
+fn _1164(a0: &Job) { let _: flockwork::model::job::JobState = <Job>::state(a0); } // flockwork::model::job::Job::state
+fn _1165(a0: &Job) { let _: Vec<(ObjectId, JobDraft)> = <Job>::steps(a0); } // flockwork::model::job::Job::steps
+fn _1166(a0: &Job) { let _: Option<std::time::Duration> = <Job>::timeout(a0); } // flockwork::model::job::Job::timeout
+fn _1167(a0: &Job) { let _: Option<std::time::Duration> = <Job>::total_timeout(a0); } // flockwork::model::job::Job::total_timeout
+fn _1168(a0: &Job) { let _: _ = <Job>::unreported_attempts(a0); } // flockwork::model::job::Job::unreported_attempts
+fn _1169(a0: &Job) { let _: _ = <Job>::unreported_nodes(a0); } // flockwork::model::job::Job::unreported_nodes
+fn _1170(a0: &Job) { let _: std::collections::BTreeSet<NodeId> = <Job>::unsuitable_nodes(a0); } // flockwork::model::job::Job::unsuitable_nodes
+fn _1171(a0: &mut Job, a1: Dot, a2: Timestamp, a3: &Update) { let _: () = <Job>::update(a0, a1, a2, a3); } // flockwork::model::job::Job::update
+fn _1172(a0: &Job) { let _: Result<(), InvalidField> = <Job>::validate(a0); } // flockwork::model::job::Job::validate
+fn _1173(a0: &Job) { let _: flockwork::model::job::Version = <Job>::version(a0); } // flockwork::model::job::Job::version
+fn _1174(a0: &Job) { let _: bool = <Job>::waits_for_a_time(a0); } // flockwork::model::job::Job::waits_for_a_time
 use flockwork::model::job::JobState as _; // flockwork::model::job::JobState
-fn _1163(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Cancelled = it {} } // flockwork::model::job::JobState::Cancelled
-fn _1164(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Failed = it {} } // flockwork::model::job::JobState::Failed
-fn _1165(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Pending = it {} } // flockwork::model::job::JobState::Pending
-fn _1166(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Running = it {} } // flockwork::model::job::JobState::Running
-fn _1167(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Succeeded = it {} } // flockwork::model::job::JobState::Succeeded
-fn _1168(a0: flockwork::model::job::JobState) { let _: &'static str = <flockwork::model::job::JobState>::as_str(a0); } // flockwork::model::job::JobState::as_str
-fn _1169(a0: flockwork::model::job::JobState) { let _: bool = <flockwork::model::job::JobState>::is_terminal(a0); } // flockwork::model::job::JobState::is_terminal
-fn _1170() { let _: &u32 = &flockwork::model::job::MAX_ATTEMPT_NUMBER; } // flockwork::model::job::MAX_ATTEMPT_NUMBER
-fn _1171() { let _: &usize = &flockwork::model::job::MAX_REASON_BYTES; } // flockwork::model::job::MAX_REASON_BYTES
+fn _1176(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Cancelled = it {} } // flockwork::model::job::JobState::Cancelled
+fn _1177(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Failed = it {} } // flockwork::model::job::JobState::Failed
+fn _1178(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Pending = it {} } // flockwork::model::job::JobState::Pending
+fn _1179(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Running = it {} } // flockwork::model::job::JobState::Running
+fn _1180(it: &flockwork::model::job::JobState) { if let flockwork::model::job::JobState::Succeeded = it {} } // flockwork::model::job::JobState::Succeeded
+fn _1181(a0: flockwork::model::job::JobState) { let _: &'static str = <flockwork::model::job::JobState>::as_str(a0); } // flockwork::model::job::JobState::as_str
+fn _1182(a0: flockwork::model::job::JobState) { let _: bool = <flockwork::model::job::JobState>::is_terminal(a0); } // flockwork::model::job::JobState::is_terminal
+fn _1183() { let _: &u32 = &flockwork::model::job::MAX_ATTEMPT_NUMBER; } // flockwork::model::job::MAX_ATTEMPT_NUMBER
+fn _1184() { let _: &usize = &flockwork::model::job::MAX_REASON_BYTES; } // flockwork::model::job::MAX_REASON_BYTES
 use flockwork::model::job::Reuse; // flockwork::model::job::Reuse
-fn _1173(it: &Reuse) { let _: &Dot = &it.claim; } // flockwork::model::job::Reuse.claim
-fn _1174(it: &Reuse) { let _: &NodeId = &it.holder; } // flockwork::model::job::Reuse.holder
-fn _1175(it: &Reuse) { let _: &ObjectId = &it.origin; } // flockwork::model::job::Reuse.origin
-fn _1176(it: &Reuse) { let _: &Option<TaskOf> = &it.origin_task; } // flockwork::model::job::Reuse.origin_task
-fn _1177(it: &Reuse) { let _: &ObjectId = &it.source; } // flockwork::model::job::Reuse.source
-fn _1178(a0: &Reuse) { let _: String = <Reuse>::shown_origin(a0); } // flockwork::model::job::Reuse::shown_origin
+fn _1186(it: &Reuse) { let _: &Dot = &it.claim; } // flockwork::model::job::Reuse.claim
+fn _1187(it: &Reuse) { let _: &NodeId = &it.holder; } // flockwork::model::job::Reuse.holder
+fn _1188(it: &Reuse) { let _: &ObjectId = &it.origin; } // flockwork::model::job::Reuse.origin
+fn _1189(it: &Reuse) { let _: &Option<TaskOf> = &it.origin_task; } // flockwork::model::job::Reuse.origin_task
+fn _1190(it: &Reuse) { let _: &ObjectId = &it.source; } // flockwork::model::job::Reuse.source
+fn _1191(a0: &Reuse) { let _: String = <Reuse>::shown_origin(a0); } // flockwork::model::job::Reuse::shown_origin
 use flockwork::model::job::Seal as _; // flockwork::model::job::Seal
-fn _1180(it: &flockwork::model::job::Seal) { let _: &Timestamp = &it.at; } // flockwork::model::job::Seal.at
-fn _1181(it: &flockwork::model::job::Seal) { let _: &Dot = &it.dot; } // flockwork::model::job::Seal.dot
-fn _1182(it: &flockwork::model::job::Seal) { let _: &u32 = &it.expires_hour; } // flockwork::model::job::Seal.expires_hour
+fn _1193(it: &flockwork::model::job::Seal) { let _: &Timestamp = &it.at; } // flockwork::model::job::Seal.at
+fn _1194(it: &flockwork::model::job::Seal) { let _: &Dot = &it.dot; } // flockwork::model::job::Seal.dot
+fn _1195(it: &flockwork::model::job::Seal) { let _: &u32 = &it.expires_hour; } // flockwork::model::job::Seal.expires_hour
 use flockwork::model::job::StopKind as _; // flockwork::model::job::StopKind
-fn _1184(it: &flockwork::model::job::StopKind) { if let flockwork::model::job::StopKind::Cancelled = it {} } // flockwork::model::job::StopKind::Cancelled
-fn _1185(it: &flockwork::model::job::StopKind) { if let flockwork::model::job::StopKind::TimedOut = it {} } // flockwork::model::job::StopKind::TimedOut
+fn _1197(it: &flockwork::model::job::StopKind) { if let flockwork::model::job::StopKind::Cancelled = it {} } // flockwork::model::job::StopKind::Cancelled
+fn _1198(it: &flockwork::model::job::StopKind) { if let flockwork::model::job::StopKind::TimedOut = it {} } // flockwork::model::job::StopKind::TimedOut
 use flockwork::model::job::StopRequest; // flockwork::model::job::StopRequest
-fn _1187(it: &StopRequest) { let _: &Timestamp = &it.at; } // flockwork::model::job::StopRequest.at
-fn _1188(it: &StopRequest) { let _: &Dot = &it.dot; } // flockwork::model::job::StopRequest.dot
-fn _1189(it: &StopRequest) { let _: &flockwork::model::job::StopKind = &it.kind; } // flockwork::model::job::StopRequest.kind
-fn _1190(it: &StopRequest) { let _: &String = &it.reason; } // flockwork::model::job::StopRequest.reason
-fn _1191(it: &StopRequest) { let _: &bool = &it.skipped; } // flockwork::model::job::StopRequest.skipped
+fn _1200(it: &StopRequest) { let _: &Timestamp = &it.at; } // flockwork::model::job::StopRequest.at
+fn _1201(it: &StopRequest) { let _: &Dot = &it.dot; } // flockwork::model::job::StopRequest.dot
+fn _1202(it: &StopRequest) { let _: &flockwork::model::job::StopKind = &it.kind; } // flockwork::model::job::StopRequest.kind
+fn _1203(it: &StopRequest) { let _: &String = &it.reason; } // flockwork::model::job::StopRequest.reason
+fn _1204(it: &StopRequest) { let _: &bool = &it.skipped; } // flockwork::model::job::StopRequest.skipped
 use flockwork::model::job::Submission as _; // flockwork::model::job::Submission
-fn _1193(it: &flockwork::model::job::Submission) { let _: &NodeId = &it.coordinator; } // flockwork::model::job::Submission.coordinator
-fn _1194(it: &flockwork::model::job::Submission) { let _: &Option<Box<FileContent>> = &it.file; } // flockwork::model::job::Submission.file
-fn _1195(it: &flockwork::model::job::Submission) { let _: &Option<ObjectId> = &it.flow; } // flockwork::model::job::Submission.flow
-fn _1196(it: &flockwork::model::job::Submission) { let _: &Option<Box<HookOf>> = &it.hook_of; } // flockwork::model::job::Submission.hook_of
-fn _1197(it: &flockwork::model::job::Submission) { let _: &Vec<NodeId> = &it.preference_list; } // flockwork::model::job::Submission.preference_list
-fn _1198(it: &flockwork::model::job::Submission) { let _: &Option<ObjectId> = &it.retry_of; } // flockwork::model::job::Submission.retry_of
-fn _1199(it: &flockwork::model::job::Submission) { let _: &Spec = &it.spec; } // flockwork::model::job::Submission.spec
-fn _1200(it: &flockwork::model::job::Submission) { let _: &Timestamp = &it.submitted_at; } // flockwork::model::job::Submission.submitted_at
-fn _1201(it: &flockwork::model::job::Submission) { let _: &Option<TaskOf> = &it.task_of; } // flockwork::model::job::Submission.task_of
-fn _1202(it: &flockwork::model::job::Submission) { let _: &UnknownFields = &it.unknown; } // flockwork::model::job::Submission.unknown
-fn _1203<'de, __D>(a0: __D) where __D: serde::de::Deserializer<'de> { let _: Result<flockwork::model::job::Submission, __D::Error> = <flockwork::model::job::Submission>::deserialize::<__D>(a0); } // flockwork::model::job::Submission::deserialize
-fn _1204(a0: &flockwork::model::job::Submission) { let _: Option<&str> = <flockwork::model::job::Submission>::first_unknown(a0); } // flockwork::model::job::Submission::first_unknown
-fn _1205(a0: Spec, a1: Timestamp, a2: NodeId, a3: Vec<NodeId>) { let _: flockwork::model::job::Submission = <flockwork::model::job::Submission>::new(a0, a1, a2, a3); } // flockwork::model::job::Submission::new
-fn _1206<__S>(a0: &flockwork::model::job::Submission, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <flockwork::model::job::Submission>::serialize::<__S>(a0, a1); } // flockwork::model::job::Submission::serialize
+fn _1206(it: &flockwork::model::job::Submission) { let _: &NodeId = &it.coordinator; } // flockwork::model::job::Submission.coordinator
+fn _1207(it: &flockwork::model::job::Submission) { let _: &Option<Box<FileContent>> = &it.file; } // flockwork::model::job::Submission.file
+fn _1208(it: &flockwork::model::job::Submission) { let _: &Option<ObjectId> = &it.flow; } // flockwork::model::job::Submission.flow
+fn _1209(it: &flockwork::model::job::Submission) { let _: &Option<Box<HookOf>> = &it.hook_of; } // flockwork::model::job::Submission.hook_of
+fn _1210(it: &flockwork::model::job::Submission) { let _: &Vec<NodeId> = &it.preference_list; } // flockwork::model::job::Submission.preference_list
+fn _1211(it: &flockwork::model::job::Submission) { let _: &Option<ObjectId> = &it.retry_of; } // flockwork::model::job::Submission.retry_of
+fn _1212(it: &flockwork::model::job::Submission) { let _: &Spec = &it.spec; } // flockwork::model::job::Submission.spec
+fn _1213(it: &flockwork::model::job::Submission) { let _: &Timestamp = &it.submitted_at; } // flockwork::model::job::Submission.submitted_at
+fn _1214(it: &flockwork::model::job::Submission) { let _: &Option<TaskOf> = &it.task_of; } // flockwork::model::job::Submission.task_of
+fn _1215(it: &flockwork::model::job::Submission) { let _: &UnknownFields = &it.unknown; } // flockwork::model::job::Submission.unknown
+fn _1216<'de, __D>(a0: __D) where __D: serde::de::Deserializer<'de> { let _: Result<flockwork::model::job::Submission, __D::Error> = <flockwork::model::job::Submission>::deserialize::<__D>(a0); } // flockwork::model::job::Submission::deserialize
+fn _1217(a0: &flockwork::model::job::Submission) { let _: Option<&str> = <flockwork::model::job::Submission>::first_unknown(a0); } // flockwork::model::job::Submission::first_unknown
+fn _1218(a0: Spec, a1: Timestamp, a2: NodeId, a3: Vec<NodeId>) { let _: flockwork::model::job::Submission = <flockwork::model::job::Submission>::new(a0, a1, a2, a3); } // flockwork::model::job::Submission::new
+fn _1219<__S>(a0: &flockwork::model::job::Submission, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <flockwork::model::job::Submission>::serialize::<__S>(a0, a1); } // flockwork::model::job::Submission::serialize
 use flockwork::model::job::Update; // flockwork::model::job::Update
-fn _1208(it: &Update) { let _: &bool = &it.by_admin; } // flockwork::model::job::Update.by_admin
-fn _1209(it: &Update) { let _: &Option<bool> = &it.hold; } // flockwork::model::job::Update.hold
-fn _1210(it: &Update) { let _: &Option<u32> = &it.parallel; } // flockwork::model::job::Update.parallel
-fn _1211(it: &Update) { let _: &Option<i32> = &it.priority; } // flockwork::model::job::Update.priority
-fn _1212(it: &Update) { let _: &Option<std::time::Duration> = &it.timeout; } // flockwork::model::job::Update.timeout
-fn _1213(it: &Update) { let _: &Option<std::time::Duration> = &it.total_timeout; } // flockwork::model::job::Update.total_timeout
+fn _1221(it: &Update) { let _: &bool = &it.by_admin; } // flockwork::model::job::Update.by_admin
+fn _1222(it: &Update) { let _: &Option<bool> = &it.hold; } // flockwork::model::job::Update.hold
+fn _1223(it: &Update) { let _: &Option<u32> = &it.parallel; } // flockwork::model::job::Update.parallel
+fn _1224(it: &Update) { let _: &Option<i32> = &it.priority; } // flockwork::model::job::Update.priority
+fn _1225(it: &Update) { let _: &Option<std::time::Duration> = &it.timeout; } // flockwork::model::job::Update.timeout
+fn _1226(it: &Update) { let _: &Option<std::time::Duration> = &it.total_timeout; } // flockwork::model::job::Update.total_timeout
 use flockwork::model::job::Version as _; // flockwork::model::job::Version
-fn _1215(it: &flockwork::model::job::Version) { let _: &u128 = &it.0; } // flockwork::model::job::Version.0
-fn _1216(a0: &[u8]) { let _: flockwork::model::job::Version = <flockwork::model::job::Version>::of(a0); } // flockwork::model::job::Version::of
+fn _1228(it: &flockwork::model::job::Version) { let _: &u128 = &it.0; } // flockwork::model::job::Version.0
+fn _1229(a0: &[u8]) { let _: flockwork::model::job::Version = <flockwork::model::job::Version>::of(a0); } // flockwork::model::job::Version::of
 use flockwork::model::kind as _; // flockwork::model::kind
 use flockwork::model::kind::Kind; // flockwork::model::kind::Kind
-fn _1219(it: &Kind) { if let Kind::Array = it {} } // flockwork::model::kind::Kind::Array
-fn _1220(it: &Kind) { if let Kind::File = it {} } // flockwork::model::kind::Kind::File
-fn _1221(it: &Kind) { if let Kind::Flow = it {} } // flockwork::model::kind::Kind::Flow
-fn _1222(it: &Kind) { if let Kind::Job = it {} } // flockwork::model::kind::Kind::Job
-fn _1223(it: &Kind) { if let Kind::QueueSetting = it {} } // flockwork::model::kind::Kind::QueueSetting
-fn _1224(it: &Kind) { if let Kind::Schedule = it {} } // flockwork::model::kind::Kind::Schedule
-fn _1225(a0: Kind) { let _: bool = <Kind>::is_listed(a0); } // flockwork::model::kind::Kind::is_listed
-fn _1226(a0: Kind) { let _: bool = <Kind>::is_work(a0); } // flockwork::model::kind::Kind::is_work
+fn _1232(it: &Kind) { if let Kind::Array = it {} } // flockwork::model::kind::Kind::Array
+fn _1233(it: &Kind) { if let Kind::File = it {} } // flockwork::model::kind::Kind::File
+fn _1234(it: &Kind) { if let Kind::Flow = it {} } // flockwork::model::kind::Kind::Flow
+fn _1235(it: &Kind) { if let Kind::Job = it {} } // flockwork::model::kind::Kind::Job
+fn _1236(it: &Kind) { if let Kind::QueueSetting = it {} } // flockwork::model::kind::Kind::QueueSetting
+fn _1237(it: &Kind) { if let Kind::Schedule = it {} } // flockwork::model::kind::Kind::Schedule
+fn _1238(a0: Kind) { let _: bool = <Kind>::is_listed(a0); } // flockwork::model::kind::Kind::is_listed
+fn _1239(a0: Kind) { let _: bool = <Kind>::is_work(a0); } // flockwork::model::kind::Kind::is_work
 use flockwork::model::member as _; // flockwork::model::member
 use flockwork::model::member::AbsentMember; // flockwork::model::member::AbsentMember
-fn _1229(it: &AbsentMember) { let _: &std::time::Duration = &it.gone_for; } // flockwork::model::member::AbsentMember.gone_for
-fn _1230(it: &AbsentMember) { let _: &NodeInfo = &it.info; } // flockwork::model::member::AbsentMember.info
+fn _1242(it: &AbsentMember) { let _: &std::time::Duration = &it.gone_for; } // flockwork::model::member::AbsentMember.gone_for
+fn _1243(it: &AbsentMember) { let _: &NodeInfo = &it.info; } // flockwork::model::member::AbsentMember.info
 use flockwork::model::member::AbsentMembers; // flockwork::model::member::AbsentMembers
-fn _1232(it: &AbsentMembers) { let _: &Vec<AbsentMember> = &it.down; } // flockwork::model::member::AbsentMembers.down
-fn _1233(it: &AbsentMembers) { let _: &Vec<(NodeId, Generation, Incarnation)> = &it.forgotten; } // flockwork::model::member::AbsentMembers.forgotten
-fn _1234(a0: &AbsentMembers) { let _: bool = <AbsentMembers>::is_empty(a0); } // flockwork::model::member::AbsentMembers::is_empty
+fn _1245(it: &AbsentMembers) { let _: &Vec<AbsentMember> = &it.down; } // flockwork::model::member::AbsentMembers.down
+fn _1246(it: &AbsentMembers) { let _: &Vec<(NodeId, Generation, Incarnation)> = &it.forgotten; } // flockwork::model::member::AbsentMembers.forgotten
+fn _1247(a0: &AbsentMembers) { let _: bool = <AbsentMembers>::is_empty(a0); } // flockwork::model::member::AbsentMembers::is_empty
 use flockwork::model::member::ClusterSettings; // flockwork::model::member::ClusterSettings
-fn _1236(it: &ClusterSettings) { let _: &std::time::Duration = &it.forget_after; } // flockwork::model::member::ClusterSettings.forget_after
-fn _1237(it: &ClusterSettings) { let _: &String = &it.name; } // flockwork::model::member::ClusterSettings.name
-fn _1238(it: &ClusterSettings) { let _: &u32 = &it.partitions; } // flockwork::model::member::ClusterSettings.partitions
-fn _1239(it: &ClusterSettings) { let _: &u32 = &it.replicas; } // flockwork::model::member::ClusterSettings.replicas
+fn _1249(it: &ClusterSettings) { let _: &std::time::Duration = &it.forget_after; } // flockwork::model::member::ClusterSettings.forget_after
+fn _1250(it: &ClusterSettings) { let _: &String = &it.name; } // flockwork::model::member::ClusterSettings.name
+fn _1251(it: &ClusterSettings) { let _: &u32 = &it.partitions; } // flockwork::model::member::ClusterSettings.partitions
+fn _1252(it: &ClusterSettings) { let _: &u32 = &it.replicas; } // flockwork::model::member::ClusterSettings.replicas
 use flockwork::model::member::ClusterView; // flockwork::model::member::ClusterView
 use flockwork::model::member::DrainOrder; // flockwork::model::member::DrainOrder
-fn _1242(it: &DrainOrder) { if let DrainOrder::Begin = it {} } // flockwork::model::member::DrainOrder::Begin
-fn _1243(it: &DrainOrder) { if let DrainOrder::BeginNow = it {} } // flockwork::model::member::DrainOrder::BeginNow
-fn _1244(it: &DrainOrder) { if let DrainOrder::End = it {} } // flockwork::model::member::DrainOrder::End
+fn _1255(it: &DrainOrder) { if let DrainOrder::Begin = it {} } // flockwork::model::member::DrainOrder::Begin
+fn _1256(it: &DrainOrder) { if let DrainOrder::BeginNow = it {} } // flockwork::model::member::DrainOrder::BeginNow
+fn _1257(it: &DrainOrder) { if let DrainOrder::End = it {} } // flockwork::model::member::DrainOrder::End
 use flockwork::model::member::DrainProgress; // flockwork::model::member::DrainProgress
-fn _1246(it: &DrainProgress) { let _: &u32 = &it.partitions; } // flockwork::model::member::DrainProgress.partitions
-fn _1247(it: &DrainProgress) { let _: &u64 = &it.running; } // flockwork::model::member::DrainProgress.running
-fn _1248(it: &DrainProgress) { let _: &Status = &it.status; } // flockwork::model::member::DrainProgress.status
-fn _1249(it: &DrainProgress) { let _: &u32 = &it.to_hand_off; } // flockwork::model::member::DrainProgress.to_hand_off
-fn _1250(a0: &DrainProgress) { let _: bool = <DrainProgress>::is_done(a0); } // flockwork::model::member::DrainProgress::is_done
+fn _1259(it: &DrainProgress) { let _: &u32 = &it.partitions; } // flockwork::model::member::DrainProgress.partitions
+fn _1260(it: &DrainProgress) { let _: &u64 = &it.running; } // flockwork::model::member::DrainProgress.running
+fn _1261(it: &DrainProgress) { let _: &Status = &it.status; } // flockwork::model::member::DrainProgress.status
+fn _1262(it: &DrainProgress) { let _: &u32 = &it.to_hand_off; } // flockwork::model::member::DrainProgress.to_hand_off
+fn _1263(a0: &DrainProgress) { let _: bool = <DrainProgress>::is_done(a0); } // flockwork::model::member::DrainProgress::is_done
 use flockwork::model::member::Facts; // flockwork::model::member::Facts
 use flockwork::model::member::Fingerprint; // flockwork::model::member::Fingerprint
-fn _1253(it: &Fingerprint) { let _: &u64 = &it.0; } // flockwork::model::member::Fingerprint.0
+fn _1266(it: &Fingerprint) { let _: &u64 = &it.0; } // flockwork::model::member::Fingerprint.0
 use flockwork::model::member::Load; // flockwork::model::member::Load
-fn _1255(it: &Load) { let _: &u32 = &it.backlog; } // flockwork::model::member::Load.backlog
-fn _1256(it: &Load) { let _: &u16 = &it.cpu_permille; } // flockwork::model::member::Load.cpu_permille
-fn _1257(it: &Load) { let _: &u64 = &it.memory_available_bytes; } // flockwork::model::member::Load.memory_available_bytes
-fn _1258(it: &Load) { let _: &_ = &it.sharing; } // flockwork::model::member::Load.sharing
-fn _1259(it: &Load) { let _: &Resources = &it.used; } // flockwork::model::member::Load.used
-fn _1260() { let _: &usize = &flockwork::model::member::MAX_DEMANDS; } // flockwork::model::member::MAX_DEMANDS
+fn _1268(it: &Load) { let _: &u32 = &it.backlog; } // flockwork::model::member::Load.backlog
+fn _1269(it: &Load) { let _: &u16 = &it.cpu_permille; } // flockwork::model::member::Load.cpu_permille
+fn _1270(it: &Load) { let _: &u64 = &it.memory_available_bytes; } // flockwork::model::member::Load.memory_available_bytes
+fn _1271(it: &Load) { let _: &_ = &it.sharing; } // flockwork::model::member::Load.sharing
+fn _1272(it: &Load) { let _: &Resources = &it.used; } // flockwork::model::member::Load.used
+fn _1273() { let _: &usize = &flockwork::model::member::MAX_DEMANDS; } // flockwork::model::member::MAX_DEMANDS
 use flockwork::model::member::Member; // flockwork::model::member::Member
-fn _1262(it: &Member) { let _: &NodeInfo = &it.info; } // flockwork::model::member::Member.info
-fn _1263(it: &Member) { let _: &Moment = &it.since; } // flockwork::model::member::Member.since
-fn _1264(it: &Member) { let _: &MemberState = &it.state; } // flockwork::model::member::Member.state
-fn _1265(a0: &Member) { let _: bool = <Member>::is_live(a0); } // flockwork::model::member::Member::is_live
-fn _1266(a0: &Member) { let _: bool = <Member>::takes_work(a0); } // flockwork::model::member::Member::takes_work
+fn _1275(it: &Member) { let _: &NodeInfo = &it.info; } // flockwork::model::member::Member.info
+fn _1276(it: &Member) { let _: &Moment = &it.since; } // flockwork::model::member::Member.since
+fn _1277(it: &Member) { let _: &MemberState = &it.state; } // flockwork::model::member::Member.state
+fn _1278(a0: &Member) { let _: bool = <Member>::is_live(a0); } // flockwork::model::member::Member::is_live
+fn _1279(a0: &Member) { let _: bool = <Member>::takes_work(a0); } // flockwork::model::member::Member::takes_work
 use flockwork::model::member::MemberState; // flockwork::model::member::MemberState
-fn _1268(it: &MemberState) { if let MemberState::Alive = it {} } // flockwork::model::member::MemberState::Alive
-fn _1269(it: &MemberState) { if let MemberState::Down = it {} } // flockwork::model::member::MemberState::Down
-fn _1270(it: &MemberState) { if let MemberState::Left = it {} } // flockwork::model::member::MemberState::Left
-fn _1271(it: &MemberState) { if let MemberState::Suspect = it {} } // flockwork::model::member::MemberState::Suspect
+fn _1281(it: &MemberState) { if let MemberState::Alive = it {} } // flockwork::model::member::MemberState::Alive
+fn _1282(it: &MemberState) { if let MemberState::Down = it {} } // flockwork::model::member::MemberState::Down
+fn _1283(it: &MemberState) { if let MemberState::Left = it {} } // flockwork::model::member::MemberState::Left
+fn _1284(it: &MemberState) { if let MemberState::Suspect = it {} } // flockwork::model::member::MemberState::Suspect
 use flockwork::model::member::NodeInfo; // flockwork::model::member::NodeInfo
-fn _1273(it: &NodeInfo) { let _: &Option<std::collections::BTreeSet<NodeId>> = &it.awaited; } // flockwork::model::member::NodeInfo.awaited
-fn _1274(it: &NodeInfo) { let _: &Resources = &it.capacity; } // flockwork::model::member::NodeInfo.capacity
-fn _1275(it: &NodeInfo) { let _: &ClusterSettings = &it.cluster; } // flockwork::model::member::NodeInfo.cluster
-fn _1276(it: &NodeInfo) { let _: &std::net::SocketAddr = &it.cluster_addr; } // flockwork::model::member::NodeInfo.cluster_addr
-fn _1277(it: &NodeInfo) { let _: &std::collections::BTreeMap<NodeId, Generation> = &it.departed; } // flockwork::model::member::NodeInfo.departed
-fn _1278(it: &NodeInfo) { let _: &std::collections::BTreeMap<NodeId, (Generation, Incarnation)> = &it.dismissed; } // flockwork::model::member::NodeInfo.dismissed
-fn _1279(it: &NodeInfo) { let _: &std::collections::BTreeSet<Driver> = &it.drivers; } // flockwork::model::member::NodeInfo.drivers
-fn _1280(it: &NodeInfo) { let _: &u16 = &it.feature_level; } // flockwork::model::member::NodeInfo.feature_level
-fn _1281(it: &NodeInfo) { let _: &Generation = &it.generation; } // flockwork::model::member::NodeInfo.generation
-fn _1282(it: &NodeInfo) { let _: &Vec<Gpu> = &it.gpus; } // flockwork::model::member::NodeInfo.gpus
-fn _1283(it: &NodeInfo) { let _: &PartitionSet = &it.held_partitions; } // flockwork::model::member::NodeInfo.held_partitions
-fn _1284(it: &NodeInfo) { let _: &bool = &it.hides_alias; } // flockwork::model::member::NodeInfo.hides_alias
-fn _1285(it: &NodeInfo) { let _: &std::net::SocketAddr = &it.http_addr; } // flockwork::model::member::NodeInfo.http_addr
-fn _1286(it: &NodeInfo) { let _: &Option<Timestamp> = &it.idle_since; } // flockwork::model::member::NodeInfo.idle_since
-fn _1287(it: &NodeInfo) { let _: &Incarnation = &it.incarnation; } // flockwork::model::member::NodeInfo.incarnation
-fn _1288(it: &NodeInfo) { let _: &std::collections::BTreeMap<String, String> = &it.labels; } // flockwork::model::member::NodeInfo.labels
-fn _1289(it: &NodeInfo) { let _: &bool = &it.leaves_when_idle; } // flockwork::model::member::NodeInfo.leaves_when_idle
-fn _1290(it: &NodeInfo) { let _: &Load = &it.load; } // flockwork::model::member::NodeInfo.load
-fn _1291(it: &NodeInfo) { let _: &String = &it.name; } // flockwork::model::member::NodeInfo.name
-fn _1292(it: &NodeInfo) { let _: &NodeId = &it.node; } // flockwork::model::member::NodeInfo.node
-fn _1293(it: &NodeInfo) { let _: &u64 = &it.revision; } // flockwork::model::member::NodeInfo.revision
-fn _1294(it: &NodeInfo) { let _: &Fingerprint = &it.ring; } // flockwork::model::member::NodeInfo.ring
-fn _1295(it: &NodeInfo) { let _: &Vec<ServiceInstance> = &it.services; } // flockwork::model::member::NodeInfo.services
-fn _1296(it: &NodeInfo) { let _: &Status = &it.status; } // flockwork::model::member::NodeInfo.status
-fn _1297(it: &NodeInfo) { let _: &std::collections::BTreeMap<NodeId, (Generation, Incarnation)> = &it.suspicions; } // flockwork::model::member::NodeInfo.suspicions
-fn _1298(it: &NodeInfo) { let _: &String = &it.version; } // flockwork::model::member::NodeInfo.version
-fn _1299(it: &NodeInfo) { let _: &Vec<WaitingDemand> = &it.waiting; } // flockwork::model::member::NodeInfo.waiting
-fn _1300(it: &NodeInfo) { let _: &u16 = &it.weight; } // flockwork::model::member::NodeInfo.weight
-fn _1301(it: &NodeInfo) { let _: &u16 = &it.wire_version; } // flockwork::model::member::NodeInfo.wire_version
-fn _1302(a0: &NodeInfo) { let _: bool = <NodeInfo>::can_be_dialled(a0); } // flockwork::model::member::NodeInfo::can_be_dialled
-fn _1303(a0: &NodeInfo) { let _: Resources = <NodeInfo>::free(a0); } // flockwork::model::member::NodeInfo::free
+fn _1286(it: &NodeInfo) { let _: &Option<std::collections::BTreeSet<NodeId>> = &it.awaited; } // flockwork::model::member::NodeInfo.awaited
+fn _1287(it: &NodeInfo) { let _: &Resources = &it.capacity; } // flockwork::model::member::NodeInfo.capacity
+fn _1288(it: &NodeInfo) { let _: &ClusterSettings = &it.cluster; } // flockwork::model::member::NodeInfo.cluster
+fn _1289(it: &NodeInfo) { let _: &std::net::SocketAddr = &it.cluster_addr; } // flockwork::model::member::NodeInfo.cluster_addr
+fn _1290(it: &NodeInfo) { let _: &std::collections::BTreeMap<NodeId, Generation> = &it.departed; } // flockwork::model::member::NodeInfo.departed
+fn _1291(it: &NodeInfo) { let _: &std::collections::BTreeMap<NodeId, (Generation, Incarnation)> = &it.dismissed; } // flockwork::model::member::NodeInfo.dismissed
+fn _1292(it: &NodeInfo) { let _: &std::collections::BTreeSet<Driver> = &it.drivers; } // flockwork::model::member::NodeInfo.drivers
+fn _1293(it: &NodeInfo) { let _: &u16 = &it.feature_level; } // flockwork::model::member::NodeInfo.feature_level
+fn _1294(it: &NodeInfo) { let _: &Generation = &it.generation; } // flockwork::model::member::NodeInfo.generation
+fn _1295(it: &NodeInfo) { let _: &Vec<Gpu> = &it.gpus; } // flockwork::model::member::NodeInfo.gpus
+fn _1296(it: &NodeInfo) { let _: &PartitionSet = &it.held_partitions; } // flockwork::model::member::NodeInfo.held_partitions
+fn _1297(it: &NodeInfo) { let _: &bool = &it.hides_alias; } // flockwork::model::member::NodeInfo.hides_alias
+fn _1298(it: &NodeInfo) { let _: &std::net::SocketAddr = &it.http_addr; } // flockwork::model::member::NodeInfo.http_addr
+fn _1299(it: &NodeInfo) { let _: &Option<Timestamp> = &it.idle_since; } // flockwork::model::member::NodeInfo.idle_since
+fn _1300(it: &NodeInfo) { let _: &Incarnation = &it.incarnation; } // flockwork::model::member::NodeInfo.incarnation
+fn _1301(it: &NodeInfo) { let _: &std::collections::BTreeMap<String, String> = &it.labels; } // flockwork::model::member::NodeInfo.labels
+fn _1302(it: &NodeInfo) { let _: &bool = &it.leaves_when_idle; } // flockwork::model::member::NodeInfo.leaves_when_idle
+fn _1303(it: &NodeInfo) { let _: &Load = &it.load; } // flockwork::model::member::NodeInfo.load
+fn _1304(it: &NodeInfo) { let _: &String = &it.name; } // flockwork::model::member::NodeInfo.name
+fn _1305(it: &NodeInfo) { let _: &NodeId = &it.node; } // flockwork::model::member::NodeInfo.node
+fn _1306(it: &NodeInfo) { let _: &u64 = &it.revision; } // flockwork::model::member::NodeInfo.revision
+fn _1307(it: &NodeInfo) { let _: &Fingerprint = &it.ring; } // flockwork::model::member::NodeInfo.ring
+fn _1308(it: &NodeInfo) { let _: &Vec<ServiceInstance> = &it.services; } // flockwork::model::member::NodeInfo.services
+fn _1309(it: &NodeInfo) { let _: &Status = &it.status; } // flockwork::model::member::NodeInfo.status
+fn _1310(it: &NodeInfo) { let _: &std::collections::BTreeMap<NodeId, (Generation, Incarnation)> = &it.suspicions; } // flockwork::model::member::NodeInfo.suspicions
+fn _1311(it: &NodeInfo) { let _: &String = &it.version; } // flockwork::model::member::NodeInfo.version
+fn _1312(it: &NodeInfo) { let _: &Vec<WaitingDemand> = &it.waiting; } // flockwork::model::member::NodeInfo.waiting
+fn _1313(it: &NodeInfo) { let _: &u16 = &it.weight; } // flockwork::model::member::NodeInfo.weight
+fn _1314(it: &NodeInfo) { let _: &u16 = &it.wire_version; } // flockwork::model::member::NodeInfo.wire_version
+fn _1315(a0: &NodeInfo) { let _: bool = <NodeInfo>::can_be_dialled(a0); } // flockwork::model::member::NodeInfo::can_be_dialled
+fn _1316(a0: &NodeInfo) { let _: Resources = <NodeInfo>::free(a0); } // flockwork::model::member::NodeInfo::free
 use flockwork::model::member::PartitionSet; // flockwork::model::member::PartitionSet
-fn _1305(a0: &PartitionSet, a1: Partition) { let _: bool = <PartitionSet>::contains(a0, a1); } // flockwork::model::member::PartitionSet::contains
-fn _1306(a0: &mut PartitionSet, a1: Partition) { let _: () = <PartitionSet>::insert(a0, a1); } // flockwork::model::member::PartitionSet::insert
-fn _1307(a0: &PartitionSet) { let _: bool = <PartitionSet>::is_empty(a0); } // flockwork::model::member::PartitionSet::is_empty
-fn _1308(a0: &PartitionSet) { let _: _ = <PartitionSet>::iter(a0); } // flockwork::model::member::PartitionSet::iter
-fn _1309(a0: &mut PartitionSet, a1: Partition) { let _: () = <PartitionSet>::remove(a0, a1); } // flockwork::model::member::PartitionSet::remove
-fn _1310(a0: &mut PartitionSet, a1: &PartitionSet) { let _: () = <PartitionSet>::union_with(a0, a1); } // flockwork::model::member::PartitionSet::union_with
+fn _1318(a0: &PartitionSet, a1: Partition) { let _: bool = <PartitionSet>::contains(a0, a1); } // flockwork::model::member::PartitionSet::contains
+fn _1319(a0: &mut PartitionSet, a1: Partition) { let _: () = <PartitionSet>::insert(a0, a1); } // flockwork::model::member::PartitionSet::insert
+fn _1320(a0: &PartitionSet) { let _: bool = <PartitionSet>::is_empty(a0); } // flockwork::model::member::PartitionSet::is_empty
+fn _1321(a0: &PartitionSet) { let _: _ = <PartitionSet>::iter(a0); } // flockwork::model::member::PartitionSet::iter
+fn _1322(a0: &mut PartitionSet, a1: Partition) { let _: () = <PartitionSet>::remove(a0, a1); } // flockwork::model::member::PartitionSet::remove
+fn _1323(a0: &mut PartitionSet, a1: &PartitionSet) { let _: () = <PartitionSet>::union_with(a0, a1); } // flockwork::model::member::PartitionSet::union_with
 use flockwork::model::member::Status; // flockwork::model::member::Status
-fn _1312(it: &Status) { if let Status::Draining = it {} } // flockwork::model::member::Status::Draining
-fn _1313(it: &Status) { if let Status::Joining = it {} } // flockwork::model::member::Status::Joining
-fn _1314(it: &Status) { if let Status::Left = it {} } // flockwork::model::member::Status::Left
-fn _1315(it: &Status) { if let Status::ReadOnly = it {} } // flockwork::model::member::Status::ReadOnly
-fn _1316(it: &Status) { if let Status::Restarting = it {} } // flockwork::model::member::Status::Restarting
-fn _1317(it: &Status) { if let Status::Serving = it {} } // flockwork::model::member::Status::Serving
-fn _1318(a0: Status) { let _: bool = <Status>::is_starting(a0); } // flockwork::model::member::Status::is_starting
+fn _1325(it: &Status) { if let Status::Draining = it {} } // flockwork::model::member::Status::Draining
+fn _1326(it: &Status) { if let Status::Joining = it {} } // flockwork::model::member::Status::Joining
+fn _1327(it: &Status) { if let Status::Left = it {} } // flockwork::model::member::Status::Left
+fn _1328(it: &Status) { if let Status::ReadOnly = it {} } // flockwork::model::member::Status::ReadOnly
+fn _1329(it: &Status) { if let Status::Restarting = it {} } // flockwork::model::member::Status::Restarting
+fn _1330(it: &Status) { if let Status::Serving = it {} } // flockwork::model::member::Status::Serving
+fn _1331(a0: Status) { let _: bool = <Status>::is_starting(a0); } // flockwork::model::member::Status::is_starting
 use flockwork::model::member::View; // flockwork::model::member::View
-fn _1320() { let _: &u16 = &flockwork::model::member::WIRE_VERSION; } // flockwork::model::member::WIRE_VERSION
+fn _1333() { let _: &u16 = &flockwork::model::member::WIRE_VERSION; } // flockwork::model::member::WIRE_VERSION
 use flockwork::model::member::WaitingDemand; // flockwork::model::member::WaitingDemand
-fn _1322(it: &WaitingDemand) { let _: &u32 = &it.jobs; } // flockwork::model::member::WaitingDemand.jobs
-fn _1323(it: &WaitingDemand) { let _: &Resources = &it.need; } // flockwork::model::member::WaitingDemand.need
-fn _1324(it: &WaitingDemand) { let _: &Timestamp = &it.oldest; } // flockwork::model::member::WaitingDemand.oldest
-fn _1325<'de, D: serde::de::Deserializer<'de>>(a0: D) { let _: Result<std::collections::BTreeSet<Driver>, D::Error> = flockwork::model::member::known_drivers::<D>(a0); } // flockwork::model::member::known_drivers
-fn _1326(a0: &ClusterView) { let _: bool = flockwork::model::member::majority_in_reach(a0); } // flockwork::model::member::majority_in_reach
+fn _1335(it: &WaitingDemand) { let _: &u32 = &it.jobs; } // flockwork::model::member::WaitingDemand.jobs
+fn _1336(it: &WaitingDemand) { let _: &Resources = &it.need; } // flockwork::model::member::WaitingDemand.need
+fn _1337(it: &WaitingDemand) { let _: &Timestamp = &it.oldest; } // flockwork::model::member::WaitingDemand.oldest
+fn _1338<'de, D: serde::de::Deserializer<'de>>(a0: D) { let _: Result<std::collections::BTreeSet<Driver>, D::Error> = flockwork::model::member::known_drivers::<D>(a0); } // flockwork::model::member::known_drivers
+fn _1339(a0: &ClusterView) { let _: bool = flockwork::model::member::majority_in_reach(a0); } // flockwork::model::member::majority_in_reach
 use flockwork::model::part_time as _; // flockwork::model::part_time
-fn _1328() { let _: &u16 = &flockwork::model::part_time::PART_TIME_WEIGHT; } // flockwork::model::part_time::PART_TIME_WEIGHT
-fn _1329(a0: &ClusterView, a1: &NodeInfo) { let _: Option<String> = flockwork::model::part_time::complaint(a0, a1); } // flockwork::model::part_time::complaint
-fn _1330(a0: &ClusterView) { let _: _ = flockwork::model::part_time::full_time_members(a0); } // flockwork::model::part_time::full_time_members
-fn _1331(a0: &ClusterView) { let _: _ = flockwork::model::part_time::is_part_time_in(a0); } // flockwork::model::part_time::is_part_time_in
+fn _1341() { let _: &u16 = &flockwork::model::part_time::PART_TIME_WEIGHT; } // flockwork::model::part_time::PART_TIME_WEIGHT
+fn _1342(a0: &ClusterView, a1: &NodeInfo) { let _: Option<String> = flockwork::model::part_time::complaint(a0, a1); } // flockwork::model::part_time::complaint
+fn _1343(a0: &ClusterView) { let _: _ = flockwork::model::part_time::full_time_members(a0); } // flockwork::model::part_time::full_time_members
+fn _1344(a0: &ClusterView) { let _: _ = flockwork::model::part_time::is_part_time_in(a0); } // flockwork::model::part_time::is_part_time_in
 use flockwork::model::ports as _; // flockwork::model::ports
 use flockwork::model::ports::Ports; // flockwork::model::ports::Ports
-fn _1334(a0: &Ports, a1: &Ports) { let _: bool = <Ports>::fits(a0, a1); } // flockwork::model::ports::Ports::fits
-fn _1335(a0: &Ports) { let _: bool = <Ports>::is_empty(a0); } // flockwork::model::ports::Ports::is_empty
-fn _1336(a0: &mut Ports) { let _: () = <Ports>::keep_lower_half(a0); } // flockwork::model::ports::Ports::keep_lower_half
-fn _1337(a0: &Ports, a1: &Ports) { let _: Ports = <Ports>::minus(a0, a1); } // flockwork::model::ports::Ports::minus
-fn _1338(a0: impl std::iter::IntoIterator<Item = u16>) { let _: Ports = <Ports>::needed(a0); } // flockwork::model::ports::Ports::needed
-fn _1339(a0: &Ports, a1: &Ports) { let _: Ports = <Ports>::plus(a0, a1); } // flockwork::model::ports::Ports::plus
-fn _1340<'a>(a0: &'a Ports, a1: &'a Ports) { let _: _ = <Ports>::taken(a0, a1); } // flockwork::model::ports::Ports::taken
+fn _1347(a0: &Ports, a1: &Ports) { let _: bool = <Ports>::fits(a0, a1); } // flockwork::model::ports::Ports::fits
+fn _1348(a0: &Ports) { let _: bool = <Ports>::is_empty(a0); } // flockwork::model::ports::Ports::is_empty
+fn _1349(a0: &mut Ports) { let _: () = <Ports>::keep_lower_half(a0); } // flockwork::model::ports::Ports::keep_lower_half
+fn _1350(a0: &Ports, a1: &Ports) { let _: Ports = <Ports>::minus(a0, a1); } // flockwork::model::ports::Ports::minus
+fn _1351(a0: impl std::iter::IntoIterator<Item = u16>) { let _: Ports = <Ports>::needed(a0); } // flockwork::model::ports::Ports::needed
+fn _1352(a0: &Ports, a1: &Ports) { let _: Ports = <Ports>::plus(a0, a1); } // flockwork::model::ports::Ports::plus
+fn _1353<'a>(a0: &'a Ports, a1: &'a Ports) { let _: _ = <Ports>::taken(a0, a1); } // flockwork::model::ports::Ports::taken
 use flockwork::model::queue as _; // flockwork::model::queue
 use flockwork::model::queue::Excess; // flockwork::model::queue::Excess
-fn _1343(it: &Excess) { let _: &Timestamp = &it.from; } // flockwork::model::queue::Excess.from
-fn _1344(it: &Excess) { let _: &u32 = &it.limit; } // flockwork::model::queue::Excess.limit
-fn _1345(it: &Excess) { let _: &u32 = &it.running; } // flockwork::model::queue::Excess.running
-fn _1346(it: &Excess) { let _: &Option<Timestamp> = &it.until; } // flockwork::model::queue::Excess.until
-fn _1347() { let _: &u32 = &flockwork::model::queue::MAX_LIMIT; } // flockwork::model::queue::MAX_LIMIT
-fn _1348() { let _: &std::time::Duration = &flockwork::model::queue::MAX_RATE_WINDOW; } // flockwork::model::queue::MAX_RATE_WINDOW
+fn _1356(it: &Excess) { let _: &Timestamp = &it.from; } // flockwork::model::queue::Excess.from
+fn _1357(it: &Excess) { let _: &u32 = &it.limit; } // flockwork::model::queue::Excess.limit
+fn _1358(it: &Excess) { let _: &u32 = &it.running; } // flockwork::model::queue::Excess.running
+fn _1359(it: &Excess) { let _: &Option<Timestamp> = &it.until; } // flockwork::model::queue::Excess.until
+fn _1360() { let _: &u32 = &flockwork::model::queue::MAX_LIMIT; } // flockwork::model::queue::MAX_LIMIT
+fn _1361() { let _: &std::time::Duration = &flockwork::model::queue::MAX_RATE_WINDOW; } // flockwork::model::queue::MAX_RATE_WINDOW
 use flockwork::model::queue::Queue; // flockwork::model::queue::Queue
-fn _1350(it: &Queue) { let _: &bool = &it.for_all; } // flockwork::model::queue::Queue.for_all
-fn _1351(it: &Queue) { let _: &u32 = &it.limit; } // flockwork::model::queue::Queue.limit
-fn _1352(it: &Queue) { let _: &String = &it.name; } // flockwork::model::queue::Queue.name
-fn _1353(it: &Queue) { let _: &Option<Rate> = &it.rate; } // flockwork::model::queue::Queue.rate
-fn _1354(a0: &Queue) { let _: Result<(), InvalidField> = <Queue>::validate(a0); } // flockwork::model::queue::Queue::validate
+fn _1363(it: &Queue) { let _: &bool = &it.for_all; } // flockwork::model::queue::Queue.for_all
+fn _1364(it: &Queue) { let _: &u32 = &it.limit; } // flockwork::model::queue::Queue.limit
+fn _1365(it: &Queue) { let _: &String = &it.name; } // flockwork::model::queue::Queue.name
+fn _1366(it: &Queue) { let _: &Option<Rate> = &it.rate; } // flockwork::model::queue::Queue.rate
+fn _1367(a0: &Queue) { let _: Result<(), InvalidField> = <Queue>::validate(a0); } // flockwork::model::queue::Queue::validate
 use flockwork::model::queue::QueueStatus; // flockwork::model::queue::QueueStatus
-fn _1356(it: &QueueStatus) { let _: &Option<Excess> = &it.excess; } // flockwork::model::queue::QueueStatus.excess
-fn _1357(it: &QueueStatus) { let _: &u32 = &it.limit; } // flockwork::model::queue::QueueStatus.limit
-fn _1358(it: &QueueStatus) { let _: &String = &it.name; } // flockwork::model::queue::QueueStatus.name
-fn _1359(it: &QueueStatus) { let _: &Option<Timestamp> = &it.oldest_waiting; } // flockwork::model::queue::QueueStatus.oldest_waiting
-fn _1360(it: &QueueStatus) { let _: &Option<Rate> = &it.rate; } // flockwork::model::queue::QueueStatus.rate
-fn _1361(it: &QueueStatus) { let _: &u32 = &it.running; } // flockwork::model::queue::QueueStatus.running
-fn _1362(it: &QueueStatus) { let _: &Option<ObjectId> = &it.set_by; } // flockwork::model::queue::QueueStatus.set_by
-fn _1363(it: &QueueStatus) { let _: &u32 = &it.waiting; } // flockwork::model::queue::QueueStatus.waiting
+fn _1369(it: &QueueStatus) { let _: &Option<Excess> = &it.excess; } // flockwork::model::queue::QueueStatus.excess
+fn _1370(it: &QueueStatus) { let _: &u32 = &it.limit; } // flockwork::model::queue::QueueStatus.limit
+fn _1371(it: &QueueStatus) { let _: &String = &it.name; } // flockwork::model::queue::QueueStatus.name
+fn _1372(it: &QueueStatus) { let _: &Option<Timestamp> = &it.oldest_waiting; } // flockwork::model::queue::QueueStatus.oldest_waiting
+fn _1373(it: &QueueStatus) { let _: &Option<Rate> = &it.rate; } // flockwork::model::queue::QueueStatus.rate
+fn _1374(it: &QueueStatus) { let _: &u32 = &it.running; } // flockwork::model::queue::QueueStatus.running
+fn _1375(it: &QueueStatus) { let _: &Option<ObjectId> = &it.set_by; } // flockwork::model::queue::QueueStatus.set_by
+fn _1376(it: &QueueStatus) { let _: &u32 = &it.waiting; } // flockwork::model::queue::QueueStatus.waiting
 use flockwork::model::queue::Rate; // flockwork::model::queue::Rate
-fn _1365(it: &Rate) { let _: &u32 = &it.starts; } // flockwork::model::queue::Rate.starts
-fn _1366(it: &Rate) { let _: &std::time::Duration = &it.window; } // flockwork::model::queue::Rate.window
+fn _1378(it: &Rate) { let _: &u32 = &it.starts; } // flockwork::model::queue::Rate.starts
+fn _1379(it: &Rate) { let _: &std::time::Duration = &it.window; } // flockwork::model::queue::Rate.window
 use flockwork::model::record as _; // flockwork::model::record
 use flockwork::model::record::JobState as _; // flockwork::model::record::JobState
-fn _1369() { let _: &usize = &flockwork::model::record::MAX_REASON_BYTES; } // flockwork::model::record::MAX_REASON_BYTES
+fn _1382() { let _: &usize = &flockwork::model::record::MAX_REASON_BYTES; } // flockwork::model::record::MAX_REASON_BYTES
 use flockwork::model::record::Record; // flockwork::model::record::Record
 use flockwork::model::record::Seal as _; // flockwork::model::record::Seal
 use flockwork::model::record::Stop; // flockwork::model::record::Stop
@@ -1377,1607 +1390,1608 @@ use flockwork::model::record::Submission as _; // flockwork::model::record::Subm
 use flockwork::model::record::Version as _; // flockwork::model::record::Version
 use flockwork::model::report as _; // flockwork::model::report
 use flockwork::model::report::Checkpoint; // flockwork::model::report::Checkpoint
-fn _1378(it: &Checkpoint) { let _: &BlobRef = &it.blob; } // flockwork::model::report::Checkpoint.blob
-fn _1379(it: &Checkpoint) { let _: &u32 = &it.chain; } // flockwork::model::report::Checkpoint.chain
-fn _1380(it: &Checkpoint) { let _: &Dot = &it.claim; } // flockwork::model::report::Checkpoint.claim
-fn _1381(it: &Checkpoint) { let _: &NodeId = &it.node; } // flockwork::model::report::Checkpoint.node
-fn _1382(it: &Checkpoint) { let _: &u32 = &it.number; } // flockwork::model::report::Checkpoint.number
-fn _1383(it: &Checkpoint) { let _: &Timestamp = &it.saved_at; } // flockwork::model::report::Checkpoint.saved_at
-fn _1384(it: &Checkpoint) { let _: &u64 = &it.serial; } // flockwork::model::report::Checkpoint.serial
-fn _1385(it: &Checkpoint) { let _: &Option<StoredCheckpoint> = &it.stored; } // flockwork::model::report::Checkpoint.stored
-fn _1386(a0: &Checkpoint) { let _: u64 = <Checkpoint>::size(a0); } // flockwork::model::report::Checkpoint::size
-fn _1387(a0: &Checkpoint) { let _: Result<(), InvalidField> = <Checkpoint>::validate(a0); } // flockwork::model::report::Checkpoint::validate
+fn _1391(it: &Checkpoint) { let _: &BlobRef = &it.blob; } // flockwork::model::report::Checkpoint.blob
+fn _1392(it: &Checkpoint) { let _: &u32 = &it.chain; } // flockwork::model::report::Checkpoint.chain
+fn _1393(it: &Checkpoint) { let _: &Dot = &it.claim; } // flockwork::model::report::Checkpoint.claim
+fn _1394(it: &Checkpoint) { let _: &NodeId = &it.node; } // flockwork::model::report::Checkpoint.node
+fn _1395(it: &Checkpoint) { let _: &u32 = &it.number; } // flockwork::model::report::Checkpoint.number
+fn _1396(it: &Checkpoint) { let _: &Timestamp = &it.saved_at; } // flockwork::model::report::Checkpoint.saved_at
+fn _1397(it: &Checkpoint) { let _: &u64 = &it.serial; } // flockwork::model::report::Checkpoint.serial
+fn _1398(it: &Checkpoint) { let _: &Option<StoredCheckpoint> = &it.stored; } // flockwork::model::report::Checkpoint.stored
+fn _1399(a0: &Checkpoint) { let _: u64 = <Checkpoint>::size(a0); } // flockwork::model::report::Checkpoint::size
+fn _1400(a0: &Checkpoint) { let _: Result<(), InvalidField> = <Checkpoint>::validate(a0); } // flockwork::model::report::Checkpoint::validate
 use flockwork::model::report::LogTail; // flockwork::model::report::LogTail
-fn _1389(it: &LogTail) { let _: &Option<Timestamp> = &it.as_of; } // flockwork::model::report::LogTail.as_of
-fn _1390(it: &LogTail) { let _: &BlobRef = &it.blob; } // flockwork::model::report::LogTail.blob
-fn _1391(it: &LogTail) { let _: &u64 = &it.offset; } // flockwork::model::report::LogTail.offset
-fn _1392(a0: &LogTail) { let _: u64 = <LogTail>::end(a0); } // flockwork::model::report::LogTail::end
+fn _1402(it: &LogTail) { let _: &Option<Timestamp> = &it.as_of; } // flockwork::model::report::LogTail.as_of
+fn _1403(it: &LogTail) { let _: &BlobRef = &it.blob; } // flockwork::model::report::LogTail.blob
+fn _1404(it: &LogTail) { let _: &u64 = &it.offset; } // flockwork::model::report::LogTail.offset
+fn _1405(a0: &LogTail) { let _: u64 = <LogTail>::end(a0); } // flockwork::model::report::LogTail::end
 use flockwork::model::report::LogTails; // flockwork::model::report::LogTails
-fn _1394(it: &LogTails) { let _: &Option<TailOrder> = &it.order; } // flockwork::model::report::LogTails.order
-fn _1395(it: &LogTails) { let _: &Option<LogTail> = &it.stderr; } // flockwork::model::report::LogTails.stderr
-fn _1396(it: &LogTails) { let _: &Option<LogTail> = &it.stdout; } // flockwork::model::report::LogTails.stdout
-fn _1397(a0: &LogTails) { let _: _ = <LogTails>::blobs(a0); } // flockwork::model::report::LogTails::blobs
-fn _1398(a0: &LogTails) { let _: bool = <LogTails>::is_empty(a0); } // flockwork::model::report::LogTails::is_empty
-fn _1399(a0: &LogTails, a1: Stream) { let _: Option<LogTail> = <LogTails>::of(a0, a1); } // flockwork::model::report::LogTails::of
-fn _1400() { let _: &usize = &flockwork::model::report::MAX_MESSAGE_BYTES; } // flockwork::model::report::MAX_MESSAGE_BYTES
-fn _1401() { let _: &std::time::Duration = &flockwork::model::report::MIN_PROGRESS_INTERVAL; } // flockwork::model::report::MIN_PROGRESS_INTERVAL
+fn _1407(it: &LogTails) { let _: &Option<TailOrder> = &it.order; } // flockwork::model::report::LogTails.order
+fn _1408(it: &LogTails) { let _: &Option<LogTail> = &it.stderr; } // flockwork::model::report::LogTails.stderr
+fn _1409(it: &LogTails) { let _: &Option<LogTail> = &it.stdout; } // flockwork::model::report::LogTails.stdout
+fn _1410(a0: &LogTails) { let _: _ = <LogTails>::blobs(a0); } // flockwork::model::report::LogTails::blobs
+fn _1411(a0: &LogTails) { let _: bool = <LogTails>::is_empty(a0); } // flockwork::model::report::LogTails::is_empty
+fn _1412(a0: &LogTails, a1: Stream) { let _: Option<LogTail> = <LogTails>::of(a0, a1); } // flockwork::model::report::LogTails::of
+fn _1413() { let _: &usize = &flockwork::model::report::MAX_MESSAGE_BYTES; } // flockwork::model::report::MAX_MESSAGE_BYTES
+fn _1414() { let _: &std::time::Duration = &flockwork::model::report::MIN_PROGRESS_INTERVAL; } // flockwork::model::report::MIN_PROGRESS_INTERVAL
 use flockwork::model::report::Progress; // flockwork::model::report::Progress
-fn _1403(it: &Progress) { let _: &String = &it.message; } // flockwork::model::report::Progress.message
-fn _1404(it: &Progress) { let _: &u16 = &it.permille; } // flockwork::model::report::Progress.permille
-fn _1405(it: &Progress) { let _: &u64 = &it.serial; } // flockwork::model::report::Progress.serial
-fn _1406(a0: &Progress) { let _: Result<(), InvalidField> = <Progress>::validate(a0); } // flockwork::model::report::Progress::validate
+fn _1416(it: &Progress) { let _: &String = &it.message; } // flockwork::model::report::Progress.message
+fn _1417(it: &Progress) { let _: &u16 = &it.permille; } // flockwork::model::report::Progress.permille
+fn _1418(it: &Progress) { let _: &u64 = &it.serial; } // flockwork::model::report::Progress.serial
+fn _1419(a0: &Progress) { let _: Result<(), InvalidField> = <Progress>::validate(a0); } // flockwork::model::report::Progress::validate
 use flockwork::model::report::ResultRef; // flockwork::model::report::ResultRef
-fn _1408(it: &ResultRef) { let _: &BlobId = &it.id; } // flockwork::model::report::ResultRef.id
-fn _1409(it: &ResultRef) { let _: &u64 = &it.serial; } // flockwork::model::report::ResultRef.serial
-fn _1410(it: &ResultRef) { let _: &u64 = &it.size; } // flockwork::model::report::ResultRef.size
-fn _1411() { let _: u64 = <ResultRef>::FINAL_SERIAL; } // flockwork::model::report::ResultRef::FINAL_SERIAL
-fn _1412(a0: &ResultRef) { let _: BlobRef = <ResultRef>::blob(a0); } // flockwork::model::report::ResultRef::blob
-fn _1413(a0: BlobRef) { let _: ResultRef = <ResultRef>::left(a0); } // flockwork::model::report::ResultRef::left
-fn _1414(a0: u64, a1: BlobRef) { let _: ResultRef = <ResultRef>::posted(a0, a1); } // flockwork::model::report::ResultRef::posted
-fn _1415() { let _: &u16 = &flockwork::model::report::STORED_CHECKPOINTS_LEVEL; } // flockwork::model::report::STORED_CHECKPOINTS_LEVEL
+fn _1421(it: &ResultRef) { let _: &BlobId = &it.id; } // flockwork::model::report::ResultRef.id
+fn _1422(it: &ResultRef) { let _: &u64 = &it.serial; } // flockwork::model::report::ResultRef.serial
+fn _1423(it: &ResultRef) { let _: &u64 = &it.size; } // flockwork::model::report::ResultRef.size
+fn _1424() { let _: u64 = <ResultRef>::FINAL_SERIAL; } // flockwork::model::report::ResultRef::FINAL_SERIAL
+fn _1425(a0: &ResultRef) { let _: BlobRef = <ResultRef>::blob(a0); } // flockwork::model::report::ResultRef::blob
+fn _1426(a0: BlobRef) { let _: ResultRef = <ResultRef>::left(a0); } // flockwork::model::report::ResultRef::left
+fn _1427(a0: u64, a1: BlobRef) { let _: ResultRef = <ResultRef>::posted(a0, a1); } // flockwork::model::report::ResultRef::posted
+fn _1428() { let _: &u16 = &flockwork::model::report::STORED_CHECKPOINTS_LEVEL; } // flockwork::model::report::STORED_CHECKPOINTS_LEVEL
 use flockwork::model::report::StoredCheckpoint; // flockwork::model::report::StoredCheckpoint
-fn _1417(it: &StoredCheckpoint) { let _: &FileRef = &it.content; } // flockwork::model::report::StoredCheckpoint.content
-fn _1418(it: &StoredCheckpoint) { let _: &bool = &it.is_directory; } // flockwork::model::report::StoredCheckpoint.is_directory
-fn _1419() { let _: &str = <StoredCheckpoint>::STAND_IN; } // flockwork::model::report::StoredCheckpoint::STAND_IN
+fn _1430(it: &StoredCheckpoint) { let _: &FileRef = &it.content; } // flockwork::model::report::StoredCheckpoint.content
+fn _1431(it: &StoredCheckpoint) { let _: &bool = &it.is_directory; } // flockwork::model::report::StoredCheckpoint.is_directory
+fn _1432() { let _: &str = <StoredCheckpoint>::STAND_IN; } // flockwork::model::report::StoredCheckpoint::STAND_IN
 use flockwork::model::report::TailOrder; // flockwork::model::report::TailOrder
-fn _1421(it: &TailOrder) { let _: &BlobRef = &it.blob; } // flockwork::model::report::TailOrder.blob
-fn _1422(it: &TailOrder) { let _: &u64 = &it.written; } // flockwork::model::report::TailOrder.written
+fn _1434(it: &TailOrder) { let _: &BlobRef = &it.blob; } // flockwork::model::report::TailOrder.blob
+fn _1435(it: &TailOrder) { let _: &u64 = &it.written; } // flockwork::model::report::TailOrder.written
 use flockwork::model::request as _; // flockwork::model::request
 use flockwork::model::request::Code; // flockwork::model::request::Code
 use flockwork::model::request::Cursor; // flockwork::model::request::Cursor
 use flockwork::model::request::Dependents; // flockwork::model::request::Dependents
 use flockwork::model::request::Draft; // flockwork::model::request::Draft
 use flockwork::model::request::EncodedJob; // flockwork::model::request::EncodedJob
-fn _1429(a0: &EncodedJob) { let _: Result<Job, RequestError> = <EncodedJob>::decode(a0); } // flockwork::model::request::EncodedJob::decode
-fn _1430(a0: ListCursor, a1: Vec<u8>) { let _: EncodedJob = <EncodedJob>::new(a0, a1); } // flockwork::model::request::EncodedJob::new
-fn _1431(a0: &Job) { let _: EncodedJob = <EncodedJob>::of(a0); } // flockwork::model::request::EncodedJob::of
+fn _1442(a0: &EncodedJob) { let _: Result<Job, RequestError> = <EncodedJob>::decode(a0); } // flockwork::model::request::EncodedJob::decode
+fn _1443(a0: ListCursor, a1: Vec<u8>) { let _: EncodedJob = <EncodedJob>::new(a0, a1); } // flockwork::model::request::EncodedJob::new
+fn _1444(a0: &Job) { let _: EncodedJob = <EncodedJob>::of(a0); } // flockwork::model::request::EncodedJob::of
 use flockwork::model::request::ErrorCode; // flockwork::model::request::ErrorCode
-fn _1433(it: &ErrorCode) { if let ErrorCode::Conflict = it {} } // flockwork::model::request::ErrorCode::Conflict
-fn _1434(it: &ErrorCode) { if let ErrorCode::Full = it {} } // flockwork::model::request::ErrorCode::Full
-fn _1435(it: &ErrorCode) { if let ErrorCode::Internal = it {} } // flockwork::model::request::ErrorCode::Internal
-fn _1436(it: &ErrorCode) { if let ErrorCode::Invalid = it {} } // flockwork::model::request::ErrorCode::Invalid
-fn _1437(it: &ErrorCode) { if let ErrorCode::Malformed = it {} } // flockwork::model::request::ErrorCode::Malformed
-fn _1438(it: &ErrorCode) { if let ErrorCode::NotFound = it {} } // flockwork::model::request::ErrorCode::NotFound
-fn _1439(it: &ErrorCode) { if let ErrorCode::SlowDown = it {} } // flockwork::model::request::ErrorCode::SlowDown
-fn _1440(it: &ErrorCode) { if let ErrorCode::TooLarge = it {} } // flockwork::model::request::ErrorCode::TooLarge
-fn _1441(it: &ErrorCode) { if let ErrorCode::Unavailable = it {} } // flockwork::model::request::ErrorCode::Unavailable
+fn _1446(it: &ErrorCode) { if let ErrorCode::Conflict = it {} } // flockwork::model::request::ErrorCode::Conflict
+fn _1447(it: &ErrorCode) { if let ErrorCode::Full = it {} } // flockwork::model::request::ErrorCode::Full
+fn _1448(it: &ErrorCode) { if let ErrorCode::Internal = it {} } // flockwork::model::request::ErrorCode::Internal
+fn _1449(it: &ErrorCode) { if let ErrorCode::Invalid = it {} } // flockwork::model::request::ErrorCode::Invalid
+fn _1450(it: &ErrorCode) { if let ErrorCode::Malformed = it {} } // flockwork::model::request::ErrorCode::Malformed
+fn _1451(it: &ErrorCode) { if let ErrorCode::NotFound = it {} } // flockwork::model::request::ErrorCode::NotFound
+fn _1452(it: &ErrorCode) { if let ErrorCode::SlowDown = it {} } // flockwork::model::request::ErrorCode::SlowDown
+fn _1453(it: &ErrorCode) { if let ErrorCode::TooLarge = it {} } // flockwork::model::request::ErrorCode::TooLarge
+fn _1454(it: &ErrorCode) { if let ErrorCode::Unavailable = it {} } // flockwork::model::request::ErrorCode::Unavailable
 use flockwork::model::request::Event; // flockwork::model::request::Event
-fn _1443(it: &Event) { let _: &Timestamp = &it.at; } // flockwork::model::request::Event.at
-fn _1444(it: &Event) { let _: &EventKind = &it.kind; } // flockwork::model::request::Event.kind
-fn _1445(it: &Event) { let _: &u64 = &it.seq; } // flockwork::model::request::Event.seq
+fn _1456(it: &Event) { let _: &Timestamp = &it.at; } // flockwork::model::request::Event.at
+fn _1457(it: &Event) { let _: &EventKind = &it.kind; } // flockwork::model::request::Event.kind
+fn _1458(it: &Event) { let _: &u64 = &it.seq; } // flockwork::model::request::Event.seq
 use flockwork::model::request::EventKind; // flockwork::model::request::EventKind
-fn _1447(it: &EventKind) { if let EventKind::Forgotten { .. } = it {} } // flockwork::model::request::EventKind::Forgotten
-fn _1448(it: &EventKind) { if let EventKind::Forgotten { name: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Forgotten.name
-fn _1449(it: &EventKind) { if let EventKind::Forgotten { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::EventKind::Forgotten.node
-fn _1450(it: &EventKind) { if let EventKind::Job { .. } = it {} } // flockwork::model::request::EventKind::Job
-fn _1451(it: &EventKind) { if let EventKind::Job { attempt: x, .. } = it { let _: &Option<u32> = x; } } // flockwork::model::request::EventKind::Job.attempt
-fn _1452(it: &EventKind) { if let EventKind::Job { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::EventKind::Job.job
-fn _1453(it: &EventKind) { if let EventKind::Job { node: x, .. } = it { let _: &Option<NodeId> = x; } } // flockwork::model::request::EventKind::Job.node
-fn _1454(it: &EventKind) { if let EventKind::Job { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Job.reason
-fn _1455(it: &EventKind) { if let EventKind::Job { state: x, .. } = it { let _: &flockwork::model::job::JobState = x; } } // flockwork::model::request::EventKind::Job.state
-fn _1456(it: &EventKind) { if let EventKind::Job { task_of: x, .. } = it { let _: &Option<TaskOf> = x; } } // flockwork::model::request::EventKind::Job.task_of
-fn _1457(it: &EventKind) { if let EventKind::Job { title: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Job.title
-fn _1458(it: &EventKind) { if let EventKind::Member { .. } = it {} } // flockwork::model::request::EventKind::Member
-fn _1459(it: &EventKind) { if let EventKind::Member { name: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Member.name
-fn _1460(it: &EventKind) { if let EventKind::Member { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::EventKind::Member.node
-fn _1461(it: &EventKind) { if let EventKind::Member { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Member.reason
-fn _1462(it: &EventKind) { if let EventKind::Member { state: x, .. } = it { let _: &MemberState = x; } } // flockwork::model::request::EventKind::Member.state
-fn _1463(it: &EventKind) { if let EventKind::Member { status: x, .. } = it { let _: &Status = x; } } // flockwork::model::request::EventKind::Member.status
-fn _1464(it: &EventKind) { if let EventKind::Member { was: x, .. } = it { let _: &Option<MemberState> = x; } } // flockwork::model::request::EventKind::Member.was
-fn _1465(it: &EventKind) { if let EventKind::Overlap { .. } = it {} } // flockwork::model::request::EventKind::Overlap
-fn _1466(it: &EventKind) { if let EventKind::Overlap { attempts: x, .. } = it { let _: &[(u32, NodeId); 2] = x; } } // flockwork::model::request::EventKind::Overlap.attempts
-fn _1467(it: &EventKind) { if let EventKind::Overlap { certain: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::EventKind::Overlap.certain
-fn _1468(it: &EventKind) { if let EventKind::Overlap { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::EventKind::Overlap.job
-fn _1469(it: &EventKind) { if let EventKind::Overlap { task_of: x, .. } = it { let _: &Option<TaskOf> = x; } } // flockwork::model::request::EventKind::Overlap.task_of
-fn _1470(it: &EventKind) { if let EventKind::Overlap { title: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Overlap.title
-fn _1471(it: &EventKind) { if let EventKind::Rejected { .. } = it {} } // flockwork::model::request::EventKind::Rejected
-fn _1472(it: &EventKind) { if let EventKind::Rejected { from: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::EventKind::Rejected.from
-fn _1473(it: &EventKind) { if let EventKind::Rejected { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::EventKind::Rejected.job
-fn _1474(it: &EventKind) { if let EventKind::Rejected { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Rejected.reason
+fn _1460(it: &EventKind) { if let EventKind::Forgotten { .. } = it {} } // flockwork::model::request::EventKind::Forgotten
+fn _1461(it: &EventKind) { if let EventKind::Forgotten { name: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Forgotten.name
+fn _1462(it: &EventKind) { if let EventKind::Forgotten { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::EventKind::Forgotten.node
+fn _1463(it: &EventKind) { if let EventKind::Job { .. } = it {} } // flockwork::model::request::EventKind::Job
+fn _1464(it: &EventKind) { if let EventKind::Job { attempt: x, .. } = it { let _: &Option<u32> = x; } } // flockwork::model::request::EventKind::Job.attempt
+fn _1465(it: &EventKind) { if let EventKind::Job { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::EventKind::Job.job
+fn _1466(it: &EventKind) { if let EventKind::Job { node: x, .. } = it { let _: &Option<NodeId> = x; } } // flockwork::model::request::EventKind::Job.node
+fn _1467(it: &EventKind) { if let EventKind::Job { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Job.reason
+fn _1468(it: &EventKind) { if let EventKind::Job { state: x, .. } = it { let _: &flockwork::model::job::JobState = x; } } // flockwork::model::request::EventKind::Job.state
+fn _1469(it: &EventKind) { if let EventKind::Job { task_of: x, .. } = it { let _: &Option<TaskOf> = x; } } // flockwork::model::request::EventKind::Job.task_of
+fn _1470(it: &EventKind) { if let EventKind::Job { title: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Job.title
+fn _1471(it: &EventKind) { if let EventKind::Member { .. } = it {} } // flockwork::model::request::EventKind::Member
+fn _1472(it: &EventKind) { if let EventKind::Member { name: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Member.name
+fn _1473(it: &EventKind) { if let EventKind::Member { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::EventKind::Member.node
+fn _1474(it: &EventKind) { if let EventKind::Member { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Member.reason
+fn _1475(it: &EventKind) { if let EventKind::Member { state: x, .. } = it { let _: &MemberState = x; } } // flockwork::model::request::EventKind::Member.state
+fn _1476(it: &EventKind) { if let EventKind::Member { status: x, .. } = it { let _: &Status = x; } } // flockwork::model::request::EventKind::Member.status
+fn _1477(it: &EventKind) { if let EventKind::Member { was: x, .. } = it { let _: &Option<MemberState> = x; } } // flockwork::model::request::EventKind::Member.was
+fn _1478(it: &EventKind) { if let EventKind::Overlap { .. } = it {} } // flockwork::model::request::EventKind::Overlap
+fn _1479(it: &EventKind) { if let EventKind::Overlap { attempts: x, .. } = it { let _: &[(u32, NodeId); 2] = x; } } // flockwork::model::request::EventKind::Overlap.attempts
+fn _1480(it: &EventKind) { if let EventKind::Overlap { certain: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::EventKind::Overlap.certain
+fn _1481(it: &EventKind) { if let EventKind::Overlap { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::EventKind::Overlap.job
+fn _1482(it: &EventKind) { if let EventKind::Overlap { task_of: x, .. } = it { let _: &Option<TaskOf> = x; } } // flockwork::model::request::EventKind::Overlap.task_of
+fn _1483(it: &EventKind) { if let EventKind::Overlap { title: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Overlap.title
+fn _1484(it: &EventKind) { if let EventKind::Rejected { .. } = it {} } // flockwork::model::request::EventKind::Rejected
+fn _1485(it: &EventKind) { if let EventKind::Rejected { from: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::EventKind::Rejected.from
+fn _1486(it: &EventKind) { if let EventKind::Rejected { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::EventKind::Rejected.job
+fn _1487(it: &EventKind) { if let EventKind::Rejected { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::EventKind::Rejected.reason
 use flockwork::model::request::Explanation; // flockwork::model::request::Explanation
-fn _1476(it: &Explanation) { let _: &Option<u32> = &it.ahead; } // flockwork::model::request::Explanation.ahead
-fn _1477(it: &Explanation) { let _: &Option<Timestamp> = &it.due_at; } // flockwork::model::request::Explanation.due_at
-fn _1478(it: &Explanation) { let _: &ObjectId = &it.id; } // flockwork::model::request::Explanation.id
-fn _1479(it: &Explanation) { let _: &Vec<(NodeId, Option<String>)> = &it.nodes; } // flockwork::model::request::Explanation.nodes
-fn _1480(it: &Explanation) { let _: &NodeId = &it.owner; } // flockwork::model::request::Explanation.owner
-fn _1481(it: &Explanation) { let _: &String = &it.reason; } // flockwork::model::request::Explanation.reason
-fn _1482(it: &Explanation) { let _: &flockwork::model::job::JobState = &it.state; } // flockwork::model::request::Explanation.state
+fn _1489(it: &Explanation) { let _: &Option<u32> = &it.ahead; } // flockwork::model::request::Explanation.ahead
+fn _1490(it: &Explanation) { let _: &Option<Timestamp> = &it.due_at; } // flockwork::model::request::Explanation.due_at
+fn _1491(it: &Explanation) { let _: &ObjectId = &it.id; } // flockwork::model::request::Explanation.id
+fn _1492(it: &Explanation) { let _: &Vec<(NodeId, Option<String>)> = &it.nodes; } // flockwork::model::request::Explanation.nodes
+fn _1493(it: &Explanation) { let _: &NodeId = &it.owner; } // flockwork::model::request::Explanation.owner
+fn _1494(it: &Explanation) { let _: &String = &it.reason; } // flockwork::model::request::Explanation.reason
+fn _1495(it: &Explanation) { let _: &flockwork::model::job::JobState = &it.state; } // flockwork::model::request::Explanation.state
 use flockwork::model::request::Filter; // flockwork::model::request::Filter
 use flockwork::model::request::JobAnswer; // flockwork::model::request::JobAnswer
 use flockwork::model::request::JobDraft; // flockwork::model::request::JobDraft
-fn _1486(it: &JobDraft) { let _: &Option<ObjectId> = &it.retry_of; } // flockwork::model::request::JobDraft.retry_of
-fn _1487(it: &JobDraft) { let _: &Spec = &it.spec; } // flockwork::model::request::JobDraft.spec
+fn _1499(it: &JobDraft) { let _: &Option<ObjectId> = &it.retry_of; } // flockwork::model::request::JobDraft.retry_of
+fn _1500(it: &JobDraft) { let _: &Spec = &it.spec; } // flockwork::model::request::JobDraft.spec
 use flockwork::model::request::JobFilter; // flockwork::model::request::JobFilter
-fn _1489(it: &JobFilter) { let _: &Option<ObjectId> = &it.array; } // flockwork::model::request::JobFilter.array
-fn _1490(it: &JobFilter) { let _: &bool = &it.dependent; } // flockwork::model::request::JobFilter.dependent
-fn _1491(it: &JobFilter) { let _: &Option<String> = &it.name; } // flockwork::model::request::JobFilter.name
-fn _1492(it: &JobFilter) { let _: &Option<NodeId> = &it.node; } // flockwork::model::request::JobFilter.node
-fn _1493(it: &JobFilter) { let _: &bool = &it.overlapped; } // flockwork::model::request::JobFilter.overlapped
-fn _1494(it: &JobFilter) { let _: &Option<String> = &it.person; } // flockwork::model::request::JobFilter.person
-fn _1495(it: &JobFilter) { let _: &Option<String> = &it.queue; } // flockwork::model::request::JobFilter.queue
-fn _1496(it: &JobFilter) { let _: &Option<flockwork::model::job::JobState> = &it.state; } // flockwork::model::request::JobFilter.state
-fn _1497(it: &JobFilter) { let _: &bool = &it.unfinished; } // flockwork::model::request::JobFilter.unfinished
-fn _1498(a0: &JobFilter, a1: &Spec) { let _: bool = <JobFilter>::accepts_person_of(a0, a1); } // flockwork::model::request::JobFilter::accepts_person_of
-fn _1499(a0: &JobFilter) { let _: Option<&str> = <JobFilter>::exact_name(a0); } // flockwork::model::request::JobFilter::exact_name
-fn _1500(a0: &JobFilter) { let _: Option<NamePattern> = <JobFilter>::name_pattern(a0); } // flockwork::model::request::JobFilter::name_pattern
+fn _1502(it: &JobFilter) { let _: &Option<ObjectId> = &it.array; } // flockwork::model::request::JobFilter.array
+fn _1503(it: &JobFilter) { let _: &bool = &it.dependent; } // flockwork::model::request::JobFilter.dependent
+fn _1504(it: &JobFilter) { let _: &Option<String> = &it.name; } // flockwork::model::request::JobFilter.name
+fn _1505(it: &JobFilter) { let _: &Option<NodeId> = &it.node; } // flockwork::model::request::JobFilter.node
+fn _1506(it: &JobFilter) { let _: &bool = &it.overlapped; } // flockwork::model::request::JobFilter.overlapped
+fn _1507(it: &JobFilter) { let _: &Option<String> = &it.person; } // flockwork::model::request::JobFilter.person
+fn _1508(it: &JobFilter) { let _: &Option<String> = &it.queue; } // flockwork::model::request::JobFilter.queue
+fn _1509(it: &JobFilter) { let _: &Option<flockwork::model::job::JobState> = &it.state; } // flockwork::model::request::JobFilter.state
+fn _1510(it: &JobFilter) { let _: &bool = &it.unfinished; } // flockwork::model::request::JobFilter.unfinished
+fn _1511(a0: &JobFilter, a1: &Spec) { let _: bool = <JobFilter>::accepts_person_of(a0, a1); } // flockwork::model::request::JobFilter::accepts_person_of
+fn _1512(a0: &JobFilter) { let _: Option<&str> = <JobFilter>::exact_name(a0); } // flockwork::model::request::JobFilter::exact_name
+fn _1513(a0: &JobFilter) { let _: Option<NamePattern> = <JobFilter>::name_pattern(a0); } // flockwork::model::request::JobFilter::name_pattern
 use flockwork::model::request::JobPage; // flockwork::model::request::JobPage
-fn _1502<R>(it: &JobPage<R>) { let _: &Option<ListCursor> = &it.complete_until; } // flockwork::model::request::JobPage.complete_until
-fn _1503<R>(it: &JobPage<R>) { let _: &bool = &it.is_large; } // flockwork::model::request::JobPage.is_large
-fn _1504<R>(it: &JobPage<R>) { let _: &std::collections::BTreeSet<NodeId> = &it.missing; } // flockwork::model::request::JobPage.missing
-fn _1505<R>(it: &JobPage<R>) { let _: &bool = &it.more; } // flockwork::model::request::JobPage.more
-fn _1506<R>(it: &JobPage<R>) { let _: &Vec<R> = &it.records; } // flockwork::model::request::JobPage.records
-fn _1507<R: Listed>(a0: &mut JobPage<R>, a1: JobPage<R>) { let _: () = <JobPage<R>>::append(a0, a1); } // flockwork::model::request::JobPage::append
-fn _1508(a0: JobPage<EncodedJob>) { let _: Result<JobPage, RequestError> = <JobPage<EncodedJob>>::decode(a0); } // flockwork::model::request::JobPage::decode
-fn _1509(a0: JobPage) { let _: JobPage<EncodedJob> = <JobPage>::encode(a0); } // flockwork::model::request::JobPage::encode
-fn _1510<R: Listed>(a0: &JobPage<R>) { let _: Option<ListCursor> = <JobPage<R>>::next(a0); } // flockwork::model::request::JobPage::next
-fn _1511<R: Listed>(a0: &mut JobPage<R>, a1: usize) { let _: () = <JobPage<R>>::sort_and_truncate(a0, a1); } // flockwork::model::request::JobPage::sort_and_truncate
+fn _1515<R>(it: &JobPage<R>) { let _: &Option<ListCursor> = &it.complete_until; } // flockwork::model::request::JobPage.complete_until
+fn _1516<R>(it: &JobPage<R>) { let _: &bool = &it.is_large; } // flockwork::model::request::JobPage.is_large
+fn _1517<R>(it: &JobPage<R>) { let _: &std::collections::BTreeSet<NodeId> = &it.missing; } // flockwork::model::request::JobPage.missing
+fn _1518<R>(it: &JobPage<R>) { let _: &bool = &it.more; } // flockwork::model::request::JobPage.more
+fn _1519<R>(it: &JobPage<R>) { let _: &Vec<R> = &it.records; } // flockwork::model::request::JobPage.records
+fn _1520<R: Listed>(a0: &mut JobPage<R>, a1: JobPage<R>) { let _: () = <JobPage<R>>::append(a0, a1); } // flockwork::model::request::JobPage::append
+fn _1521(a0: JobPage<EncodedJob>) { let _: Result<JobPage, RequestError> = <JobPage<EncodedJob>>::decode(a0); } // flockwork::model::request::JobPage::decode
+fn _1522(a0: JobPage) { let _: JobPage<EncodedJob> = <JobPage>::encode(a0); } // flockwork::model::request::JobPage::encode
+fn _1523<R: Listed>(a0: &JobPage<R>) { let _: Option<ListCursor> = <JobPage<R>>::next(a0); } // flockwork::model::request::JobPage::next
+fn _1524<R: Listed>(a0: &mut JobPage<R>, a1: usize) { let _: () = <JobPage<R>>::sort_and_truncate(a0, a1); } // flockwork::model::request::JobPage::sort_and_truncate
 use flockwork::model::request::JobSnapshot; // flockwork::model::request::JobSnapshot
-fn _1513(it: &JobSnapshot) { let _: &Timestamp = &it.as_of; } // flockwork::model::request::JobSnapshot.as_of
-fn _1514(it: &JobSnapshot) { let _: &NodeId = &it.by; } // flockwork::model::request::JobSnapshot.by
-fn _1515(it: &JobSnapshot) { let _: &bool = &it.by_owner; } // flockwork::model::request::JobSnapshot.by_owner
-fn _1516(it: &JobSnapshot) { let _: &std::sync::Arc<Job> = &it.record; } // flockwork::model::request::JobSnapshot.record
-fn _1517(it: &JobSnapshot) { let _: &Vec<(NodeId, bool)> = &it.replicas; } // flockwork::model::request::JobSnapshot.replicas
-fn _1518(it: &JobSnapshot) { let _: &flockwork::model::job::Version = &it.version; } // flockwork::model::request::JobSnapshot.version
-fn _1519(a0: &JobSnapshot) { let _: Vec<NodeId> = <JobSnapshot>::holders(a0); } // flockwork::model::request::JobSnapshot::holders
+fn _1526(it: &JobSnapshot) { let _: &Timestamp = &it.as_of; } // flockwork::model::request::JobSnapshot.as_of
+fn _1527(it: &JobSnapshot) { let _: &NodeId = &it.by; } // flockwork::model::request::JobSnapshot.by
+fn _1528(it: &JobSnapshot) { let _: &bool = &it.by_owner; } // flockwork::model::request::JobSnapshot.by_owner
+fn _1529(it: &JobSnapshot) { let _: &std::sync::Arc<Job> = &it.record; } // flockwork::model::request::JobSnapshot.record
+fn _1530(it: &JobSnapshot) { let _: &Vec<(NodeId, bool)> = &it.replicas; } // flockwork::model::request::JobSnapshot.replicas
+fn _1531(it: &JobSnapshot) { let _: &flockwork::model::job::Version = &it.version; } // flockwork::model::request::JobSnapshot.version
+fn _1532(a0: &JobSnapshot) { let _: Vec<NodeId> = <JobSnapshot>::holders(a0); } // flockwork::model::request::JobSnapshot::holders
 use flockwork::model::request::JobToCreate; // flockwork::model::request::JobToCreate
-fn _1521(it: &JobToCreate) { let _: &Option<Blob> = &it.blob; } // flockwork::model::request::JobToCreate.blob
-fn _1522(it: &JobToCreate) { let _: &ObjectId = &it.id; } // flockwork::model::request::JobToCreate.id
-fn _1523(it: &JobToCreate) { let _: &Option<std::sync::Arc<ExportedJob>> = &it.imported; } // flockwork::model::request::JobToCreate.imported
-fn _1524(it: &JobToCreate) { let _: &std::sync::Arc<flockwork::model::job::Submission> = &it.submission; } // flockwork::model::request::JobToCreate.submission
+fn _1534(it: &JobToCreate) { let _: &Option<Blob> = &it.blob; } // flockwork::model::request::JobToCreate.blob
+fn _1535(it: &JobToCreate) { let _: &ObjectId = &it.id; } // flockwork::model::request::JobToCreate.id
+fn _1536(it: &JobToCreate) { let _: &Option<std::sync::Arc<ExportedJob>> = &it.imported; } // flockwork::model::request::JobToCreate.imported
+fn _1537(it: &JobToCreate) { let _: &std::sync::Arc<flockwork::model::job::Submission> = &it.submission; } // flockwork::model::request::JobToCreate.submission
 use flockwork::model::request::ListCursor; // flockwork::model::request::ListCursor
-fn _1526(it: &ListCursor) { let _: &ObjectId = &it.job; } // flockwork::model::request::ListCursor.job
-fn _1527(it: &ListCursor) { let _: &Timestamp = &it.submitted_at; } // flockwork::model::request::ListCursor.submitted_at
-fn _1528(a0: &Job) { let _: ListCursor = <ListCursor>::of(a0); } // flockwork::model::request::ListCursor::of
+fn _1539(it: &ListCursor) { let _: &ObjectId = &it.job; } // flockwork::model::request::ListCursor.job
+fn _1540(it: &ListCursor) { let _: &Timestamp = &it.submitted_at; } // flockwork::model::request::ListCursor.submitted_at
+fn _1541(a0: &Job) { let _: ListCursor = <ListCursor>::of(a0); } // flockwork::model::request::ListCursor::of
 use flockwork::model::request::Listed; // flockwork::model::request::Listed
-fn _1530<Implementor: flockwork::model::request::Listed>(a0: &Implementor) { let _: ListCursor = Implementor::position(a0); } // flockwork::model::request::Listed::position
-fn _1531() { let _: &usize = &flockwork::model::request::MAX_CACHE_KEYS; } // flockwork::model::request::MAX_CACHE_KEYS
-fn _1532() { let _: &usize = &flockwork::model::request::MAX_PATTERN_BYTES; } // flockwork::model::request::MAX_PATTERN_BYTES
-fn _1533() { let _: &usize = &flockwork::model::request::MAX_QUEUES; } // flockwork::model::request::MAX_QUEUES
+fn _1543<Implementor: flockwork::model::request::Listed>(a0: &Implementor) { let _: ListCursor = Implementor::position(a0); } // flockwork::model::request::Listed::position
+fn _1544() { let _: &usize = &flockwork::model::request::MAX_CACHE_KEYS; } // flockwork::model::request::MAX_CACHE_KEYS
+fn _1545() { let _: &usize = &flockwork::model::request::MAX_PATTERN_BYTES; } // flockwork::model::request::MAX_PATTERN_BYTES
+fn _1546() { let _: &usize = &flockwork::model::request::MAX_QUEUES; } // flockwork::model::request::MAX_QUEUES
 use flockwork::model::request::NamePattern; // flockwork::model::request::NamePattern
-fn _1535(a0: &NamePattern, a1: &str) { let _: bool = <NamePattern>::matches(a0, a1); } // flockwork::model::request::NamePattern::matches
+fn _1548(a0: &NamePattern, a1: &str) { let _: bool = <NamePattern>::matches(a0, a1); } // flockwork::model::request::NamePattern::matches
 use flockwork::model::request::NewJob; // flockwork::model::request::NewJob
 use flockwork::model::request::NodeImpact; // flockwork::model::request::NodeImpact
-fn _1538(it: &NodeImpact) { let _: &u64 = &it.held; } // flockwork::model::request::NodeImpact.held
-fn _1539(it: &NodeImpact) { let _: &u64 = &it.only_here; } // flockwork::model::request::NodeImpact.only_here
-fn _1540(it: &NodeImpact) { let _: &PartitionSet = &it.partitions; } // flockwork::model::request::NodeImpact.partitions
-fn _1541(it: &NodeImpact) { let _: &u64 = &it.running; } // flockwork::model::request::NodeImpact.running
-fn _1542(it: &NodeImpact) { let _: &u64 = &it.stuck; } // flockwork::model::request::NodeImpact.stuck
-fn _1543(it: &NodeImpact) { let _: &Vec<ObjectId> = &it.stuck_jobs; } // flockwork::model::request::NodeImpact.stuck_jobs
-fn _1544(it: &NodeImpact) { let _: &u64 = &it.thin; } // flockwork::model::request::NodeImpact.thin
-fn _1545() { let _: usize = <NodeImpact>::MAX_LISTED; } // flockwork::model::request::NodeImpact::MAX_LISTED
-fn _1546(a0: &mut NodeImpact, a1: NodeImpact) { let _: () = <NodeImpact>::add(a0, a1); } // flockwork::model::request::NodeImpact::add
+fn _1551(it: &NodeImpact) { let _: &u64 = &it.held; } // flockwork::model::request::NodeImpact.held
+fn _1552(it: &NodeImpact) { let _: &u64 = &it.only_here; } // flockwork::model::request::NodeImpact.only_here
+fn _1553(it: &NodeImpact) { let _: &PartitionSet = &it.partitions; } // flockwork::model::request::NodeImpact.partitions
+fn _1554(it: &NodeImpact) { let _: &u64 = &it.running; } // flockwork::model::request::NodeImpact.running
+fn _1555(it: &NodeImpact) { let _: &u64 = &it.stuck; } // flockwork::model::request::NodeImpact.stuck
+fn _1556(it: &NodeImpact) { let _: &Vec<ObjectId> = &it.stuck_jobs; } // flockwork::model::request::NodeImpact.stuck_jobs
+fn _1557(it: &NodeImpact) { let _: &u64 = &it.thin; } // flockwork::model::request::NodeImpact.thin
+fn _1558() { let _: usize = <NodeImpact>::MAX_LISTED; } // flockwork::model::request::NodeImpact::MAX_LISTED
+fn _1559(a0: &mut NodeImpact, a1: NodeImpact) { let _: () = <NodeImpact>::add(a0, a1); } // flockwork::model::request::NodeImpact::add
 use flockwork::model::request::Receipt; // flockwork::model::request::Receipt
-fn _1548(it: &Receipt) { let _: &Vec<NodeId> = &it.replicas; } // flockwork::model::request::Receipt.replicas
-fn _1549(it: &Receipt) { let _: &u32 = &it.stored; } // flockwork::model::request::Receipt.stored
-fn _1550(it: &Receipt) { let _: &u32 = &it.wanted; } // flockwork::model::request::Receipt.wanted
+fn _1561(it: &Receipt) { let _: &Vec<NodeId> = &it.replicas; } // flockwork::model::request::Receipt.replicas
+fn _1562(it: &Receipt) { let _: &u32 = &it.stored; } // flockwork::model::request::Receipt.stored
+fn _1563(it: &Receipt) { let _: &u32 = &it.wanted; } // flockwork::model::request::Receipt.wanted
 use flockwork::model::request::Refusal; // flockwork::model::request::Refusal
 use flockwork::model::request::Request; // flockwork::model::request::Request
-fn _1553(it: &Request) { if let Request::Cancel { .. } = it {} } // flockwork::model::request::Request::Cancel
-fn _1554(it: &Request) { if let Request::Cancel { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Cancel.job
-fn _1555(it: &Request) { if let Request::Cancel { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::Request::Cancel.reason
-fn _1556(it: &Request) { if let Request::Copy(..) = it {} } // flockwork::model::request::Request::Copy
-fn _1557(it: &Request) { if let Request::Copy { 0: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Copy.0
-fn _1558(it: &Request) { if let Request::Drain(..) = it {} } // flockwork::model::request::Request::Drain
-fn _1559(it: &Request) { if let Request::Drain { 0: x, .. } = it { let _: &Option<DrainOrder> = x; } } // flockwork::model::request::Request::Drain.0
-fn _1560(it: &Request) { if let Request::EqualJobs { .. } = it {} } // flockwork::model::request::Request::EqualJobs
-fn _1561(it: &Request) { if let Request::EqualJobs { keys: x, .. } = it { let _: &Vec<CacheKey> = x; } } // flockwork::model::request::Request::EqualJobs.keys
-fn _1562(it: &Request) { if let Request::Events { .. } = it {} } // flockwork::model::request::Request::Events
-fn _1563(it: &Request) { if let Request::Events { after: x, .. } = it { let _: &Option<u64> = x; } } // flockwork::model::request::Request::Events.after
-fn _1564(it: &Request) { if let Request::Events { patience: x, .. } = it { let _: &std::time::Duration = x; } } // flockwork::model::request::Request::Events.patience
-fn _1565(it: &Request) { if let Request::Explain(..) = it {} } // flockwork::model::request::Request::Explain
-fn _1566(it: &Request) { if let Request::Explain { 0: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Explain.0
-fn _1567(it: &Request) { if let Request::Job(..) = it {} } // flockwork::model::request::Request::Job
-fn _1568(it: &Request) { if let Request::Job { 0: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Job.0
-fn _1569(it: &Request) { if let Request::List { .. } = it {} } // flockwork::model::request::Request::List
-fn _1570(it: &Request) { if let Request::List { accepts_encoded: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::Request::List.accepts_encoded
-fn _1571(it: &Request) { if let Request::List { after: x, .. } = it { let _: &Option<ListCursor> = x; } } // flockwork::model::request::Request::List.after
-fn _1572(it: &Request) { if let Request::List { filter: x, .. } = it { let _: &JobFilter = x; } } // flockwork::model::request::Request::List.filter
-fn _1573(it: &Request) { if let Request::List { limit: x, .. } = it { let _: &u32 = x; } } // flockwork::model::request::Request::List.limit
-fn _1574(it: &Request) { if let Request::List { partitions: x, .. } = it { let _: &PartitionSet = x; } } // flockwork::model::request::Request::List.partitions
-fn _1575(it: &Request) { if let Request::NodeImpact(..) = it {} } // flockwork::model::request::Request::NodeImpact
-fn _1576(it: &Request) { if let Request::NodeImpact { 0: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::Request::NodeImpact.0
-fn _1577(it: &Request) { if let Request::Pause { .. } = it {} } // flockwork::model::request::Request::Pause
-fn _1578(it: &Request) { if let Request::Pause { is_paused: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::Request::Pause.is_paused
-fn _1579(it: &Request) { if let Request::Pause { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Pause.job
-fn _1580(it: &Request) { if let Request::Queues { .. } = it {} } // flockwork::model::request::Request::Queues
-fn _1581(it: &Request) { if let Request::Queues { partitions: x, .. } = it { let _: &PartitionSet = x; } } // flockwork::model::request::Request::Queues.partitions
-fn _1582(it: &Request) { if let Request::Schedule { .. } = it {} } // flockwork::model::request::Request::Schedule
-fn _1583(it: &Request) { if let Request::Schedule { action: x, .. } = it { let _: &ScheduleAction = x; } } // flockwork::model::request::Request::Schedule.action
-fn _1584(it: &Request) { if let Request::Schedule { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Schedule.job
-fn _1585(it: &Request) { if let Request::Submit { .. } = it {} } // flockwork::model::request::Request::Submit
-fn _1586(it: &Request) { if let Request::Submit { accept_without_ownership: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::Request::Submit.accept_without_ownership
-fn _1587(it: &Request) { if let Request::Submit { jobs: x, .. } = it { let _: &Vec<JobToCreate> = x; } } // flockwork::model::request::Request::Submit.jobs
-fn _1588(it: &Request) { if let Request::Update { .. } = it {} } // flockwork::model::request::Request::Update
-fn _1589(it: &Request) { if let Request::Update { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Update.job
-fn _1590(it: &Request) { if let Request::Update { update: x, .. } = it { let _: &Update = x; } } // flockwork::model::request::Request::Update.update
-fn _1591(it: &Request) { if let Request::Watch { .. } = it {} } // flockwork::model::request::Request::Watch
-fn _1592(it: &Request) { if let Request::Watch { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::Request::Watch.job
-fn _1593(it: &Request) { if let Request::Watch { known: x, .. } = it { let _: &Option<flockwork::model::job::Version> = x; } } // flockwork::model::request::Request::Watch.known
-fn _1594(it: &Request) { if let Request::Watch { patience: x, .. } = it { let _: &std::time::Duration = x; } } // flockwork::model::request::Request::Watch.patience
-fn _1595(a0: &Request, a1: PartitionSet, a2: u32) { let _: Request = <Request>::for_partitions(a0, a1, a2); } // flockwork::model::request::Request::for_partitions
-fn _1596(a0: &Request) { let _: std::time::Duration = <Request>::patience(a0); } // flockwork::model::request::Request::patience
-fn _1597(a0: Request, a1: std::time::Duration) { let _: Request = <Request>::with_patience(a0, a1); } // flockwork::model::request::Request::with_patience
+fn _1566(it: &Request) { if let Request::Cancel { .. } = it {} } // flockwork::model::request::Request::Cancel
+fn _1567(it: &Request) { if let Request::Cancel { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Cancel.job
+fn _1568(it: &Request) { if let Request::Cancel { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::request::Request::Cancel.reason
+fn _1569(it: &Request) { if let Request::Copy(..) = it {} } // flockwork::model::request::Request::Copy
+fn _1570(it: &Request) { if let Request::Copy { 0: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Copy.0
+fn _1571(it: &Request) { if let Request::Drain(..) = it {} } // flockwork::model::request::Request::Drain
+fn _1572(it: &Request) { if let Request::Drain { 0: x, .. } = it { let _: &Option<DrainOrder> = x; } } // flockwork::model::request::Request::Drain.0
+fn _1573(it: &Request) { if let Request::EqualJobs { .. } = it {} } // flockwork::model::request::Request::EqualJobs
+fn _1574(it: &Request) { if let Request::EqualJobs { keys: x, .. } = it { let _: &Vec<CacheKey> = x; } } // flockwork::model::request::Request::EqualJobs.keys
+fn _1575(it: &Request) { if let Request::Events { .. } = it {} } // flockwork::model::request::Request::Events
+fn _1576(it: &Request) { if let Request::Events { after: x, .. } = it { let _: &Option<u64> = x; } } // flockwork::model::request::Request::Events.after
+fn _1577(it: &Request) { if let Request::Events { patience: x, .. } = it { let _: &std::time::Duration = x; } } // flockwork::model::request::Request::Events.patience
+fn _1578(it: &Request) { if let Request::Explain(..) = it {} } // flockwork::model::request::Request::Explain
+fn _1579(it: &Request) { if let Request::Explain { 0: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Explain.0
+fn _1580(it: &Request) { if let Request::Job(..) = it {} } // flockwork::model::request::Request::Job
+fn _1581(it: &Request) { if let Request::Job { 0: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Job.0
+fn _1582(it: &Request) { if let Request::List { .. } = it {} } // flockwork::model::request::Request::List
+fn _1583(it: &Request) { if let Request::List { accepts_encoded: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::Request::List.accepts_encoded
+fn _1584(it: &Request) { if let Request::List { after: x, .. } = it { let _: &Option<ListCursor> = x; } } // flockwork::model::request::Request::List.after
+fn _1585(it: &Request) { if let Request::List { filter: x, .. } = it { let _: &JobFilter = x; } } // flockwork::model::request::Request::List.filter
+fn _1586(it: &Request) { if let Request::List { limit: x, .. } = it { let _: &u32 = x; } } // flockwork::model::request::Request::List.limit
+fn _1587(it: &Request) { if let Request::List { partitions: x, .. } = it { let _: &PartitionSet = x; } } // flockwork::model::request::Request::List.partitions
+fn _1588(it: &Request) { if let Request::NodeImpact(..) = it {} } // flockwork::model::request::Request::NodeImpact
+fn _1589(it: &Request) { if let Request::NodeImpact { 0: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::request::Request::NodeImpact.0
+fn _1590(it: &Request) { if let Request::Pause { .. } = it {} } // flockwork::model::request::Request::Pause
+fn _1591(it: &Request) { if let Request::Pause { is_paused: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::Request::Pause.is_paused
+fn _1592(it: &Request) { if let Request::Pause { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Pause.job
+fn _1593(it: &Request) { if let Request::Queues { .. } = it {} } // flockwork::model::request::Request::Queues
+fn _1594(it: &Request) { if let Request::Queues { partitions: x, .. } = it { let _: &PartitionSet = x; } } // flockwork::model::request::Request::Queues.partitions
+fn _1595(it: &Request) { if let Request::Schedule { .. } = it {} } // flockwork::model::request::Request::Schedule
+fn _1596(it: &Request) { if let Request::Schedule { action: x, .. } = it { let _: &ScheduleAction = x; } } // flockwork::model::request::Request::Schedule.action
+fn _1597(it: &Request) { if let Request::Schedule { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Schedule.job
+fn _1598(it: &Request) { if let Request::Submit { .. } = it {} } // flockwork::model::request::Request::Submit
+fn _1599(it: &Request) { if let Request::Submit { accept_without_ownership: x, .. } = it { let _: &bool = x; } } // flockwork::model::request::Request::Submit.accept_without_ownership
+fn _1600(it: &Request) { if let Request::Submit { jobs: x, .. } = it { let _: &Vec<JobToCreate> = x; } } // flockwork::model::request::Request::Submit.jobs
+fn _1601(it: &Request) { if let Request::Update { .. } = it {} } // flockwork::model::request::Request::Update
+fn _1602(it: &Request) { if let Request::Update { job: x, .. } = it { let _: &JobIdPrefix = x; } } // flockwork::model::request::Request::Update.job
+fn _1603(it: &Request) { if let Request::Update { update: x, .. } = it { let _: &Update = x; } } // flockwork::model::request::Request::Update.update
+fn _1604(it: &Request) { if let Request::Watch { .. } = it {} } // flockwork::model::request::Request::Watch
+fn _1605(it: &Request) { if let Request::Watch { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::request::Request::Watch.job
+fn _1606(it: &Request) { if let Request::Watch { known: x, .. } = it { let _: &Option<flockwork::model::job::Version> = x; } } // flockwork::model::request::Request::Watch.known
+fn _1607(it: &Request) { if let Request::Watch { patience: x, .. } = it { let _: &std::time::Duration = x; } } // flockwork::model::request::Request::Watch.patience
+fn _1608(a0: &Request, a1: PartitionSet, a2: u32) { let _: Request = <Request>::for_partitions(a0, a1, a2); } // flockwork::model::request::Request::for_partitions
+fn _1609(a0: &Request) { let _: std::time::Duration = <Request>::patience(a0); } // flockwork::model::request::Request::patience
+fn _1610(a0: Request, a1: std::time::Duration) { let _: Request = <Request>::with_patience(a0, a1); } // flockwork::model::request::Request::with_patience
 use flockwork::model::request::RequestError; // flockwork::model::request::RequestError
-fn _1599(it: &RequestError) { let _: &ErrorCode = &it.code; } // flockwork::model::request::RequestError.code
-fn _1600(it: &RequestError) { let _: &Option<String> = &it.field; } // flockwork::model::request::RequestError.field
-fn _1601(it: &RequestError) { let _: &Option<String> = &it.hint; } // flockwork::model::request::RequestError.hint
-fn _1602(it: &RequestError) { let _: &String = &it.message; } // flockwork::model::request::RequestError.message
-fn _1603(a0: ErrorCode, a1: impl std::convert::Into<String>) { let _: RequestError = <RequestError>::new(a0, a1); } // flockwork::model::request::RequestError::new
-fn _1604(a0: JobIdPrefix) { let _: RequestError = <RequestError>::no_such_job(a0); } // flockwork::model::request::RequestError::no_such_job
-fn _1605(a0: RequestError, a1: impl std::convert::Into<String>) { let _: RequestError = <RequestError>::with_hint(a0, a1); } // flockwork::model::request::RequestError::with_hint
+fn _1612(it: &RequestError) { let _: &ErrorCode = &it.code; } // flockwork::model::request::RequestError.code
+fn _1613(it: &RequestError) { let _: &Option<String> = &it.field; } // flockwork::model::request::RequestError.field
+fn _1614(it: &RequestError) { let _: &Option<String> = &it.hint; } // flockwork::model::request::RequestError.hint
+fn _1615(it: &RequestError) { let _: &String = &it.message; } // flockwork::model::request::RequestError.message
+fn _1616(a0: ErrorCode, a1: impl std::convert::Into<String>) { let _: RequestError = <RequestError>::new(a0, a1); } // flockwork::model::request::RequestError::new
+fn _1617(a0: JobIdPrefix) { let _: RequestError = <RequestError>::no_such_job(a0); } // flockwork::model::request::RequestError::no_such_job
+fn _1618(a0: RequestError, a1: impl std::convert::Into<String>) { let _: RequestError = <RequestError>::with_hint(a0, a1); } // flockwork::model::request::RequestError::with_hint
 use flockwork::model::request::Response; // flockwork::model::request::Response
-fn _1607(it: &Response) { if let Response::Copy(..) = it {} } // flockwork::model::request::Response::Copy
-fn _1608(it: &Response) { if let Response::Copy { 0: x, .. } = it { let _: &Option<std::sync::Arc<Job>> = x; } } // flockwork::model::request::Response::Copy.0
-fn _1609(it: &Response) { if let Response::Drain(..) = it {} } // flockwork::model::request::Response::Drain
-fn _1610(it: &Response) { if let Response::Drain { 0: x, .. } = it { let _: &DrainProgress = x; } } // flockwork::model::request::Response::Drain.0
-fn _1611(it: &Response) { if let Response::EncodedJobs(..) = it {} } // flockwork::model::request::Response::EncodedJobs
-fn _1612(it: &Response) { if let Response::EncodedJobs { 0: x, .. } = it { let _: &JobPage<EncodedJob> = x; } } // flockwork::model::request::Response::EncodedJobs.0
-fn _1613(it: &Response) { if let Response::EqualJobs(..) = it {} } // flockwork::model::request::Response::EqualJobs
-fn _1614(it: &Response) { if let Response::EqualJobs { 0: x, .. } = it { let _: &Vec<EqualJob> = x; } } // flockwork::model::request::Response::EqualJobs.0
-fn _1615(it: &Response) { if let Response::Events { .. } = it {} } // flockwork::model::request::Response::Events
-fn _1616(it: &Response) { if let Response::Events { events: x, .. } = it { let _: &Vec<Event> = x; } } // flockwork::model::request::Response::Events.events
-fn _1617(it: &Response) { if let Response::Events { newest: x, .. } = it { let _: &u64 = x; } } // flockwork::model::request::Response::Events.newest
-fn _1618(it: &Response) { if let Response::Explanation(..) = it {} } // flockwork::model::request::Response::Explanation
-fn _1619(it: &Response) { if let Response::Explanation { 0: x, .. } = it { let _: &Explanation = x; } } // flockwork::model::request::Response::Explanation.0
-fn _1620(it: &Response) { if let Response::Job(..) = it {} } // flockwork::model::request::Response::Job
-fn _1621(it: &Response) { if let Response::Job { 0: x, .. } = it { let _: &JobSnapshot = x; } } // flockwork::model::request::Response::Job.0
-fn _1622(it: &Response) { if let Response::Jobs(..) = it {} } // flockwork::model::request::Response::Jobs
-fn _1623(it: &Response) { if let Response::Jobs { 0: x, .. } = it { let _: &JobPage = x; } } // flockwork::model::request::Response::Jobs.0
-fn _1624(it: &Response) { if let Response::NodeImpact(..) = it {} } // flockwork::model::request::Response::NodeImpact
-fn _1625(it: &Response) { if let Response::NodeImpact { 0: x, .. } = it { let _: &NodeImpact = x; } } // flockwork::model::request::Response::NodeImpact.0
-fn _1626(it: &Response) { if let Response::NotOwner = it {} } // flockwork::model::request::Response::NotOwner
-fn _1627(it: &Response) { if let Response::Queues(..) = it {} } // flockwork::model::request::Response::Queues
-fn _1628(it: &Response) { if let Response::Queues { 0: x, .. } = it { let _: &Vec<QueueStatus> = x; } } // flockwork::model::request::Response::Queues.0
-fn _1629(it: &Response) { if let Response::Refused(..) = it {} } // flockwork::model::request::Response::Refused
-fn _1630(it: &Response) { if let Response::Refused { 0: x, .. } = it { let _: &RequestError = x; } } // flockwork::model::request::Response::Refused.0
-fn _1631(it: &Response) { if let Response::Submitted(..) = it {} } // flockwork::model::request::Response::Submitted
-fn _1632(it: &Response) { if let Response::Submitted { 0: x, .. } = it { let _: &Vec<SubmitOutcome> = x; } } // flockwork::model::request::Response::Submitted.0
-fn _1633(a0: &mut Response, a1: Response) { let _: bool = <Response>::merge(a0, a1); } // flockwork::model::request::Response::merge
+fn _1620(it: &Response) { if let Response::Copy(..) = it {} } // flockwork::model::request::Response::Copy
+fn _1621(it: &Response) { if let Response::Copy { 0: x, .. } = it { let _: &Option<std::sync::Arc<Job>> = x; } } // flockwork::model::request::Response::Copy.0
+fn _1622(it: &Response) { if let Response::Drain(..) = it {} } // flockwork::model::request::Response::Drain
+fn _1623(it: &Response) { if let Response::Drain { 0: x, .. } = it { let _: &DrainProgress = x; } } // flockwork::model::request::Response::Drain.0
+fn _1624(it: &Response) { if let Response::EncodedJobs(..) = it {} } // flockwork::model::request::Response::EncodedJobs
+fn _1625(it: &Response) { if let Response::EncodedJobs { 0: x, .. } = it { let _: &JobPage<EncodedJob> = x; } } // flockwork::model::request::Response::EncodedJobs.0
+fn _1626(it: &Response) { if let Response::EqualJobs(..) = it {} } // flockwork::model::request::Response::EqualJobs
+fn _1627(it: &Response) { if let Response::EqualJobs { 0: x, .. } = it { let _: &Vec<EqualJob> = x; } } // flockwork::model::request::Response::EqualJobs.0
+fn _1628(it: &Response) { if let Response::Events { .. } = it {} } // flockwork::model::request::Response::Events
+fn _1629(it: &Response) { if let Response::Events { events: x, .. } = it { let _: &Vec<Event> = x; } } // flockwork::model::request::Response::Events.events
+fn _1630(it: &Response) { if let Response::Events { newest: x, .. } = it { let _: &u64 = x; } } // flockwork::model::request::Response::Events.newest
+fn _1631(it: &Response) { if let Response::Explanation(..) = it {} } // flockwork::model::request::Response::Explanation
+fn _1632(it: &Response) { if let Response::Explanation { 0: x, .. } = it { let _: &Explanation = x; } } // flockwork::model::request::Response::Explanation.0
+fn _1633(it: &Response) { if let Response::Job(..) = it {} } // flockwork::model::request::Response::Job
+fn _1634(it: &Response) { if let Response::Job { 0: x, .. } = it { let _: &JobSnapshot = x; } } // flockwork::model::request::Response::Job.0
+fn _1635(it: &Response) { if let Response::Jobs(..) = it {} } // flockwork::model::request::Response::Jobs
+fn _1636(it: &Response) { if let Response::Jobs { 0: x, .. } = it { let _: &JobPage = x; } } // flockwork::model::request::Response::Jobs.0
+fn _1637(it: &Response) { if let Response::NodeImpact(..) = it {} } // flockwork::model::request::Response::NodeImpact
+fn _1638(it: &Response) { if let Response::NodeImpact { 0: x, .. } = it { let _: &NodeImpact = x; } } // flockwork::model::request::Response::NodeImpact.0
+fn _1639(it: &Response) { if let Response::NotOwner = it {} } // flockwork::model::request::Response::NotOwner
+fn _1640(it: &Response) { if let Response::Queues(..) = it {} } // flockwork::model::request::Response::Queues
+fn _1641(it: &Response) { if let Response::Queues { 0: x, .. } = it { let _: &Vec<QueueStatus> = x; } } // flockwork::model::request::Response::Queues.0
+fn _1642(it: &Response) { if let Response::Refused(..) = it {} } // flockwork::model::request::Response::Refused
+fn _1643(it: &Response) { if let Response::Refused { 0: x, .. } = it { let _: &RequestError = x; } } // flockwork::model::request::Response::Refused.0
+fn _1644(it: &Response) { if let Response::Submitted(..) = it {} } // flockwork::model::request::Response::Submitted
+fn _1645(it: &Response) { if let Response::Submitted { 0: x, .. } = it { let _: &Vec<SubmitOutcome> = x; } } // flockwork::model::request::Response::Submitted.0
+fn _1646(a0: &mut Response, a1: Response) { let _: bool = <Response>::merge(a0, a1); } // flockwork::model::request::Response::merge
 use flockwork::model::request::SubmitOutcome; // flockwork::model::request::SubmitOutcome
-fn _1635(it: &SubmitOutcome) { if let SubmitOutcome::NotOwner = it {} } // flockwork::model::request::SubmitOutcome::NotOwner
-fn _1636(it: &SubmitOutcome) { if let SubmitOutcome::Refused(..) = it {} } // flockwork::model::request::SubmitOutcome::Refused
-fn _1637(it: &SubmitOutcome) { if let SubmitOutcome::Refused { 0: x, .. } = it { let _: &RequestError = x; } } // flockwork::model::request::SubmitOutcome::Refused.0
-fn _1638(it: &SubmitOutcome) { if let SubmitOutcome::Written(..) = it {} } // flockwork::model::request::SubmitOutcome::Written
-fn _1639(it: &SubmitOutcome) { if let SubmitOutcome::Written { 0: x, .. } = it { let _: &Submitted = x; } } // flockwork::model::request::SubmitOutcome::Written.0
+fn _1648(it: &SubmitOutcome) { if let SubmitOutcome::NotOwner = it {} } // flockwork::model::request::SubmitOutcome::NotOwner
+fn _1649(it: &SubmitOutcome) { if let SubmitOutcome::Refused(..) = it {} } // flockwork::model::request::SubmitOutcome::Refused
+fn _1650(it: &SubmitOutcome) { if let SubmitOutcome::Refused { 0: x, .. } = it { let _: &RequestError = x; } } // flockwork::model::request::SubmitOutcome::Refused.0
+fn _1651(it: &SubmitOutcome) { if let SubmitOutcome::Written(..) = it {} } // flockwork::model::request::SubmitOutcome::Written
+fn _1652(it: &SubmitOutcome) { if let SubmitOutcome::Written { 0: x, .. } = it { let _: &Submitted = x; } } // flockwork::model::request::SubmitOutcome::Written.0
 use flockwork::model::request::Submitted; // flockwork::model::request::Submitted
-fn _1641(it: &Submitted) { let _: &bool = &it.existed; } // flockwork::model::request::Submitted.existed
-fn _1642(it: &Submitted) { let _: &ObjectId = &it.id; } // flockwork::model::request::Submitted.id
-fn _1643(it: &Submitted) { let _: &Receipt = &it.receipt; } // flockwork::model::request::Submitted.receipt
-fn _1644(it: &Submitted) { let _: &flockwork::model::job::JobState = &it.state; } // flockwork::model::request::Submitted.state
+fn _1654(it: &Submitted) { let _: &bool = &it.existed; } // flockwork::model::request::Submitted.existed
+fn _1655(it: &Submitted) { let _: &ObjectId = &it.id; } // flockwork::model::request::Submitted.id
+fn _1656(it: &Submitted) { let _: &Receipt = &it.receipt; } // flockwork::model::request::Submitted.receipt
+fn _1657(it: &Submitted) { let _: &flockwork::model::job::JobState = &it.state; } // flockwork::model::request::Submitted.state
 use flockwork::model::resources as _; // flockwork::model::resources
 use flockwork::model::resources::Cpus; // flockwork::model::resources::Cpus
-fn _1647(it: &Cpus) { let _: &u32 = &it.millis; } // flockwork::model::resources::Cpus.millis
-fn _1648(a0: u32) { let _: Cpus = <Cpus>::whole(a0); } // flockwork::model::resources::Cpus::whole
+fn _1660(it: &Cpus) { let _: &u32 = &it.millis; } // flockwork::model::resources::Cpus.millis
+fn _1661(a0: u32) { let _: Cpus = <Cpus>::whole(a0); } // flockwork::model::resources::Cpus::whole
 use flockwork::model::resources::Gpus; // flockwork::model::resources::Gpus
-fn _1650(it: &Gpus) { let _: &u32 = &it.millis; } // flockwork::model::resources::Gpus.millis
-fn _1651() { let _: &usize = &flockwork::model::resources::MAX_NAMED_RESOURCES; } // flockwork::model::resources::MAX_NAMED_RESOURCES
+fn _1663(it: &Gpus) { let _: &u32 = &it.millis; } // flockwork::model::resources::Gpus.millis
+fn _1664() { let _: &usize = &flockwork::model::resources::MAX_NAMED_RESOURCES; } // flockwork::model::resources::MAX_NAMED_RESOURCES
 use flockwork::model::resources::Memory; // flockwork::model::resources::Memory
-fn _1653(it: &Memory) { let _: &u64 = &it.bytes; } // flockwork::model::resources::Memory.bytes
-fn _1654(a0: Memory) { let _: String = <Memory>::rounded(a0); } // flockwork::model::resources::Memory::rounded
+fn _1666(it: &Memory) { let _: &u64 = &it.bytes; } // flockwork::model::resources::Memory.bytes
+fn _1667(a0: Memory) { let _: String = <Memory>::rounded(a0); } // flockwork::model::resources::Memory::rounded
 use flockwork::model::resources::Resources; // flockwork::model::resources::Resources
-fn _1656(it: &Resources) { let _: &Cpus = &it.cpus; } // flockwork::model::resources::Resources.cpus
-fn _1657(it: &Resources) { let _: &GpuShares = &it.gpus; } // flockwork::model::resources::Resources.gpus
-fn _1658(it: &Resources) { let _: &Memory = &it.memory; } // flockwork::model::resources::Resources.memory
-fn _1659(it: &Resources) { let _: &std::collections::BTreeMap<String, u32> = &it.named; } // flockwork::model::resources::Resources.named
-fn _1660(it: &Resources) { let _: &Ports = &it.ports; } // flockwork::model::resources::Resources.ports
-fn _1661(it: &Resources) { let _: &u32 = &it.slots; } // flockwork::model::resources::Resources.slots
-fn _1662(a0: &Resources, a1: &Resources) { let _: Resources = <Resources>::choose(a0, a1); } // flockwork::model::resources::Resources::choose
-fn _1663(a0: &Resources, a1: &Resources) { let _: bool = <Resources>::fits(a0, a1); } // flockwork::model::resources::Resources::fits
-fn _1664(a0: &Resources) { let _: bool = <Resources>::is_zero(a0); } // flockwork::model::resources::Resources::is_zero
-fn _1665(a0: &Resources, a1: &Resources) { let _: Resources = <Resources>::minus(a0, a1); } // flockwork::model::resources::Resources::minus
-fn _1666(a0: &Resources, a1: &Resources, a2: &Resources) { let _: u64 = <Resources>::missing_permille(a0, a1, a2); } // flockwork::model::resources::Resources::missing_permille
-fn _1667(a0: &Resources, a1: &str) { let _: u32 = <Resources>::number_of(a0, a1); } // flockwork::model::resources::Resources::number_of
-fn _1668(a0: &Resources, a1: &Resources) { let _: u64 = <Resources>::permille_of(a0, a1); } // flockwork::model::resources::Resources::permille_of
-fn _1669(a0: &Resources, a1: &Resources) { let _: Resources = <Resources>::plus(a0, a1); } // flockwork::model::resources::Resources::plus
-fn _1670(a0: &std::collections::BTreeMap<String, u32>) { let _: Option<String> = flockwork::model::resources::invalid_named_resources(a0); } // flockwork::model::resources::invalid_named_resources
+fn _1669(it: &Resources) { let _: &Cpus = &it.cpus; } // flockwork::model::resources::Resources.cpus
+fn _1670(it: &Resources) { let _: &GpuShares = &it.gpus; } // flockwork::model::resources::Resources.gpus
+fn _1671(it: &Resources) { let _: &Memory = &it.memory; } // flockwork::model::resources::Resources.memory
+fn _1672(it: &Resources) { let _: &std::collections::BTreeMap<String, u32> = &it.named; } // flockwork::model::resources::Resources.named
+fn _1673(it: &Resources) { let _: &Ports = &it.ports; } // flockwork::model::resources::Resources.ports
+fn _1674(it: &Resources) { let _: &u32 = &it.slots; } // flockwork::model::resources::Resources.slots
+fn _1675(a0: &Resources, a1: &Resources) { let _: Resources = <Resources>::choose(a0, a1); } // flockwork::model::resources::Resources::choose
+fn _1676(a0: &Resources, a1: &Resources) { let _: bool = <Resources>::fits(a0, a1); } // flockwork::model::resources::Resources::fits
+fn _1677(a0: &Resources) { let _: bool = <Resources>::is_zero(a0); } // flockwork::model::resources::Resources::is_zero
+fn _1678(a0: &Resources, a1: &Resources) { let _: Resources = <Resources>::minus(a0, a1); } // flockwork::model::resources::Resources::minus
+fn _1679(a0: &Resources, a1: &Resources, a2: &Resources) { let _: u64 = <Resources>::missing_permille(a0, a1, a2); } // flockwork::model::resources::Resources::missing_permille
+fn _1680(a0: &Resources, a1: &str) { let _: u32 = <Resources>::number_of(a0, a1); } // flockwork::model::resources::Resources::number_of
+fn _1681(a0: &Resources, a1: &Resources) { let _: u64 = <Resources>::permille_of(a0, a1); } // flockwork::model::resources::Resources::permille_of
+fn _1682(a0: &Resources, a1: &Resources) { let _: Resources = <Resources>::plus(a0, a1); } // flockwork::model::resources::Resources::plus
+fn _1683(a0: &std::collections::BTreeMap<String, u32>) { let _: Option<String> = flockwork::model::resources::invalid_named_resources(a0); } // flockwork::model::resources::invalid_named_resources
 use flockwork::model::ring as _; // flockwork::model::ring
 use flockwork::model::ring::Placement; // flockwork::model::ring::Placement
-fn _1673(a0: &Placement, a1: Partition) { let _: &[NodeId] = <Placement>::active_replicas(a0, a1); } // flockwork::model::ring::Placement::active_replicas
-fn _1674(a0: &Placement, a1: &ClusterView, a2: u32) { let _: Placement = <Placement>::after(a0, a1, a2); } // flockwork::model::ring::Placement::after
-fn _1675(a0: &Placement) { let _: _ = <Placement>::all(a0); } // flockwork::model::ring::Placement::all
-fn _1676(a0: &Placement) { let _: Fingerprint = <Placement>::fingerprint(a0); } // flockwork::model::ring::Placement::fingerprint
-fn _1677(a0: &Placement, a1: NodeId) { let _: bool = <Placement>::is_part_time(a0, a1); } // flockwork::model::ring::Placement::is_part_time
-fn _1678(a0: &ClusterView, a1: u32, a2: u32) { let _: Placement = <Placement>::new(a0, a1, a2); } // flockwork::model::ring::Placement::new
-fn _1679(a0: &Placement, a1: Partition) { let _: Option<NodeId> = <Placement>::next_candidate(a0, a1); } // flockwork::model::ring::Placement::next_candidate
-fn _1680(a0: &Placement, a1: Partition) { let _: Option<NodeId> = <Placement>::owner(a0, a1); } // flockwork::model::ring::Placement::owner
-fn _1681(a0: &Placement, a1: ObjectId) { let _: Partition = <Placement>::partition_of(a0, a1); } // flockwork::model::ring::Placement::partition_of
-fn _1682(a0: &Placement) { let _: u32 = <Placement>::partitions(a0); } // flockwork::model::ring::Placement::partitions
-fn _1683(a0: &Placement, a1: Partition) { let _: &[NodeId] = <Placement>::preference_list(a0, a1); } // flockwork::model::ring::Placement::preference_list
-fn _1684(a0: &Placement, a1: ObjectId) { let _: Vec<NodeId> = <Placement>::walk(a0, a1); } // flockwork::model::ring::Placement::walk
-fn _1685(a0: &Placement, a1: ObjectId) { let _: _ = <Placement>::walk_lazily(a0, a1); } // flockwork::model::ring::Placement::walk_lazily
+fn _1686(a0: &Placement, a1: Partition) { let _: &[NodeId] = <Placement>::active_replicas(a0, a1); } // flockwork::model::ring::Placement::active_replicas
+fn _1687(a0: &Placement, a1: &ClusterView, a2: u32) { let _: Placement = <Placement>::after(a0, a1, a2); } // flockwork::model::ring::Placement::after
+fn _1688(a0: &Placement) { let _: _ = <Placement>::all(a0); } // flockwork::model::ring::Placement::all
+fn _1689(a0: &Placement) { let _: Fingerprint = <Placement>::fingerprint(a0); } // flockwork::model::ring::Placement::fingerprint
+fn _1690(a0: &Placement, a1: NodeId) { let _: bool = <Placement>::is_part_time(a0, a1); } // flockwork::model::ring::Placement::is_part_time
+fn _1691(a0: &ClusterView, a1: u32, a2: u32) { let _: Placement = <Placement>::new(a0, a1, a2); } // flockwork::model::ring::Placement::new
+fn _1692(a0: &Placement, a1: Partition) { let _: Option<NodeId> = <Placement>::next_candidate(a0, a1); } // flockwork::model::ring::Placement::next_candidate
+fn _1693(a0: &Placement, a1: Partition) { let _: Option<NodeId> = <Placement>::owner(a0, a1); } // flockwork::model::ring::Placement::owner
+fn _1694(a0: &Placement, a1: ObjectId) { let _: Partition = <Placement>::partition_of(a0, a1); } // flockwork::model::ring::Placement::partition_of
+fn _1695(a0: &Placement) { let _: u32 = <Placement>::partitions(a0); } // flockwork::model::ring::Placement::partitions
+fn _1696(a0: &Placement, a1: Partition) { let _: &[NodeId] = <Placement>::preference_list(a0, a1); } // flockwork::model::ring::Placement::preference_list
+fn _1697(a0: &Placement, a1: ObjectId) { let _: Vec<NodeId> = <Placement>::walk(a0, a1); } // flockwork::model::ring::Placement::walk
+fn _1698(a0: &Placement, a1: ObjectId) { let _: _ = <Placement>::walk_lazily(a0, a1); } // flockwork::model::ring::Placement::walk_lazily
 use flockwork::model::roster as _; // flockwork::model::roster
 use flockwork::model::roster::Content; // flockwork::model::roster::Content
-fn _1688(it: &Content) { if let Content::Invite { .. } = it {} } // flockwork::model::roster::Content::Invite
-fn _1689(it: &Content) { if let Content::Invite { ends_at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::Content::Invite.ends_at
-fn _1690(it: &Content) { if let Content::Invite { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Invite.key
-fn _1691(it: &Content) { if let Content::Node { .. } = it {} } // flockwork::model::roster::Content::Node
-fn _1692(it: &Content) { if let Content::Node { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Node.key
-fn _1693(it: &Content) { if let Content::Node { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::roster::Content::Node.node
-fn _1694(it: &Content) { if let Content::Revoke { .. } = it {} } // flockwork::model::roster::Content::Revoke
-fn _1695(it: &Content) { if let Content::Revoke { cancels_jobs: x, .. } = it { let _: &bool = x; } } // flockwork::model::roster::Content::Revoke.cancels_jobs
-fn _1696(it: &Content) { if let Content::Revoke { keep: x, .. } = it { let _: &std::collections::BTreeSet<StatementId> = x; } } // flockwork::model::roster::Content::Revoke.keep
-fn _1697(it: &Content) { if let Content::Revoke { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Revoke.key
-fn _1698(it: &Content) { if let Content::Secret { .. } = it {} } // flockwork::model::roster::Content::Secret
-fn _1699(it: &Content) { if let Content::Secret { name: x, .. } = it { let _: &String = x; } } // flockwork::model::roster::Content::Secret.name
-fn _1700(it: &Content) { if let Content::Secret { set_at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::Content::Secret.set_at
-fn _1701(it: &Content) { if let Content::Secret { value: x, .. } = it { let _: &Option<serde_bytes::ByteBuf> = x; } } // flockwork::model::roster::Content::Secret.value
-fn _1702(it: &Content) { if let Content::Token { .. } = it {} } // flockwork::model::roster::Content::Token
-fn _1703(it: &Content) { if let Content::Token { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Token.key
-fn _1704(it: &Content) { if let Content::Token { permission: x, .. } = it { let _: &Permission = x; } } // flockwork::model::roster::Content::Token.permission
-fn _1705(a0: &Content) { let _: Result<Vec<u8>, rmp_serde::encode::Error> = <Content>::encode(a0); } // flockwork::model::roster::Content::encode
-fn _1706() { let _: &usize = &flockwork::model::roster::MAX_SECRETS; } // flockwork::model::roster::MAX_SECRETS
-fn _1707() { let _: &usize = &flockwork::model::roster::MAX_SECRET_BYTES; } // flockwork::model::roster::MAX_SECRET_BYTES
+fn _1701(it: &Content) { if let Content::Invite { .. } = it {} } // flockwork::model::roster::Content::Invite
+fn _1702(it: &Content) { if let Content::Invite { ends_at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::Content::Invite.ends_at
+fn _1703(it: &Content) { if let Content::Invite { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Invite.key
+fn _1704(it: &Content) { if let Content::Node { .. } = it {} } // flockwork::model::roster::Content::Node
+fn _1705(it: &Content) { if let Content::Node { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Node.key
+fn _1706(it: &Content) { if let Content::Node { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::roster::Content::Node.node
+fn _1707(it: &Content) { if let Content::Revoke { .. } = it {} } // flockwork::model::roster::Content::Revoke
+fn _1708(it: &Content) { if let Content::Revoke { cancels_jobs: x, .. } = it { let _: &bool = x; } } // flockwork::model::roster::Content::Revoke.cancels_jobs
+fn _1709(it: &Content) { if let Content::Revoke { keep: x, .. } = it { let _: &std::collections::BTreeSet<StatementId> = x; } } // flockwork::model::roster::Content::Revoke.keep
+fn _1710(it: &Content) { if let Content::Revoke { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Revoke.key
+fn _1711(it: &Content) { if let Content::Secret { .. } = it {} } // flockwork::model::roster::Content::Secret
+fn _1712(it: &Content) { if let Content::Secret { name: x, .. } = it { let _: &String = x; } } // flockwork::model::roster::Content::Secret.name
+fn _1713(it: &Content) { if let Content::Secret { set_at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::Content::Secret.set_at
+fn _1714(it: &Content) { if let Content::Secret { value: x, .. } = it { let _: &Option<serde_bytes::ByteBuf> = x; } } // flockwork::model::roster::Content::Secret.value
+fn _1715(it: &Content) { if let Content::Token { .. } = it {} } // flockwork::model::roster::Content::Token
+fn _1716(it: &Content) { if let Content::Token { key: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::Content::Token.key
+fn _1717(it: &Content) { if let Content::Token { permission: x, .. } = it { let _: &Permission = x; } } // flockwork::model::roster::Content::Token.permission
+fn _1718(a0: &Content) { let _: Result<Vec<u8>, rmp_serde::encode::Error> = <Content>::encode(a0); } // flockwork::model::roster::Content::encode
+fn _1719() { let _: &usize = &flockwork::model::roster::MAX_SECRETS; } // flockwork::model::roster::MAX_SECRETS
+fn _1720() { let _: &usize = &flockwork::model::roster::MAX_SECRET_BYTES; } // flockwork::model::roster::MAX_SECRET_BYTES
 use flockwork::model::roster::NotAdmitted; // flockwork::model::roster::NotAdmitted
-fn _1709(it: &NotAdmitted) { if let NotAdmitted::InviteEnded { .. } = it {} } // flockwork::model::roster::NotAdmitted::InviteEnded
-fn _1710(it: &NotAdmitted) { if let NotAdmitted::InviteEnded { ended_at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::NotAdmitted::InviteEnded.ended_at
-fn _1711(it: &NotAdmitted) { if let NotAdmitted::InviteEnded { now: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::NotAdmitted::InviteEnded.now
-fn _1712(it: &NotAdmitted) { if let NotAdmitted::InviteRevoked = it {} } // flockwork::model::roster::NotAdmitted::InviteRevoked
-fn _1713(it: &NotAdmitted) { if let NotAdmitted::OtherCluster { .. } = it {} } // flockwork::model::roster::NotAdmitted::OtherCluster
-fn _1714(it: &NotAdmitted) { if let NotAdmitted::OtherCluster { ours: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::NotAdmitted::OtherCluster.ours
-fn _1715(it: &NotAdmitted) { if let NotAdmitted::OtherCluster { theirs: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::NotAdmitted::OtherCluster.theirs
-fn _1716(it: &NotAdmitted) { if let NotAdmitted::Revoked = it {} } // flockwork::model::roster::NotAdmitted::Revoked
-fn _1717(it: &NotAdmitted) { if let NotAdmitted::UnknownInvite { .. } = it {} } // flockwork::model::roster::NotAdmitted::UnknownInvite
-fn _1718(it: &NotAdmitted) { if let NotAdmitted::UnknownInvite { cluster: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::NotAdmitted::UnknownInvite.cluster
+fn _1722(it: &NotAdmitted) { if let NotAdmitted::InviteEnded { .. } = it {} } // flockwork::model::roster::NotAdmitted::InviteEnded
+fn _1723(it: &NotAdmitted) { if let NotAdmitted::InviteEnded { ended_at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::NotAdmitted::InviteEnded.ended_at
+fn _1724(it: &NotAdmitted) { if let NotAdmitted::InviteEnded { now: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::roster::NotAdmitted::InviteEnded.now
+fn _1725(it: &NotAdmitted) { if let NotAdmitted::InviteRevoked = it {} } // flockwork::model::roster::NotAdmitted::InviteRevoked
+fn _1726(it: &NotAdmitted) { if let NotAdmitted::OtherCluster { .. } = it {} } // flockwork::model::roster::NotAdmitted::OtherCluster
+fn _1727(it: &NotAdmitted) { if let NotAdmitted::OtherCluster { ours: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::NotAdmitted::OtherCluster.ours
+fn _1728(it: &NotAdmitted) { if let NotAdmitted::OtherCluster { theirs: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::NotAdmitted::OtherCluster.theirs
+fn _1729(it: &NotAdmitted) { if let NotAdmitted::Revoked = it {} } // flockwork::model::roster::NotAdmitted::Revoked
+fn _1730(it: &NotAdmitted) { if let NotAdmitted::UnknownInvite { .. } = it {} } // flockwork::model::roster::NotAdmitted::UnknownInvite
+fn _1731(it: &NotAdmitted) { if let NotAdmitted::UnknownInvite { cluster: x, .. } = it { let _: &KeyId = x; } } // flockwork::model::roster::NotAdmitted::UnknownInvite.cluster
 use flockwork::model::roster::Permission; // flockwork::model::roster::Permission
-fn _1720(it: &Permission) { let _: &Timestamp = &it.ends_at; } // flockwork::model::roster::Permission.ends_at
-fn _1721(it: &Permission) { let _: &String = &it.name; } // flockwork::model::roster::Permission.name
-fn _1722(it: &Permission) { let _: &Option<String> = &it.os_user; } // flockwork::model::roster::Permission.os_user
-fn _1723(it: &Permission) { let _: &Role = &it.role; } // flockwork::model::roster::Permission.role
-fn _1724(it: &Permission) { let _: &Option<KeyId> = &it.token_id; } // flockwork::model::roster::Permission.token_id
+fn _1733(it: &Permission) { let _: &Timestamp = &it.ends_at; } // flockwork::model::roster::Permission.ends_at
+fn _1734(it: &Permission) { let _: &String = &it.name; } // flockwork::model::roster::Permission.name
+fn _1735(it: &Permission) { let _: &Option<String> = &it.os_user; } // flockwork::model::roster::Permission.os_user
+fn _1736(it: &Permission) { let _: &Role = &it.role; } // flockwork::model::roster::Permission.role
+fn _1737(it: &Permission) { let _: &Option<KeyId> = &it.token_id; } // flockwork::model::roster::Permission.token_id
 use flockwork::model::roster::Role; // flockwork::model::roster::Role
-fn _1726() { let _: [Role; _] = <Role>::ALL; } // flockwork::model::roster::Role::ALL
-fn _1727(it: &Role) { if let Role::Admin = it {} } // flockwork::model::roster::Role::Admin
-fn _1728(it: &Role) { if let Role::Read = it {} } // flockwork::model::roster::Role::Read
-fn _1729(it: &Role) { if let Role::Submit = it {} } // flockwork::model::roster::Role::Submit
-fn _1730(a0: Role) { let _: &'static str = <Role>::name(a0); } // flockwork::model::roster::Role::name
+fn _1739() { let _: [Role; _] = <Role>::ALL; } // flockwork::model::roster::Role::ALL
+fn _1740(it: &Role) { if let Role::Admin = it {} } // flockwork::model::roster::Role::Admin
+fn _1741(it: &Role) { if let Role::Read = it {} } // flockwork::model::roster::Role::Read
+fn _1742(it: &Role) { if let Role::Submit = it {} } // flockwork::model::roster::Role::Submit
+fn _1743(a0: Role) { let _: &'static str = <Role>::name(a0); } // flockwork::model::roster::Role::name
 use flockwork::model::roster::Roster; // flockwork::model::roster::Roster
-fn _1732(a0: &Roster, a1: KeyId, a2: KeyId, a3: Vec<Statement>, a4: Timestamp) { let _: Result<Vec<Statement>, NotAdmitted> = <Roster>::admit(a0, a1, a2, a3, a4); } // flockwork::model::roster::Roster::admit
-fn _1733(a0: &Roster) { let _: KeyId = <Roster>::cluster(a0); } // flockwork::model::roster::Roster::cluster
-fn _1734(a0: &Roster, a1: &Statement) { let _: bool = <Roster>::contains(a0, a1); } // flockwork::model::roster::Roster::contains
-fn _1735(a0: &Roster) { let _: bool = <Roster>::has_had_submitters(a0); } // flockwork::model::roster::Roster::has_had_submitters
-fn _1736(a0: &Roster) { let _: _ = <Roster>::introductions(a0); } // flockwork::model::roster::Roster::introductions
-fn _1737(a0: &Roster, a1: KeyId) { let _: bool = <Roster>::is_member(a0, a1); } // flockwork::model::roster::Roster::is_member
-fn _1738(a0: &Roster, a1: NodeId) { let _: Vec<KeyId> = <Roster>::keys_of(a0, a1); } // flockwork::model::roster::Roster::keys_of
-fn _1739(a0: &Roster) { let _: usize = <Roster>::member_count(a0); } // flockwork::model::roster::Roster::member_count
-fn _1740(a0: &mut Roster, a1: impl std::iter::IntoIterator<Item = Statement>) { let _: Vec<Statement> = <Roster>::merge(a0, a1); } // flockwork::model::roster::Roster::merge
-fn _1741(a0: &Roster, a1: KeyId, a2: NodeId) { let _: bool = <Roster>::names(a0, a1, a2); } // flockwork::model::roster::Roster::names
-fn _1742(a0: KeyId) { let _: Roster = <Roster>::new(a0); } // flockwork::model::roster::Roster::new
-fn _1743(a0: &Roster, a1: KeyId) { let _: Option<&Permission> = <Roster>::permission(a0, a1); } // flockwork::model::roster::Roster::permission
-fn _1744(a0: &Roster, a1: KeyId) { let _: Vec<Statement> = <Roster>::proof_of(a0, a1); } // flockwork::model::roster::Roster::proof_of
-fn _1745(a0: &Roster, a1: &[KeyId]) { let _: Vec<Content> = <Roster>::revocation(a0, a1); } // flockwork::model::roster::Roster::revocation
-fn _1746(a0: &Roster, a1: KeyId) { let _: Vec<Statement> = <Roster>::revocations_of(a0, a1); } // flockwork::model::roster::Roster::revocations_of
-fn _1747(a0: &Roster) { let _: &std::collections::BTreeSet<KeyId> = <Roster>::revoked_with_jobs(a0); } // flockwork::model::roster::Roster::revoked_with_jobs
-fn _1748(a0: &Roster, a1: &str) { let _: Option<&[u8]> = <Roster>::secret(a0, a1); } // flockwork::model::roster::Roster::secret
-fn _1749(a0: &Roster) { let _: _ = <Roster>::secrets(a0); } // flockwork::model::roster::Roster::secrets
-fn _1750(a0: &Roster) { let _: _ = <Roster>::statements(a0); } // flockwork::model::roster::Roster::statements
-fn _1751(a0: &Roster) { let _: _ = <Roster>::tokens(a0); } // flockwork::model::roster::Roster::tokens
-fn _1752(a0: &Roster) { let _: _ = <Roster>::tokens_ever_made(a0); } // flockwork::model::roster::Roster::tokens_ever_made
-fn _1753(a0: &Roster) { let _: flockwork::model::job::Version = <Roster>::version(a0); } // flockwork::model::roster::Roster::version
-fn _1754(a0: &Roster, a1: KeyId) { let _: bool = <Roster>::was_revoked(a0, a1); } // flockwork::model::roster::Roster::was_revoked
+fn _1745(a0: &Roster, a1: KeyId, a2: KeyId, a3: Vec<Statement>, a4: Timestamp) { let _: Result<Vec<Statement>, NotAdmitted> = <Roster>::admit(a0, a1, a2, a3, a4); } // flockwork::model::roster::Roster::admit
+fn _1746(a0: &Roster) { let _: KeyId = <Roster>::cluster(a0); } // flockwork::model::roster::Roster::cluster
+fn _1747(a0: &Roster, a1: &Statement) { let _: bool = <Roster>::contains(a0, a1); } // flockwork::model::roster::Roster::contains
+fn _1748(a0: &Roster) { let _: bool = <Roster>::has_had_submitters(a0); } // flockwork::model::roster::Roster::has_had_submitters
+fn _1749(a0: &Roster) { let _: _ = <Roster>::introductions(a0); } // flockwork::model::roster::Roster::introductions
+fn _1750(a0: &Roster, a1: KeyId) { let _: bool = <Roster>::is_member(a0, a1); } // flockwork::model::roster::Roster::is_member
+fn _1751(a0: &Roster, a1: NodeId) { let _: Vec<KeyId> = <Roster>::keys_of(a0, a1); } // flockwork::model::roster::Roster::keys_of
+fn _1752(a0: &Roster) { let _: usize = <Roster>::member_count(a0); } // flockwork::model::roster::Roster::member_count
+fn _1753(a0: &mut Roster, a1: impl std::iter::IntoIterator<Item = Statement>) { let _: Vec<Statement> = <Roster>::merge(a0, a1); } // flockwork::model::roster::Roster::merge
+fn _1754(a0: &Roster, a1: KeyId, a2: NodeId) { let _: bool = <Roster>::names(a0, a1, a2); } // flockwork::model::roster::Roster::names
+fn _1755(a0: KeyId) { let _: Roster = <Roster>::new(a0); } // flockwork::model::roster::Roster::new
+fn _1756(a0: &Roster, a1: KeyId) { let _: Option<&Permission> = <Roster>::permission(a0, a1); } // flockwork::model::roster::Roster::permission
+fn _1757(a0: &Roster, a1: KeyId) { let _: Vec<Statement> = <Roster>::proof_of(a0, a1); } // flockwork::model::roster::Roster::proof_of
+fn _1758(a0: &Roster, a1: &[KeyId]) { let _: Vec<Content> = <Roster>::revocation(a0, a1); } // flockwork::model::roster::Roster::revocation
+fn _1759(a0: &Roster, a1: KeyId) { let _: Vec<Statement> = <Roster>::revocations_of(a0, a1); } // flockwork::model::roster::Roster::revocations_of
+fn _1760(a0: &Roster) { let _: &std::collections::BTreeSet<KeyId> = <Roster>::revoked_with_jobs(a0); } // flockwork::model::roster::Roster::revoked_with_jobs
+fn _1761(a0: &Roster, a1: &str) { let _: Option<&[u8]> = <Roster>::secret(a0, a1); } // flockwork::model::roster::Roster::secret
+fn _1762(a0: &Roster) { let _: _ = <Roster>::secrets(a0); } // flockwork::model::roster::Roster::secrets
+fn _1763(a0: &Roster) { let _: _ = <Roster>::statements(a0); } // flockwork::model::roster::Roster::statements
+fn _1764(a0: &Roster) { let _: _ = <Roster>::tokens(a0); } // flockwork::model::roster::Roster::tokens
+fn _1765(a0: &Roster) { let _: _ = <Roster>::tokens_ever_made(a0); } // flockwork::model::roster::Roster::tokens_ever_made
+fn _1766(a0: &Roster) { let _: flockwork::model::job::Version = <Roster>::version(a0); } // flockwork::model::roster::Roster::version
+fn _1767(a0: &Roster, a1: KeyId) { let _: bool = <Roster>::was_revoked(a0, a1); } // flockwork::model::roster::Roster::was_revoked
 use flockwork::model::roster::Statement; // flockwork::model::roster::Statement
-fn _1756(it: &Statement) { let _: &Vec<u8> = &it.content; } // flockwork::model::roster::Statement.content
-fn _1757(it: &Statement) { let _: &Vec<u8> = &it.signature; } // flockwork::model::roster::Statement.signature
-fn _1758(it: &Statement) { let _: &Vec<u8> = &it.signer; } // flockwork::model::roster::Statement.signer
-fn _1759(a0: &Statement) { let _: bool = <Statement>::admits_node(a0); } // flockwork::model::roster::Statement::admits_node
-fn _1760(a0: &Statement) { let _: StatementId = <Statement>::id(a0); } // flockwork::model::roster::Statement::id
+fn _1769(it: &Statement) { let _: &Vec<u8> = &it.content; } // flockwork::model::roster::Statement.content
+fn _1770(it: &Statement) { let _: &Vec<u8> = &it.signature; } // flockwork::model::roster::Statement.signature
+fn _1771(it: &Statement) { let _: &Vec<u8> = &it.signer; } // flockwork::model::roster::Statement.signer
+fn _1772(a0: &Statement) { let _: bool = <Statement>::admits_node(a0); } // flockwork::model::roster::Statement::admits_node
+fn _1773(a0: &Statement) { let _: StatementId = <Statement>::id(a0); } // flockwork::model::roster::Statement::id
 use flockwork::model::roster::StatementId; // flockwork::model::roster::StatementId
-fn _1762(a0: &str) { let _: Result<(), String> = flockwork::model::roster::check_secret_name(a0); } // flockwork::model::roster::check_secret_name
+fn _1775(a0: &str) { let _: Result<(), String> = flockwork::model::roster::check_secret_name(a0); } // flockwork::model::roster::check_secret_name
 use flockwork::model::round as _; // flockwork::model::round
-fn _1764() { let _: &usize = &flockwork::model::round::MAX_RANKS; } // flockwork::model::round::MAX_RANKS
+fn _1777() { let _: &usize = &flockwork::model::round::MAX_RANKS; } // flockwork::model::round::MAX_RANKS
 use flockwork::model::round::Rank; // flockwork::model::round::Rank
-fn _1766(it: &Rank) { let _: &String = &it.address; } // flockwork::model::round::Rank.address
-fn _1767(it: &Rank) { let _: &Option<RankEnd> = &it.end; } // flockwork::model::round::Rank.end
-fn _1768(it: &Rank) { let _: &Actor = &it.executor; } // flockwork::model::round::Rank.executor
-fn _1769(it: &Rank) { let _: &Option<FileRef> = &it.files; } // flockwork::model::round::Rank.files
-fn _1770(it: &Rank) { let _: &bool = &it.is_stopping; } // flockwork::model::round::Rank.is_stopping
-fn _1771(it: &Rank) { let _: &Option<Ready> = &it.ready; } // flockwork::model::round::Rank.ready
-fn _1772(it: &Rank) { let _: &Option<Dot> = &it.reported; } // flockwork::model::round::Rank.reported
-fn _1773(it: &Rank) { let _: &Option<Usage> = &it.usage; } // flockwork::model::round::Rank.usage
-fn _1774(a0: Actor, a1: String) { let _: Rank = <Rank>::new(a0, a1); } // flockwork::model::round::Rank::new
-fn _1775(a0: &mut Rank, a1: RankEnd) { let _: () = <Rank>::note_end(a0, a1); } // flockwork::model::round::Rank::note_end
-fn _1776(a0: &Rank) { let _: Option<RankPhase> = <Rank>::phase(a0); } // flockwork::model::round::Rank::phase
+fn _1779(it: &Rank) { let _: &String = &it.address; } // flockwork::model::round::Rank.address
+fn _1780(it: &Rank) { let _: &Option<RankEnd> = &it.end; } // flockwork::model::round::Rank.end
+fn _1781(it: &Rank) { let _: &Actor = &it.executor; } // flockwork::model::round::Rank.executor
+fn _1782(it: &Rank) { let _: &Option<FileRef> = &it.files; } // flockwork::model::round::Rank.files
+fn _1783(it: &Rank) { let _: &bool = &it.is_stopping; } // flockwork::model::round::Rank.is_stopping
+fn _1784(it: &Rank) { let _: &Option<Ready> = &it.ready; } // flockwork::model::round::Rank.ready
+fn _1785(it: &Rank) { let _: &Option<Dot> = &it.reported; } // flockwork::model::round::Rank.reported
+fn _1786(it: &Rank) { let _: &Option<Usage> = &it.usage; } // flockwork::model::round::Rank.usage
+fn _1787(a0: Actor, a1: String) { let _: Rank = <Rank>::new(a0, a1); } // flockwork::model::round::Rank::new
+fn _1788(a0: &mut Rank, a1: RankEnd) { let _: () = <Rank>::note_end(a0, a1); } // flockwork::model::round::Rank::note_end
+fn _1789(a0: &Rank) { let _: Option<RankPhase> = <Rank>::phase(a0); } // flockwork::model::round::Rank::phase
 use flockwork::model::round::RankEnd; // flockwork::model::round::RankEnd
-fn _1778(it: &RankEnd) { let _: &Timestamp = &it.at; } // flockwork::model::round::RankEnd.at
-fn _1779(it: &RankEnd) { let _: &Option<Exit> = &it.exit; } // flockwork::model::round::RankEnd.exit
-fn _1780(it: &RankEnd) { let _: &RankPhase = &it.phase; } // flockwork::model::round::RankEnd.phase
-fn _1781(it: &RankEnd) { let _: &String = &it.reason; } // flockwork::model::round::RankEnd.reason
+fn _1791(it: &RankEnd) { let _: &Timestamp = &it.at; } // flockwork::model::round::RankEnd.at
+fn _1792(it: &RankEnd) { let _: &Option<Exit> = &it.exit; } // flockwork::model::round::RankEnd.exit
+fn _1793(it: &RankEnd) { let _: &RankPhase = &it.phase; } // flockwork::model::round::RankEnd.phase
+fn _1794(it: &RankEnd) { let _: &String = &it.reason; } // flockwork::model::round::RankEnd.reason
 use flockwork::model::round::RankPhase; // flockwork::model::round::RankPhase
-fn _1783(it: &RankPhase) { if let RankPhase::Failed = it {} } // flockwork::model::round::RankPhase::Failed
-fn _1784(it: &RankPhase) { if let RankPhase::Lost = it {} } // flockwork::model::round::RankPhase::Lost
-fn _1785(it: &RankPhase) { if let RankPhase::Returned = it {} } // flockwork::model::round::RankPhase::Returned
-fn _1786(it: &RankPhase) { if let RankPhase::Stopped = it {} } // flockwork::model::round::RankPhase::Stopped
-fn _1787(it: &RankPhase) { if let RankPhase::Succeeded = it {} } // flockwork::model::round::RankPhase::Succeeded
+fn _1796(it: &RankPhase) { if let RankPhase::Failed = it {} } // flockwork::model::round::RankPhase::Failed
+fn _1797(it: &RankPhase) { if let RankPhase::Lost = it {} } // flockwork::model::round::RankPhase::Lost
+fn _1798(it: &RankPhase) { if let RankPhase::Returned = it {} } // flockwork::model::round::RankPhase::Returned
+fn _1799(it: &RankPhase) { if let RankPhase::Stopped = it {} } // flockwork::model::round::RankPhase::Stopped
+fn _1800(it: &RankPhase) { if let RankPhase::Succeeded = it {} } // flockwork::model::round::RankPhase::Succeeded
 use flockwork::model::round::Ready; // flockwork::model::round::Ready
-fn _1789(a0: Option<&Checkpoint>) { let _: Ready = <Ready>::with(a0); } // flockwork::model::round::Ready::with
+fn _1802(a0: Option<&Checkpoint>) { let _: Ready = <Ready>::with(a0); } // flockwork::model::round::Ready::with
 use flockwork::model::round::Round; // flockwork::model::round::Round
-fn _1791(it: &Round) { let _: &Vec<Rank> = &it.ranks; } // flockwork::model::round::Round.ranks
-fn _1792(a0: &Round) { let _: bool = <Round>::are_all_ready(a0); } // flockwork::model::round::Round::are_all_ready
-fn _1793(a0: &Round) { let _: &[Rank] = <Round>::followers(a0); } // flockwork::model::round::Round::followers
-fn _1794(a0: &Round) { let _: bool = <Round>::has_failure(a0); } // flockwork::model::round::Round::has_failure
-fn _1795(a0: &Round) { let _: bool = <Round>::is_broken(a0); } // flockwork::model::round::Round::is_broken
-fn _1796(a0: &Round, a1: NodeId) { let _: Option<usize> = <Round>::rank_on(a0, a1); } // flockwork::model::round::Round::rank_on
-fn _1797(a0: &Round) { let _: Option<(usize, &RankEnd)> = <Round>::worst_end(a0); } // flockwork::model::round::Round::worst_end
-fn _1798<'a>(a0: impl std::iter::IntoIterator<Item = (&'a str, u32)>) { let _: String = flockwork::model::round::host_file(a0); } // flockwork::model::round::host_file
-fn _1799(a0: ObjectId, a1: u32) { let _: u16 = flockwork::model::round::port_of(a0, a1); } // flockwork::model::round::port_of
+fn _1804(it: &Round) { let _: &Vec<Rank> = &it.ranks; } // flockwork::model::round::Round.ranks
+fn _1805(a0: &Round) { let _: bool = <Round>::are_all_ready(a0); } // flockwork::model::round::Round::are_all_ready
+fn _1806(a0: &Round) { let _: &[Rank] = <Round>::followers(a0); } // flockwork::model::round::Round::followers
+fn _1807(a0: &Round) { let _: bool = <Round>::has_failure(a0); } // flockwork::model::round::Round::has_failure
+fn _1808(a0: &Round) { let _: bool = <Round>::is_broken(a0); } // flockwork::model::round::Round::is_broken
+fn _1809(a0: &Round, a1: NodeId) { let _: Option<usize> = <Round>::rank_on(a0, a1); } // flockwork::model::round::Round::rank_on
+fn _1810(a0: &Round) { let _: Option<(usize, &RankEnd)> = <Round>::worst_end(a0); } // flockwork::model::round::Round::worst_end
+fn _1811<'a>(a0: impl std::iter::IntoIterator<Item = (&'a str, u32)>) { let _: String = flockwork::model::round::host_file(a0); } // flockwork::model::round::host_file
+fn _1812(a0: ObjectId, a1: u32) { let _: u16 = flockwork::model::round::port_of(a0, a1); } // flockwork::model::round::port_of
 use flockwork::model::scale as _; // flockwork::model::scale
-fn _1801() { let _: &u16 = &flockwork::model::scale::LARGE_CLUSTERS_LEVEL; } // flockwork::model::scale::LARGE_CLUSTERS_LEVEL
-fn _1802() { let _: &usize = &flockwork::model::scale::QUICK_CLUSTER; } // flockwork::model::scale::QUICK_CLUSTER
-fn _1803() { let _: &usize = &flockwork::model::scale::SMALL_CLUSTER; } // flockwork::model::scale::SMALL_CLUSTER
+fn _1814() { let _: &u16 = &flockwork::model::scale::LARGE_CLUSTERS_LEVEL; } // flockwork::model::scale::LARGE_CLUSTERS_LEVEL
+fn _1815() { let _: &usize = &flockwork::model::scale::QUICK_CLUSTER; } // flockwork::model::scale::QUICK_CLUSTER
+fn _1816() { let _: &usize = &flockwork::model::scale::SMALL_CLUSTER; } // flockwork::model::scale::SMALL_CLUSTER
 use flockwork::model::scale::Scale; // flockwork::model::scale::Scale
-fn _1805(it: &Scale) { let _: &usize = &it.0; } // flockwork::model::scale::Scale.0
-fn _1806(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::for_calls(a0, a1); } // flockwork::model::scale::Scale::for_calls
-fn _1807(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::for_comparisons(a0, a1); } // flockwork::model::scale::Scale::for_comparisons
-fn _1808(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::for_news(a0, a1); } // flockwork::model::scale::Scale::for_news
-fn _1809(a0: Scale) { let _: bool = <Scale>::is_quick(a0); } // flockwork::model::scale::Scale::is_quick
-fn _1810(a0: Scale) { let _: bool = <Scale>::is_small(a0); } // flockwork::model::scale::Scale::is_small
-fn _1811(a0: &ClusterView) { let _: Scale = <Scale>::of(a0); } // flockwork::model::scale::Scale::of
-fn _1812(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::pace(a0, a1); } // flockwork::model::scale::Scale::pace
-fn _1813(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::round(a0, a1); } // flockwork::model::scale::Scale::round
-fn _1814(a0: &Timing, a1: &ClusterView) { let _: Timing = flockwork::model::scale::timing_for(a0, a1); } // flockwork::model::scale::timing_for
+fn _1818(it: &Scale) { let _: &usize = &it.0; } // flockwork::model::scale::Scale.0
+fn _1819(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::for_calls(a0, a1); } // flockwork::model::scale::Scale::for_calls
+fn _1820(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::for_comparisons(a0, a1); } // flockwork::model::scale::Scale::for_comparisons
+fn _1821(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::for_news(a0, a1); } // flockwork::model::scale::Scale::for_news
+fn _1822(a0: Scale) { let _: bool = <Scale>::is_quick(a0); } // flockwork::model::scale::Scale::is_quick
+fn _1823(a0: Scale) { let _: bool = <Scale>::is_small(a0); } // flockwork::model::scale::Scale::is_small
+fn _1824(a0: &ClusterView) { let _: Scale = <Scale>::of(a0); } // flockwork::model::scale::Scale::of
+fn _1825(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::pace(a0, a1); } // flockwork::model::scale::Scale::pace
+fn _1826(a0: Scale, a1: std::time::Duration) { let _: std::time::Duration = <Scale>::round(a0, a1); } // flockwork::model::scale::Scale::round
+fn _1827(a0: &Timing, a1: &ClusterView) { let _: Timing = flockwork::model::scale::timing_for(a0, a1); } // flockwork::model::scale::timing_for
 use flockwork::model::schedule as _; // flockwork::model::schedule
 use flockwork::model::schedule::Missed; // flockwork::model::schedule::Missed
-fn _1817(it: &Missed) { if let Missed::All = it {} } // flockwork::model::schedule::Missed::All
-fn _1818(it: &Missed) { if let Missed::Last = it {} } // flockwork::model::schedule::Missed::Last
-fn _1819(it: &Missed) { if let Missed::None = it {} } // flockwork::model::schedule::Missed::None
+fn _1830(it: &Missed) { if let Missed::All = it {} } // flockwork::model::schedule::Missed::All
+fn _1831(it: &Missed) { if let Missed::Last = it {} } // flockwork::model::schedule::Missed::Last
+fn _1832(it: &Missed) { if let Missed::None = it {} } // flockwork::model::schedule::Missed::None
 use flockwork::model::schedule::Overlap as _; // flockwork::model::schedule::Overlap
-fn _1821(it: &flockwork::model::schedule::Overlap) { if let flockwork::model::schedule::Overlap::Allow = it {} } // flockwork::model::schedule::Overlap::Allow
-fn _1822(it: &flockwork::model::schedule::Overlap) { if let flockwork::model::schedule::Overlap::Replace = it {} } // flockwork::model::schedule::Overlap::Replace
-fn _1823(it: &flockwork::model::schedule::Overlap) { if let flockwork::model::schedule::Overlap::Skip = it {} } // flockwork::model::schedule::Overlap::Skip
+fn _1834(it: &flockwork::model::schedule::Overlap) { if let flockwork::model::schedule::Overlap::Allow = it {} } // flockwork::model::schedule::Overlap::Allow
+fn _1835(it: &flockwork::model::schedule::Overlap) { if let flockwork::model::schedule::Overlap::Replace = it {} } // flockwork::model::schedule::Overlap::Replace
+fn _1836(it: &flockwork::model::schedule::Overlap) { if let flockwork::model::schedule::Overlap::Skip = it {} } // flockwork::model::schedule::Overlap::Skip
 use flockwork::model::schedule::Schedule; // flockwork::model::schedule::Schedule
-fn _1825(it: &Schedule) { let _: &Option<String> = &it.cron; } // flockwork::model::schedule::Schedule.cron
-fn _1826(it: &Schedule) { let _: &Option<std::time::Duration> = &it.every; } // flockwork::model::schedule::Schedule.every
-fn _1827(it: &Schedule) { let _: &Missed = &it.missed; } // flockwork::model::schedule::Schedule.missed
-fn _1828(it: &Schedule) { let _: &flockwork::model::schedule::Overlap = &it.overlap; } // flockwork::model::schedule::Schedule.overlap
-fn _1829(it: &Schedule) { let _: &Option<String> = &it.time_zone; } // flockwork::model::schedule::Schedule.time_zone
-fn _1830(a0: &Schedule, a1: Timestamp) { let _: Result<Times, InvalidField> = <Schedule>::times(a0, a1); } // flockwork::model::schedule::Schedule::times
+fn _1838(it: &Schedule) { let _: &Option<String> = &it.cron; } // flockwork::model::schedule::Schedule.cron
+fn _1839(it: &Schedule) { let _: &Option<std::time::Duration> = &it.every; } // flockwork::model::schedule::Schedule.every
+fn _1840(it: &Schedule) { let _: &Missed = &it.missed; } // flockwork::model::schedule::Schedule.missed
+fn _1841(it: &Schedule) { let _: &flockwork::model::schedule::Overlap = &it.overlap; } // flockwork::model::schedule::Schedule.overlap
+fn _1842(it: &Schedule) { let _: &Option<String> = &it.time_zone; } // flockwork::model::schedule::Schedule.time_zone
+fn _1843(a0: &Schedule, a1: Timestamp) { let _: Result<Times, InvalidField> = <Schedule>::times(a0, a1); } // flockwork::model::schedule::Schedule::times
 use flockwork::model::schedule::ScheduleAction; // flockwork::model::schedule::ScheduleAction
-fn _1832(it: &ScheduleAction) { if let ScheduleAction::Retire { .. } = it {} } // flockwork::model::schedule::ScheduleAction::Retire
-fn _1833(it: &ScheduleAction) { if let ScheduleAction::Retire { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::schedule::ScheduleAction::Retire.reason
-fn _1834(it: &ScheduleAction) { if let ScheduleAction::Trigger { .. } = it {} } // flockwork::model::schedule::ScheduleAction::Trigger
-fn _1835(it: &ScheduleAction) { if let ScheduleAction::Trigger { at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::schedule::ScheduleAction::Trigger.at
+fn _1845(it: &ScheduleAction) { if let ScheduleAction::Retire { .. } = it {} } // flockwork::model::schedule::ScheduleAction::Retire
+fn _1846(it: &ScheduleAction) { if let ScheduleAction::Retire { reason: x, .. } = it { let _: &String = x; } } // flockwork::model::schedule::ScheduleAction::Retire.reason
+fn _1847(it: &ScheduleAction) { if let ScheduleAction::Trigger { .. } = it {} } // flockwork::model::schedule::ScheduleAction::Trigger
+fn _1848(it: &ScheduleAction) { if let ScheduleAction::Trigger { at: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::schedule::ScheduleAction::Trigger.at
 use flockwork::model::schedule::Times; // flockwork::model::schedule::Times
-fn _1837(it: &Times) { if let Times::Cron(..) = it {} } // flockwork::model::schedule::Times::Cron
-fn _1838(it: &Times) { if let Times::Cron { 0: x, .. } = it { let _: &Box<croner::Cron> = x; } } // flockwork::model::schedule::Times::Cron.0
-fn _1839(it: &Times) { if let Times::Cron { 1: x, .. } = it { let _: &jiff::tz::TimeZone = x; } } // flockwork::model::schedule::Times::Cron.1
-fn _1840(it: &Times) { if let Times::Every(..) = it {} } // flockwork::model::schedule::Times::Every
-fn _1841(it: &Times) { if let Times::Every { 0: x, .. } = it { let _: &std::time::Duration = x; } } // flockwork::model::schedule::Times::Every.0
-fn _1842(it: &Times) { if let Times::Every { 1: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::schedule::Times::Every.1
-fn _1843(a0: &Times, a1: Timestamp) { let _: _ = <Times>::following(a0, a1); } // flockwork::model::schedule::Times::following
-fn _1844(a0: &Times, a1: Timestamp) { let _: Option<Timestamp> = <Times>::last_until(a0, a1); } // flockwork::model::schedule::Times::last_until
-fn _1845(a0: &Times, a1: Timestamp) { let _: Option<Timestamp> = <Times>::next_after(a0, a1); } // flockwork::model::schedule::Times::next_after
-fn _1846(a0: &Times) { let _: bool = <Times>::recurs(a0); } // flockwork::model::schedule::Times::recurs
-fn _1847(a0: &Spec, a1: Timestamp) { let _: Spec = flockwork::model::schedule::run_spec(a0, a1); } // flockwork::model::schedule::run_spec
+fn _1850(it: &Times) { if let Times::Cron(..) = it {} } // flockwork::model::schedule::Times::Cron
+fn _1851(it: &Times) { if let Times::Cron { 0: x, .. } = it { let _: &Box<croner::Cron> = x; } } // flockwork::model::schedule::Times::Cron.0
+fn _1852(it: &Times) { if let Times::Cron { 1: x, .. } = it { let _: &jiff::tz::TimeZone = x; } } // flockwork::model::schedule::Times::Cron.1
+fn _1853(it: &Times) { if let Times::Every(..) = it {} } // flockwork::model::schedule::Times::Every
+fn _1854(it: &Times) { if let Times::Every { 0: x, .. } = it { let _: &std::time::Duration = x; } } // flockwork::model::schedule::Times::Every.0
+fn _1855(it: &Times) { if let Times::Every { 1: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::schedule::Times::Every.1
+fn _1856(a0: &Times, a1: Timestamp) { let _: _ = <Times>::following(a0, a1); } // flockwork::model::schedule::Times::following
+fn _1857(a0: &Times, a1: Timestamp) { let _: Option<Timestamp> = <Times>::last_until(a0, a1); } // flockwork::model::schedule::Times::last_until
+fn _1858(a0: &Times, a1: Timestamp) { let _: Option<Timestamp> = <Times>::next_after(a0, a1); } // flockwork::model::schedule::Times::next_after
+fn _1859(a0: &Times) { let _: bool = <Times>::recurs(a0); } // flockwork::model::schedule::Times::recurs
+fn _1860(a0: &Spec, a1: Timestamp) { let _: Spec = flockwork::model::schedule::run_spec(a0, a1); } // flockwork::model::schedule::run_spec
 use flockwork::model::service as _; // flockwork::model::service
 use flockwork::model::service::Check; // flockwork::model::service::Check
-fn _1850(it: &Check) { if let Check::Http(..) = it {} } // flockwork::model::service::Check::Http
-fn _1851(it: &Check) { if let Check::Http { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::service::Check::Http.0
-fn _1852(it: &Check) { if let Check::Tcp = it {} } // flockwork::model::service::Check::Tcp
-fn _1853() { let _: &usize = &flockwork::model::service::MAX_SERVICES; } // flockwork::model::service::MAX_SERVICES
-fn _1854() { let _: &usize = &flockwork::model::service::MAX_SERVICES_OF_NODE; } // flockwork::model::service::MAX_SERVICES_OF_NODE
+fn _1863(it: &Check) { if let Check::Http(..) = it {} } // flockwork::model::service::Check::Http
+fn _1864(it: &Check) { if let Check::Http { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::service::Check::Http.0
+fn _1865(it: &Check) { if let Check::Tcp = it {} } // flockwork::model::service::Check::Tcp
+fn _1866() { let _: &usize = &flockwork::model::service::MAX_SERVICES; } // flockwork::model::service::MAX_SERVICES
+fn _1867() { let _: &usize = &flockwork::model::service::MAX_SERVICES_OF_NODE; } // flockwork::model::service::MAX_SERVICES_OF_NODE
 use flockwork::model::service::Service; // flockwork::model::service::Service
-fn _1856(it: &Service) { let _: &Check = &it.check; } // flockwork::model::service::Service.check
-fn _1857(it: &Service) { let _: &String = &it.name; } // flockwork::model::service::Service.name
-fn _1858(it: &Service) { let _: &u16 = &it.port; } // flockwork::model::service::Service.port
+fn _1869(it: &Service) { let _: &Check = &it.check; } // flockwork::model::service::Service.check
+fn _1870(it: &Service) { let _: &String = &it.name; } // flockwork::model::service::Service.name
+fn _1871(it: &Service) { let _: &u16 = &it.port; } // flockwork::model::service::Service.port
 use flockwork::model::service::ServiceInstance; // flockwork::model::service::ServiceInstance
-fn _1860(it: &ServiceInstance) { let _: &bool = &it.is_healthy; } // flockwork::model::service::ServiceInstance.is_healthy
-fn _1861(it: &ServiceInstance) { let _: &ObjectId = &it.job; } // flockwork::model::service::ServiceInstance.job
-fn _1862(it: &ServiceInstance) { let _: &String = &it.name; } // flockwork::model::service::ServiceInstance.name
-fn _1863(it: &ServiceInstance) { let _: &u16 = &it.port; } // flockwork::model::service::ServiceInstance.port
-fn _1864(a0: &str) { let _: Result<String, String> = flockwork::model::service::parse_name(a0); } // flockwork::model::service::parse_name
+fn _1873(it: &ServiceInstance) { let _: &bool = &it.is_healthy; } // flockwork::model::service::ServiceInstance.is_healthy
+fn _1874(it: &ServiceInstance) { let _: &ObjectId = &it.job; } // flockwork::model::service::ServiceInstance.job
+fn _1875(it: &ServiceInstance) { let _: &String = &it.name; } // flockwork::model::service::ServiceInstance.name
+fn _1876(it: &ServiceInstance) { let _: &u16 = &it.port; } // flockwork::model::service::ServiceInstance.port
+fn _1877(a0: &str) { let _: Result<String, String> = flockwork::model::service::parse_name(a0); } // flockwork::model::service::parse_name
 use flockwork::model::shape as _; // flockwork::model::shape
 use flockwork::model::shape::Obstacle; // flockwork::model::shape::Obstacle
-fn _1867(it: &Obstacle) { if let Obstacle::Capacity(..) = it {} } // flockwork::model::shape::Obstacle::Capacity
-fn _1868(it: &Obstacle) { if let Obstacle::Capacity { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Capacity.0
-fn _1869(it: &Obstacle) { if let Obstacle::Capacity { 1: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Capacity.1
-fn _1870(it: &Obstacle) { if let Obstacle::Driver(..) = it {} } // flockwork::model::shape::Obstacle::Driver
-fn _1871(it: &Obstacle) { if let Obstacle::Driver { 0: x, .. } = it { let _: &Driver = x; } } // flockwork::model::shape::Obstacle::Driver.0
-fn _1872(it: &Obstacle) { if let Obstacle::Label(..) = it {} } // flockwork::model::shape::Obstacle::Label
-fn _1873(it: &Obstacle) { if let Obstacle::Label { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Label.0
-fn _1874(it: &Obstacle) { if let Obstacle::Unavailable(..) = it {} } // flockwork::model::shape::Obstacle::Unavailable
-fn _1875(it: &Obstacle) { if let Obstacle::Unavailable { 0: x, .. } = it { let _: &&'static str = x; } } // flockwork::model::shape::Obstacle::Unavailable.0
-fn _1876(it: &Obstacle) { if let Obstacle::Version(..) = it {} } // flockwork::model::shape::Obstacle::Version
-fn _1877(it: &Obstacle) { if let Obstacle::Version { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Version.0
+fn _1880(it: &Obstacle) { if let Obstacle::Capacity(..) = it {} } // flockwork::model::shape::Obstacle::Capacity
+fn _1881(it: &Obstacle) { if let Obstacle::Capacity { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Capacity.0
+fn _1882(it: &Obstacle) { if let Obstacle::Capacity { 1: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Capacity.1
+fn _1883(it: &Obstacle) { if let Obstacle::Driver(..) = it {} } // flockwork::model::shape::Obstacle::Driver
+fn _1884(it: &Obstacle) { if let Obstacle::Driver { 0: x, .. } = it { let _: &Driver = x; } } // flockwork::model::shape::Obstacle::Driver.0
+fn _1885(it: &Obstacle) { if let Obstacle::Label(..) = it {} } // flockwork::model::shape::Obstacle::Label
+fn _1886(it: &Obstacle) { if let Obstacle::Label { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Label.0
+fn _1887(it: &Obstacle) { if let Obstacle::Unavailable(..) = it {} } // flockwork::model::shape::Obstacle::Unavailable
+fn _1888(it: &Obstacle) { if let Obstacle::Unavailable { 0: x, .. } = it { let _: &&'static str = x; } } // flockwork::model::shape::Obstacle::Unavailable.0
+fn _1889(it: &Obstacle) { if let Obstacle::Version(..) = it {} } // flockwork::model::shape::Obstacle::Version
+fn _1890(it: &Obstacle) { if let Obstacle::Version { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::shape::Obstacle::Version.0
 use flockwork::model::shape::Shape; // flockwork::model::shape::Shape
-fn _1879(it: &Shape) { let _: &Driver = &it.driver; } // flockwork::model::shape::Shape.driver
-fn _1880(it: &Shape) { let _: &u16 = &it.feature_level; } // flockwork::model::shape::Shape.feature_level
-fn _1881(it: &Shape) { let _: &Resources = &it.need; } // flockwork::model::shape::Shape.need
-fn _1882(it: &Shape) { let _: &std::collections::BTreeMap<String, String> = &it.require; } // flockwork::model::shape::Shape.require
-fn _1883(a0: &Shape, a1: &Member) { let _: bool = <Shape>::fits(a0, a1); } // flockwork::model::shape::Shape::fits
-fn _1884(a0: &Shape, a1: usize, a2: &Member) { let _: bool = <Shape>::fits_rank(a0, a1, a2); } // flockwork::model::shape::Shape::fits_rank
-fn _1885(a0: &Shape, a1: &ClusterView) { let _: Option<String> = <Shape>::no_fitting_node(a0, a1); } // flockwork::model::shape::Shape::no_fitting_node
-fn _1886(a0: &Shape, a1: &Member) { let _: Option<Obstacle> = <Shape>::obstacle(a0, a1); } // flockwork::model::shape::Shape::obstacle
-fn _1887(a0: &Shape, a1: usize, a2: &Member) { let _: Option<Obstacle> = <Shape>::obstacle_of_rank(a0, a1, a2); } // flockwork::model::shape::Shape::obstacle_of_rank
-fn _1888(a0: &Spec) { let _: Shape = <Shape>::of(a0); } // flockwork::model::shape::Shape::of
-fn _1889(a0: &Job) { let _: Shape = <Shape>::of_job(a0); } // flockwork::model::shape::Shape::of_job
-fn _1890(a0: &Shape, a1: Option<u32>, a2: &ClusterView) { let _: Option<String> = <Shape>::too_few_nodes(a0, a1, a2); } // flockwork::model::shape::Shape::too_few_nodes
+fn _1892(it: &Shape) { let _: &Driver = &it.driver; } // flockwork::model::shape::Shape.driver
+fn _1893(it: &Shape) { let _: &u16 = &it.feature_level; } // flockwork::model::shape::Shape.feature_level
+fn _1894(it: &Shape) { let _: &Resources = &it.need; } // flockwork::model::shape::Shape.need
+fn _1895(it: &Shape) { let _: &std::collections::BTreeMap<String, String> = &it.require; } // flockwork::model::shape::Shape.require
+fn _1896(a0: &Shape, a1: &Member) { let _: bool = <Shape>::fits(a0, a1); } // flockwork::model::shape::Shape::fits
+fn _1897(a0: &Shape, a1: usize, a2: &Member) { let _: bool = <Shape>::fits_rank(a0, a1, a2); } // flockwork::model::shape::Shape::fits_rank
+fn _1898(a0: &Shape, a1: &ClusterView) { let _: Option<String> = <Shape>::no_fitting_node(a0, a1); } // flockwork::model::shape::Shape::no_fitting_node
+fn _1899(a0: &Shape, a1: &Member) { let _: Option<Obstacle> = <Shape>::obstacle(a0, a1); } // flockwork::model::shape::Shape::obstacle
+fn _1900(a0: &Shape, a1: usize, a2: &Member) { let _: Option<Obstacle> = <Shape>::obstacle_of_rank(a0, a1, a2); } // flockwork::model::shape::Shape::obstacle_of_rank
+fn _1901(a0: &Spec) { let _: Shape = <Shape>::of(a0); } // flockwork::model::shape::Shape::of
+fn _1902(a0: &Job) { let _: Shape = <Shape>::of_job(a0); } // flockwork::model::shape::Shape::of_job
+fn _1903(a0: &Shape, a1: Option<u32>, a2: &ClusterView) { let _: Option<String> = <Shape>::too_few_nodes(a0, a1, a2); } // flockwork::model::shape::Shape::too_few_nodes
 use flockwork::model::spec as _; // flockwork::model::spec
 use flockwork::model::spec::Backoff; // flockwork::model::spec::Backoff
-fn _1893(it: &Backoff) { let _: &f64 = &it.factor; } // flockwork::model::spec::Backoff.factor
-fn _1894(it: &Backoff) { let _: &std::time::Duration = &it.initial; } // flockwork::model::spec::Backoff.initial
-fn _1895(it: &Backoff) { let _: &std::time::Duration = &it.max; } // flockwork::model::spec::Backoff.max
-fn _1896(a0: &Backoff, a1: u32) { let _: std::time::Duration = <Backoff>::wait_after(a0, a1); } // flockwork::model::spec::Backoff::wait_after
+fn _1906(it: &Backoff) { let _: &f64 = &it.factor; } // flockwork::model::spec::Backoff.factor
+fn _1907(it: &Backoff) { let _: &std::time::Duration = &it.initial; } // flockwork::model::spec::Backoff.initial
+fn _1908(it: &Backoff) { let _: &std::time::Duration = &it.max; } // flockwork::model::spec::Backoff.max
+fn _1909(a0: &Backoff, a1: u32) { let _: std::time::Duration = <Backoff>::wait_after(a0, a1); } // flockwork::model::spec::Backoff::wait_after
 use flockwork::model::spec::Base64Bytes; // flockwork::model::spec::Base64Bytes
 use flockwork::model::spec::Driver; // flockwork::model::spec::Driver
-fn _1899(it: &Driver) { if let Driver::Container = it {} } // flockwork::model::spec::Driver::Container
-fn _1900(it: &Driver) { if let Driver::Handler = it {} } // flockwork::model::spec::Driver::Handler
-fn _1901(it: &Driver) { if let Driver::Process = it {} } // flockwork::model::spec::Driver::Process
-fn _1902(a0: Driver) { let _: &'static str = <Driver>::as_str(a0); } // flockwork::model::spec::Driver::as_str
+fn _1912(it: &Driver) { if let Driver::Container = it {} } // flockwork::model::spec::Driver::Container
+fn _1913(it: &Driver) { if let Driver::Handler = it {} } // flockwork::model::spec::Driver::Handler
+fn _1914(it: &Driver) { if let Driver::Process = it {} } // flockwork::model::spec::Driver::Process
+fn _1915(a0: Driver) { let _: &'static str = <Driver>::as_str(a0); } // flockwork::model::spec::Driver::as_str
 use flockwork::model::spec::Durability; // flockwork::model::spec::Durability
-fn _1904(it: &Durability) { if let Durability::All = it {} } // flockwork::model::spec::Durability::All
-fn _1905(it: &Durability) { if let Durability::Majority = it {} } // flockwork::model::spec::Durability::Majority
-fn _1906(it: &Durability) { if let Durability::One = it {} } // flockwork::model::spec::Durability::One
-fn _1907() { let _: &&str = &flockwork::model::spec::ISOLATED_USER; } // flockwork::model::spec::ISOLATED_USER
+fn _1917(it: &Durability) { if let Durability::All = it {} } // flockwork::model::spec::Durability::All
+fn _1918(it: &Durability) { if let Durability::Majority = it {} } // flockwork::model::spec::Durability::Majority
+fn _1919(it: &Durability) { if let Durability::One = it {} } // flockwork::model::spec::Durability::One
+fn _1920() { let _: &&str = &flockwork::model::spec::ISOLATED_USER; } // flockwork::model::spec::ISOLATED_USER
 use flockwork::model::spec::InvalidField; // flockwork::model::spec::InvalidField
-fn _1909(it: &InvalidField) { let _: &String = &it.field; } // flockwork::model::spec::InvalidField.field
-fn _1910(it: &InvalidField) { let _: &String = &it.message; } // flockwork::model::spec::InvalidField.message
-fn _1911(a0: impl std::convert::Into<String>, a1: impl std::convert::Into<String>) { let _: InvalidField = <InvalidField>::new(a0, a1); } // flockwork::model::spec::InvalidField::new
+fn _1922(it: &InvalidField) { let _: &String = &it.field; } // flockwork::model::spec::InvalidField.field
+fn _1923(it: &InvalidField) { let _: &String = &it.message; } // flockwork::model::spec::InvalidField.message
+fn _1924(a0: impl std::convert::Into<String>, a1: impl std::convert::Into<String>) { let _: InvalidField = <InvalidField>::new(a0, a1); } // flockwork::model::spec::InvalidField::new
 use flockwork::model::spec::Limit; // flockwork::model::spec::Limit
-fn _1913() { let _: [Limit; _] = <Limit>::ALL; } // flockwork::model::spec::Limit::ALL
-fn _1914(it: &Limit) { if let Limit::AddressSpace = it {} } // flockwork::model::spec::Limit::AddressSpace
-fn _1915(it: &Limit) { if let Limit::CoreSize = it {} } // flockwork::model::spec::Limit::CoreSize
-fn _1916(it: &Limit) { if let Limit::CpuTime = it {} } // flockwork::model::spec::Limit::CpuTime
-fn _1917(it: &Limit) { if let Limit::FileSize = it {} } // flockwork::model::spec::Limit::FileSize
-fn _1918(it: &Limit) { if let Limit::OpenFiles = it {} } // flockwork::model::spec::Limit::OpenFiles
-fn _1919(it: &Limit) { if let Limit::Processes = it {} } // flockwork::model::spec::Limit::Processes
-fn _1920(a0: Limit) { let _: &'static str = <Limit>::as_str(a0); } // flockwork::model::spec::Limit::as_str
-fn _1921() { let _: &std::time::Duration = &flockwork::model::spec::MAX_DURATION; } // flockwork::model::spec::MAX_DURATION
-fn _1922() { let _: &usize = &flockwork::model::spec::MAX_SPEC_BYTES; } // flockwork::model::spec::MAX_SPEC_BYTES
+fn _1926() { let _: [Limit; _] = <Limit>::ALL; } // flockwork::model::spec::Limit::ALL
+fn _1927(it: &Limit) { if let Limit::AddressSpace = it {} } // flockwork::model::spec::Limit::AddressSpace
+fn _1928(it: &Limit) { if let Limit::CoreSize = it {} } // flockwork::model::spec::Limit::CoreSize
+fn _1929(it: &Limit) { if let Limit::CpuTime = it {} } // flockwork::model::spec::Limit::CpuTime
+fn _1930(it: &Limit) { if let Limit::FileSize = it {} } // flockwork::model::spec::Limit::FileSize
+fn _1931(it: &Limit) { if let Limit::OpenFiles = it {} } // flockwork::model::spec::Limit::OpenFiles
+fn _1932(it: &Limit) { if let Limit::Processes = it {} } // flockwork::model::spec::Limit::Processes
+fn _1933(a0: Limit) { let _: &'static str = <Limit>::as_str(a0); } // flockwork::model::spec::Limit::as_str
+fn _1934() { let _: &std::time::Duration = &flockwork::model::spec::MAX_DURATION; } // flockwork::model::spec::MAX_DURATION
+fn _1935() { let _: &usize = &flockwork::model::spec::MAX_SPEC_BYTES; } // flockwork::model::spec::MAX_SPEC_BYTES
 use flockwork::model::spec::OnPartition; // flockwork::model::spec::OnPartition
-fn _1924(it: &OnPartition) { if let OnPartition::Pause = it {} } // flockwork::model::spec::OnPartition::Pause
-fn _1925(it: &OnPartition) { if let OnPartition::Run = it {} } // flockwork::model::spec::OnPartition::Run
+fn _1937(it: &OnPartition) { if let OnPartition::Pause = it {} } // flockwork::model::spec::OnPartition::Pause
+fn _1938(it: &OnPartition) { if let OnPartition::Run = it {} } // flockwork::model::spec::OnPartition::Run
 use flockwork::model::spec::Pull; // flockwork::model::spec::Pull
-fn _1927(it: &Pull) { if let Pull::Always = it {} } // flockwork::model::spec::Pull::Always
-fn _1928(it: &Pull) { if let Pull::Missing = it {} } // flockwork::model::spec::Pull::Missing
-fn _1929(it: &Pull) { if let Pull::Never = it {} } // flockwork::model::spec::Pull::Never
-fn _1930() { let _: &[&str; _] = &flockwork::model::spec::SEARCH_PATH_VARIABLES; } // flockwork::model::spec::SEARCH_PATH_VARIABLES
-fn _1931() { let _: &[&str; _] = &flockwork::model::spec::SUBMITTER_VARIABLES; } // flockwork::model::spec::SUBMITTER_VARIABLES
+fn _1940(it: &Pull) { if let Pull::Always = it {} } // flockwork::model::spec::Pull::Always
+fn _1941(it: &Pull) { if let Pull::Missing = it {} } // flockwork::model::spec::Pull::Missing
+fn _1942(it: &Pull) { if let Pull::Never = it {} } // flockwork::model::spec::Pull::Never
+fn _1943() { let _: &[&str; _] = &flockwork::model::spec::SEARCH_PATH_VARIABLES; } // flockwork::model::spec::SEARCH_PATH_VARIABLES
+fn _1944() { let _: &[&str; _] = &flockwork::model::spec::SUBMITTER_VARIABLES; } // flockwork::model::spec::SUBMITTER_VARIABLES
 use flockwork::model::spec::Spec; // flockwork::model::spec::Spec
-fn _1933(it: &Spec) { let _: &Vec<Dependency> = &it.after; } // flockwork::model::spec::Spec.after
-fn _1934(it: &Spec) { let _: &Option<Role> = &it.api; } // flockwork::model::spec::Spec.api
-fn _1935(it: &Spec) { let _: &Option<Box<Array>> = &it.array; } // flockwork::model::spec::Spec.array
-fn _1936(it: &Spec) { let _: &Backoff = &it.backoff; } // flockwork::model::spec::Spec.backoff
-fn _1937(it: &Spec) { let _: &bool = &it.cache; } // flockwork::model::spec::Spec.cache
-fn _1938(it: &Spec) { let _: &Vec<String> = &it.command; } // flockwork::model::spec::Spec.command
-fn _1939(it: &Spec) { let _: &Cpus = &it.cpus; } // flockwork::model::spec::Spec.cpus
-fn _1940(it: &Spec) { let _: &Option<String> = &it.cwd; } // flockwork::model::spec::Spec.cwd
-fn _1941(it: &Spec) { let _: &bool = &it.cwd_optional; } // flockwork::model::spec::Spec.cwd_optional
-fn _1942(it: &Spec) { let _: &std::collections::BTreeSet<String> = &it.data; } // flockwork::model::spec::Spec.data
-fn _1943(it: &Spec) { let _: &Option<std::time::Duration> = &it.delay; } // flockwork::model::spec::Spec.delay
-fn _1944(it: &Spec) { let _: &Driver = &it.driver; } // flockwork::model::spec::Spec.driver
-fn _1945(it: &Spec) { let _: &Durability = &it.durability; } // flockwork::model::spec::Spec.durability
-fn _1946(it: &Spec) { let _: &std::collections::BTreeMap<String, String> = &it.env; } // flockwork::model::spec::Spec.env
-fn _1947(it: &Spec) { let _: &std::collections::BTreeMap<String, ObjectId> = &it.files_from; } // flockwork::model::spec::Spec.files_from
-fn _1948(it: &Spec) { let _: &std::collections::BTreeMap<String, FileRef> = &it.files_in; } // flockwork::model::spec::Spec.files_in
-fn _1949(it: &Spec) { let _: &Vec<String> = &it.files_out; } // flockwork::model::spec::Spec.files_out
-fn _1950(it: &Spec) { let _: &Gpus = &it.gpus; } // flockwork::model::spec::Spec.gpus
-fn _1951(it: &Spec) { let _: &Option<String> = &it.halt; } // flockwork::model::spec::Spec.halt
-fn _1952(it: &Spec) { let _: &Option<String> = &it.handler; } // flockwork::model::spec::Spec.handler
-fn _1953(it: &Spec) { let _: &Option<std::time::Duration> = &it.heartbeat_timeout; } // flockwork::model::spec::Spec.heartbeat_timeout
-fn _1954(it: &Spec) { let _: &bool = &it.hold; } // flockwork::model::spec::Spec.hold
-fn _1955(it: &Spec) { let _: &Option<String> = &it.image; } // flockwork::model::spec::Spec.image
-fn _1956(it: &Spec) { let _: &Option<String> = &it.keep_output; } // flockwork::model::spec::Spec.keep_output
-fn _1957(it: &Spec) { let _: &Option<String> = &it.key; } // flockwork::model::spec::Spec.key
-fn _1958(it: &Spec) { let _: &bool = &it.launcher; } // flockwork::model::spec::Spec.launcher
-fn _1959(it: &Spec) { let _: &std::collections::BTreeMap<Limit, u64> = &it.limits; } // flockwork::model::spec::Spec.limits
-fn _1960(it: &Spec) { let _: &Option<std::time::Duration> = &it.lost_after; } // flockwork::model::spec::Spec.lost_after
-fn _1961(it: &Spec) { let _: &u32 = &it.lost_limit; } // flockwork::model::spec::Spec.lost_limit
-fn _1962(it: &Spec) { let _: &Memory = &it.memory; } // flockwork::model::spec::Spec.memory
-fn _1963(it: &Spec) { let _: &Option<String> = &it.name; } // flockwork::model::spec::Spec.name
-fn _1964(it: &Spec) { let _: &std::collections::BTreeSet<i32> = &it.no_retry_on; } // flockwork::model::spec::Spec.no_retry_on
-fn _1965(it: &Spec) { let _: &Option<u32> = &it.nodes; } // flockwork::model::spec::Spec.nodes
-fn _1966(it: &Spec) { let _: &Option<String> = &it.on_end; } // flockwork::model::spec::Spec.on_end
-fn _1967(it: &Spec) { let _: &Option<String> = &it.on_failure; } // flockwork::model::spec::Spec.on_failure
-fn _1968(it: &Spec) { let _: &OnPartition = &it.on_partition; } // flockwork::model::spec::Spec.on_partition
-fn _1969(it: &Spec) { let _: &Option<u32> = &it.parallel; } // flockwork::model::spec::Spec.parallel
-fn _1970(it: &Spec) { let _: &Option<serde_json::Value> = &it.payload; } // flockwork::model::spec::Spec.payload
-fn _1971(it: &Spec) { let _: &bool = &it.preemptible; } // flockwork::model::spec::Spec.preemptible
-fn _1972(it: &Spec) { let _: &i32 = &it.priority; } // flockwork::model::spec::Spec.priority
-fn _1973(it: &Spec) { let _: &Pull = &it.pull; } // flockwork::model::spec::Spec.pull
-fn _1974(it: &Spec) { let _: &Option<Queue> = &it.queue; } // flockwork::model::spec::Spec.queue
-fn _1975(it: &Spec) { let _: &Option<std::time::Duration> = &it.queue_timeout; } // flockwork::model::spec::Spec.queue_timeout
-fn _1976(it: &Spec) { let _: &std::collections::BTreeMap<String, String> = &it.require; } // flockwork::model::spec::Spec.require
-fn _1977(it: &Spec) { let _: &std::collections::BTreeMap<String, u32> = &it.resources; } // flockwork::model::spec::Spec.resources
-fn _1978(it: &Spec) { let _: &u32 = &it.retries; } // flockwork::model::spec::Spec.retries
-fn _1979(it: &Spec) { let _: &Option<Box<Schedule>> = &it.schedule; } // flockwork::model::spec::Spec.schedule
-fn _1980(it: &Spec) { let _: &std::collections::BTreeMap<String, Timestamp> = &it.secret_versions; } // flockwork::model::spec::Spec.secret_versions
-fn _1981(it: &Spec) { let _: &std::collections::BTreeSet<String> = &it.secrets; } // flockwork::model::spec::Spec.secrets
-fn _1982(it: &Spec) { let _: &Vec<Service> = &it.serve; } // flockwork::model::spec::Spec.serve
-fn _1983(it: &Spec) { let _: &u32 = &it.slots; } // flockwork::model::spec::Spec.slots
-fn _1984(it: &Spec) { let _: &Option<Stdin> = &it.stdin; } // flockwork::model::spec::Spec.stdin
-fn _1985(it: &Spec) { let _: &Vec<Step> = &it.steps; } // flockwork::model::spec::Spec.steps
-fn _1986(it: &Spec) { let _: &Option<std::time::Duration> = &it.stop_grace; } // flockwork::model::spec::Spec.stop_grace
-fn _1987(it: &Spec) { let _: &Option<String> = &it.submitted_by; } // flockwork::model::spec::Spec.submitted_by
-fn _1988(it: &Spec) { let _: &std::collections::BTreeMap<String, String> = &it.submitter_env; } // flockwork::model::spec::Spec.submitter_env
-fn _1989(it: &Spec) { let _: &bool = &it.terminal; } // flockwork::model::spec::Spec.terminal
-fn _1990(it: &Spec) { let _: &Option<std::time::Duration> = &it.timeout; } // flockwork::model::spec::Spec.timeout
-fn _1991(it: &Spec) { let _: &Option<KeyId> = &it.token_id; } // flockwork::model::spec::Spec.token_id
-fn _1992(it: &Spec) { let _: &Option<std::time::Duration> = &it.total_timeout; } // flockwork::model::spec::Spec.total_timeout
-fn _1993(it: &Spec) { let _: &Option<std::time::Duration> = &it.ttl; } // flockwork::model::spec::Spec.ttl
-fn _1994(it: &Spec) { let _: &Option<String> = &it.umask; } // flockwork::model::spec::Spec.umask
-fn _1995(it: &Spec) { let _: &UnknownFields = &it.unknown; } // flockwork::model::spec::Spec.unknown
-fn _1996(it: &Spec) { let _: &Option<String> = &it.user; } // flockwork::model::spec::Spec.user
-fn _1997<'de, __D>(a0: __D) where Spec: Default, __D: serde::de::Deserializer<'de> { let _: Result<Spec, __D::Error> = <Spec>::deserialize::<__D>(a0); } // flockwork::model::spec::Spec::deserialize
-fn _1998(a0: &Spec) { let _: bool = <Spec>::has_hooks(a0); } // flockwork::model::spec::Spec::has_hooks
-fn _1999(a0: &Spec) { let _: bool = <Spec>::has_input_files(a0); } // flockwork::model::spec::Spec::has_input_files
-fn _2000(a0: &Spec) { let _: Option<u64> = <Spec>::kept_output_bytes(a0); } // flockwork::model::spec::Spec::kept_output_bytes
-fn _2001(a0: &Spec) { let _: usize = <Spec>::memory_bytes(a0); } // flockwork::model::spec::Spec::memory_bytes
-fn _2002(a0: &Spec) { let _: Resources = <Spec>::need(a0); } // flockwork::model::spec::Spec::need
-fn _2003(a0: &Spec) { let _: Spec = <Spec>::of_followers(a0); } // flockwork::model::spec::Spec::of_followers
-fn _2004<__S>(a0: &Spec, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <Spec>::serialize::<__S>(a0, a1); } // flockwork::model::spec::Spec::serialize
-fn _2005(a0: &Spec) { let _: String = <Spec>::title(a0); } // flockwork::model::spec::Spec::title
-fn _2006(a0: &Spec) { let _: Option<u32> = <Spec>::umask_bits(a0); } // flockwork::model::spec::Spec::umask_bits
-fn _2007(a0: &Spec) { let _: Result<(), InvalidField> = <Spec>::validate(a0); } // flockwork::model::spec::Spec::validate
-fn _2008(a0: &Spec) { let _: Result<(), InvalidField> = <Spec>::validate_patterns(a0); } // flockwork::model::spec::Spec::validate_patterns
-fn _2009(a0: &Spec) { let _: bool = <Spec>::waits_for_a_time(a0); } // flockwork::model::spec::Spec::waits_for_a_time
-fn _2010(a0: &Spec) { let _: Spec = <Spec>::without_submitter_context(a0); } // flockwork::model::spec::Spec::without_submitter_context
+fn _1946(it: &Spec) { let _: &Vec<Dependency> = &it.after; } // flockwork::model::spec::Spec.after
+fn _1947(it: &Spec) { let _: &Option<Role> = &it.api; } // flockwork::model::spec::Spec.api
+fn _1948(it: &Spec) { let _: &Option<Box<Array>> = &it.array; } // flockwork::model::spec::Spec.array
+fn _1949(it: &Spec) { let _: &Backoff = &it.backoff; } // flockwork::model::spec::Spec.backoff
+fn _1950(it: &Spec) { let _: &bool = &it.cache; } // flockwork::model::spec::Spec.cache
+fn _1951(it: &Spec) { let _: &Vec<String> = &it.command; } // flockwork::model::spec::Spec.command
+fn _1952(it: &Spec) { let _: &Cpus = &it.cpus; } // flockwork::model::spec::Spec.cpus
+fn _1953(it: &Spec) { let _: &Option<String> = &it.cwd; } // flockwork::model::spec::Spec.cwd
+fn _1954(it: &Spec) { let _: &bool = &it.cwd_optional; } // flockwork::model::spec::Spec.cwd_optional
+fn _1955(it: &Spec) { let _: &std::collections::BTreeSet<String> = &it.data; } // flockwork::model::spec::Spec.data
+fn _1956(it: &Spec) { let _: &Option<std::time::Duration> = &it.delay; } // flockwork::model::spec::Spec.delay
+fn _1957(it: &Spec) { let _: &Driver = &it.driver; } // flockwork::model::spec::Spec.driver
+fn _1958(it: &Spec) { let _: &Durability = &it.durability; } // flockwork::model::spec::Spec.durability
+fn _1959(it: &Spec) { let _: &std::collections::BTreeMap<String, String> = &it.env; } // flockwork::model::spec::Spec.env
+fn _1960(it: &Spec) { let _: &std::collections::BTreeMap<String, ObjectId> = &it.files_from; } // flockwork::model::spec::Spec.files_from
+fn _1961(it: &Spec) { let _: &std::collections::BTreeMap<String, FileRef> = &it.files_in; } // flockwork::model::spec::Spec.files_in
+fn _1962(it: &Spec) { let _: &Vec<String> = &it.files_out; } // flockwork::model::spec::Spec.files_out
+fn _1963(it: &Spec) { let _: &Gpus = &it.gpus; } // flockwork::model::spec::Spec.gpus
+fn _1964(it: &Spec) { let _: &Option<String> = &it.halt; } // flockwork::model::spec::Spec.halt
+fn _1965(it: &Spec) { let _: &Option<String> = &it.handler; } // flockwork::model::spec::Spec.handler
+fn _1966(it: &Spec) { let _: &Option<std::time::Duration> = &it.heartbeat_timeout; } // flockwork::model::spec::Spec.heartbeat_timeout
+fn _1967(it: &Spec) { let _: &bool = &it.hold; } // flockwork::model::spec::Spec.hold
+fn _1968(it: &Spec) { let _: &Option<String> = &it.image; } // flockwork::model::spec::Spec.image
+fn _1969(it: &Spec) { let _: &Option<String> = &it.keep_output; } // flockwork::model::spec::Spec.keep_output
+fn _1970(it: &Spec) { let _: &Option<String> = &it.key; } // flockwork::model::spec::Spec.key
+fn _1971(it: &Spec) { let _: &bool = &it.launcher; } // flockwork::model::spec::Spec.launcher
+fn _1972(it: &Spec) { let _: &std::collections::BTreeMap<Limit, u64> = &it.limits; } // flockwork::model::spec::Spec.limits
+fn _1973(it: &Spec) { let _: &Option<std::time::Duration> = &it.lost_after; } // flockwork::model::spec::Spec.lost_after
+fn _1974(it: &Spec) { let _: &u32 = &it.lost_limit; } // flockwork::model::spec::Spec.lost_limit
+fn _1975(it: &Spec) { let _: &Memory = &it.memory; } // flockwork::model::spec::Spec.memory
+fn _1976(it: &Spec) { let _: &Option<String> = &it.name; } // flockwork::model::spec::Spec.name
+fn _1977(it: &Spec) { let _: &std::collections::BTreeSet<i32> = &it.no_retry_on; } // flockwork::model::spec::Spec.no_retry_on
+fn _1978(it: &Spec) { let _: &Option<u32> = &it.nodes; } // flockwork::model::spec::Spec.nodes
+fn _1979(it: &Spec) { let _: &Option<String> = &it.on_end; } // flockwork::model::spec::Spec.on_end
+fn _1980(it: &Spec) { let _: &Option<String> = &it.on_failure; } // flockwork::model::spec::Spec.on_failure
+fn _1981(it: &Spec) { let _: &OnPartition = &it.on_partition; } // flockwork::model::spec::Spec.on_partition
+fn _1982(it: &Spec) { let _: &Option<u32> = &it.parallel; } // flockwork::model::spec::Spec.parallel
+fn _1983(it: &Spec) { let _: &Option<serde_json::Value> = &it.payload; } // flockwork::model::spec::Spec.payload
+fn _1984(it: &Spec) { let _: &bool = &it.preemptible; } // flockwork::model::spec::Spec.preemptible
+fn _1985(it: &Spec) { let _: &i32 = &it.priority; } // flockwork::model::spec::Spec.priority
+fn _1986(it: &Spec) { let _: &Pull = &it.pull; } // flockwork::model::spec::Spec.pull
+fn _1987(it: &Spec) { let _: &Option<Queue> = &it.queue; } // flockwork::model::spec::Spec.queue
+fn _1988(it: &Spec) { let _: &Option<std::time::Duration> = &it.queue_timeout; } // flockwork::model::spec::Spec.queue_timeout
+fn _1989(it: &Spec) { let _: &std::collections::BTreeMap<String, String> = &it.require; } // flockwork::model::spec::Spec.require
+fn _1990(it: &Spec) { let _: &std::collections::BTreeMap<String, u32> = &it.resources; } // flockwork::model::spec::Spec.resources
+fn _1991(it: &Spec) { let _: &u32 = &it.retries; } // flockwork::model::spec::Spec.retries
+fn _1992(it: &Spec) { let _: &Option<Box<Schedule>> = &it.schedule; } // flockwork::model::spec::Spec.schedule
+fn _1993(it: &Spec) { let _: &std::collections::BTreeMap<String, Timestamp> = &it.secret_versions; } // flockwork::model::spec::Spec.secret_versions
+fn _1994(it: &Spec) { let _: &std::collections::BTreeSet<String> = &it.secrets; } // flockwork::model::spec::Spec.secrets
+fn _1995(it: &Spec) { let _: &Vec<Service> = &it.serve; } // flockwork::model::spec::Spec.serve
+fn _1996(it: &Spec) { let _: &u32 = &it.slots; } // flockwork::model::spec::Spec.slots
+fn _1997(it: &Spec) { let _: &Option<Stdin> = &it.stdin; } // flockwork::model::spec::Spec.stdin
+fn _1998(it: &Spec) { let _: &Vec<Step> = &it.steps; } // flockwork::model::spec::Spec.steps
+fn _1999(it: &Spec) { let _: &Option<std::time::Duration> = &it.stop_grace; } // flockwork::model::spec::Spec.stop_grace
+fn _2000(it: &Spec) { let _: &Option<String> = &it.submitted_by; } // flockwork::model::spec::Spec.submitted_by
+fn _2001(it: &Spec) { let _: &std::collections::BTreeMap<String, String> = &it.submitter_env; } // flockwork::model::spec::Spec.submitter_env
+fn _2002(it: &Spec) { let _: &bool = &it.terminal; } // flockwork::model::spec::Spec.terminal
+fn _2003(it: &Spec) { let _: &Option<std::time::Duration> = &it.timeout; } // flockwork::model::spec::Spec.timeout
+fn _2004(it: &Spec) { let _: &Option<KeyId> = &it.token_id; } // flockwork::model::spec::Spec.token_id
+fn _2005(it: &Spec) { let _: &Option<std::time::Duration> = &it.total_timeout; } // flockwork::model::spec::Spec.total_timeout
+fn _2006(it: &Spec) { let _: &Option<std::time::Duration> = &it.ttl; } // flockwork::model::spec::Spec.ttl
+fn _2007(it: &Spec) { let _: &Option<String> = &it.umask; } // flockwork::model::spec::Spec.umask
+fn _2008(it: &Spec) { let _: &UnknownFields = &it.unknown; } // flockwork::model::spec::Spec.unknown
+fn _2009(it: &Spec) { let _: &Option<String> = &it.user; } // flockwork::model::spec::Spec.user
+fn _2010<'de, __D>(a0: __D) where Spec: Default, __D: serde::de::Deserializer<'de> { let _: Result<Spec, __D::Error> = <Spec>::deserialize::<__D>(a0); } // flockwork::model::spec::Spec::deserialize
+fn _2011(a0: &Spec) { let _: bool = <Spec>::has_hooks(a0); } // flockwork::model::spec::Spec::has_hooks
+fn _2012(a0: &Spec) { let _: bool = <Spec>::has_input_files(a0); } // flockwork::model::spec::Spec::has_input_files
+fn _2013(a0: &Spec) { let _: Option<u64> = <Spec>::kept_output_bytes(a0); } // flockwork::model::spec::Spec::kept_output_bytes
+fn _2014(a0: &Spec) { let _: usize = <Spec>::memory_bytes(a0); } // flockwork::model::spec::Spec::memory_bytes
+fn _2015(a0: &Spec) { let _: Resources = <Spec>::need(a0); } // flockwork::model::spec::Spec::need
+fn _2016(a0: &Spec) { let _: Spec = <Spec>::of_followers(a0); } // flockwork::model::spec::Spec::of_followers
+fn _2017<__S>(a0: &Spec, a1: __S) where __S: serde::ser::Serializer { let _: Result<__S::Ok, __S::Error> = <Spec>::serialize::<__S>(a0, a1); } // flockwork::model::spec::Spec::serialize
+fn _2018(a0: &Spec) { let _: String = <Spec>::title(a0); } // flockwork::model::spec::Spec::title
+fn _2019(a0: &Spec) { let _: Option<u32> = <Spec>::umask_bits(a0); } // flockwork::model::spec::Spec::umask_bits
+fn _2020(a0: &Spec) { let _: Result<(), InvalidField> = <Spec>::validate(a0); } // flockwork::model::spec::Spec::validate
+fn _2021(a0: &Spec) { let _: Result<(), InvalidField> = <Spec>::validate_patterns(a0); } // flockwork::model::spec::Spec::validate_patterns
+fn _2022(a0: &Spec) { let _: bool = <Spec>::waits_for_a_time(a0); } // flockwork::model::spec::Spec::waits_for_a_time
+fn _2023(a0: &Spec) { let _: Spec = <Spec>::without_submitter_context(a0); } // flockwork::model::spec::Spec::without_submitter_context
 use flockwork::model::spec::Stdin; // flockwork::model::spec::Stdin
-fn _2012(it: &Stdin) { let _: &Vec<u8> = &it.0; } // flockwork::model::spec::Stdin.0
+fn _2025(it: &Stdin) { let _: &Vec<u8> = &it.0; } // flockwork::model::spec::Stdin.0
 use flockwork::model::spec::TextOrBytes; // flockwork::model::spec::TextOrBytes
-fn _2014(it: &TextOrBytes) { if let TextOrBytes::Bytes(..) = it {} } // flockwork::model::spec::TextOrBytes::Bytes
-fn _2015(it: &TextOrBytes) { if let TextOrBytes::Bytes { 0: x, .. } = it { let _: &Base64Bytes = x; } } // flockwork::model::spec::TextOrBytes::Bytes.0
-fn _2016(it: &TextOrBytes) { if let TextOrBytes::Text(..) = it {} } // flockwork::model::spec::TextOrBytes::Text
-fn _2017(it: &TextOrBytes) { if let TextOrBytes::Text { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::spec::TextOrBytes::Text.0
-fn _2018(a0: &str) { let _: Result<(), String> = flockwork::model::spec::check_user(a0); } // flockwork::model::spec::check_user
+fn _2027(it: &TextOrBytes) { if let TextOrBytes::Bytes(..) = it {} } // flockwork::model::spec::TextOrBytes::Bytes
+fn _2028(it: &TextOrBytes) { if let TextOrBytes::Bytes { 0: x, .. } = it { let _: &Base64Bytes = x; } } // flockwork::model::spec::TextOrBytes::Bytes.0
+fn _2029(it: &TextOrBytes) { if let TextOrBytes::Text(..) = it {} } // flockwork::model::spec::TextOrBytes::Text
+fn _2030(it: &TextOrBytes) { if let TextOrBytes::Text { 0: x, .. } = it { let _: &String = x; } } // flockwork::model::spec::TextOrBytes::Text.0
+fn _2031(a0: &str) { let _: Result<(), String> = flockwork::model::spec::check_user(a0); } // flockwork::model::spec::check_user
 use flockwork::model::time as _; // flockwork::model::time
 use flockwork::model::time::CoarseMoment; // flockwork::model::time::CoarseMoment
-fn _2021() { let _: CoarseMoment = <CoarseMoment>::LAST; } // flockwork::model::time::CoarseMoment::LAST
-fn _2022(a0: CoarseMoment) { let _: CoarseMoment = <CoarseMoment>::after(a0); } // flockwork::model::time::CoarseMoment::after
-fn _2023(a0: CoarseMoment) { let _: Moment = <CoarseMoment>::moment(a0); } // flockwork::model::time::CoarseMoment::moment
-fn _2024() { let _: &std::time::Duration = &flockwork::model::time::MAX_DURATION; } // flockwork::model::time::MAX_DURATION
+fn _2034() { let _: CoarseMoment = <CoarseMoment>::LAST; } // flockwork::model::time::CoarseMoment::LAST
+fn _2035(a0: CoarseMoment) { let _: CoarseMoment = <CoarseMoment>::after(a0); } // flockwork::model::time::CoarseMoment::after
+fn _2036(a0: CoarseMoment) { let _: Moment = <CoarseMoment>::moment(a0); } // flockwork::model::time::CoarseMoment::moment
+fn _2037() { let _: &std::time::Duration = &flockwork::model::time::MAX_DURATION; } // flockwork::model::time::MAX_DURATION
 use flockwork::model::time::Moment; // flockwork::model::time::Moment
-fn _2026() { let _: Moment = <Moment>::START; } // flockwork::model::time::Moment::START
-fn _2027(a0: std::time::Duration) { let _: Moment = <Moment>::from_start(a0); } // flockwork::model::time::Moment::from_start
-fn _2028(a0: Moment, a1: Moment) { let _: std::time::Duration = <Moment>::since(a0, a1); } // flockwork::model::time::Moment::since
-fn _2029(a0: Moment) { let _: std::time::Duration = <Moment>::since_start(a0); } // flockwork::model::time::Moment::since_start
-fn _2030(a0: Moment) { let _: CoarseMoment = <Moment>::to_coarse(a0); } // flockwork::model::time::Moment::to_coarse
+fn _2039() { let _: Moment = <Moment>::START; } // flockwork::model::time::Moment::START
+fn _2040(a0: std::time::Duration) { let _: Moment = <Moment>::from_start(a0); } // flockwork::model::time::Moment::from_start
+fn _2041(a0: Moment, a1: Moment) { let _: std::time::Duration = <Moment>::since(a0, a1); } // flockwork::model::time::Moment::since
+fn _2042(a0: Moment) { let _: std::time::Duration = <Moment>::since_start(a0); } // flockwork::model::time::Moment::since_start
+fn _2043(a0: Moment) { let _: CoarseMoment = <Moment>::to_coarse(a0); } // flockwork::model::time::Moment::to_coarse
 use flockwork::model::time::Now; // flockwork::model::time::Now
-fn _2032(it: &Now) { let _: &Moment = &it.moment; } // flockwork::model::time::Now.moment
-fn _2033(it: &Now) { let _: &Timestamp = &it.wall; } // flockwork::model::time::Now.wall
-fn _2034(a0: Now, a1: Moment) { let _: Timestamp = <Now>::wall_at(a0, a1); } // flockwork::model::time::Now::wall_at
+fn _2045(it: &Now) { let _: &Moment = &it.moment; } // flockwork::model::time::Now.moment
+fn _2046(it: &Now) { let _: &Timestamp = &it.wall; } // flockwork::model::time::Now.wall
+fn _2047(a0: Now, a1: Moment) { let _: Timestamp = <Now>::wall_at(a0, a1); } // flockwork::model::time::Now::wall_at
 use flockwork::model::time::Timestamp; // flockwork::model::time::Timestamp
-fn _2036(it: &Timestamp) { let _: &u64 = &it.0; } // flockwork::model::time::Timestamp.0
-fn _2037(a0: u64) { let _: Timestamp = <Timestamp>::from_secs(a0); } // flockwork::model::time::Timestamp::from_secs
-fn _2038(a0: Timestamp) { let _: u32 = <Timestamp>::hour(a0); } // flockwork::model::time::Timestamp::hour
-fn _2039(a0: Timestamp, a1: Timestamp) { let _: std::time::Duration = <Timestamp>::since(a0, a1); } // flockwork::model::time::Timestamp::since
-fn _2040(a0: Timestamp) { let _: u32 = <Timestamp>::to_secs(a0); } // flockwork::model::time::Timestamp::to_secs
-fn _2041(a0: Timestamp) { let _: u64 = <Timestamp>::unix_ms(a0); } // flockwork::model::time::Timestamp::unix_ms
+fn _2049(it: &Timestamp) { let _: &u64 = &it.0; } // flockwork::model::time::Timestamp.0
+fn _2050(a0: u64) { let _: Timestamp = <Timestamp>::from_secs(a0); } // flockwork::model::time::Timestamp::from_secs
+fn _2051(a0: Timestamp) { let _: u32 = <Timestamp>::hour(a0); } // flockwork::model::time::Timestamp::hour
+fn _2052(a0: Timestamp, a1: Timestamp) { let _: std::time::Duration = <Timestamp>::since(a0, a1); } // flockwork::model::time::Timestamp::since
+fn _2053(a0: Timestamp) { let _: u32 = <Timestamp>::to_secs(a0); } // flockwork::model::time::Timestamp::to_secs
+fn _2054(a0: Timestamp) { let _: u64 = <Timestamp>::unix_ms(a0); } // flockwork::model::time::Timestamp::unix_ms
 use flockwork::model::time::duration as _; // flockwork::model::time::duration
-fn _2043<'de, D: serde::de::Deserializer<'de>>(a0: D) { let _: Result<std::time::Duration, D::Error> = flockwork::model::time::duration::deserialize::<D>(a0); } // flockwork::model::time::duration::deserialize
+fn _2056<'de, D: serde::de::Deserializer<'de>>(a0: D) { let _: Result<std::time::Duration, D::Error> = flockwork::model::time::duration::deserialize::<D>(a0); } // flockwork::model::time::duration::deserialize
 use flockwork::model::time::duration::option as _; // flockwork::model::time::duration::option
-fn _2045<'de, D: serde::de::Deserializer<'de>>(a0: D) { let _: Result<Option<std::time::Duration>, D::Error> = flockwork::model::time::duration::option::deserialize::<D>(a0); } // flockwork::model::time::duration::option::deserialize
-fn _2046<S: serde::ser::Serializer>(a0: &Option<std::time::Duration>, a1: S) { let _: Result<S::Ok, S::Error> = flockwork::model::time::duration::option::serialize::<S>(a0, a1); } // flockwork::model::time::duration::option::serialize
-fn _2047(a0: &str) { let _: Result<std::time::Duration, String> = flockwork::model::time::duration::parse(a0); } // flockwork::model::time::duration::parse
-fn _2048<S: serde::ser::Serializer>(a0: &std::time::Duration, a1: S) { let _: Result<S::Ok, S::Error> = flockwork::model::time::duration::serialize::<S>(a0, a1); } // flockwork::model::time::duration::serialize
+fn _2058<'de, D: serde::de::Deserializer<'de>>(a0: D) { let _: Result<Option<std::time::Duration>, D::Error> = flockwork::model::time::duration::option::deserialize::<D>(a0); } // flockwork::model::time::duration::option::deserialize
+fn _2059<S: serde::ser::Serializer>(a0: &Option<std::time::Duration>, a1: S) { let _: Result<S::Ok, S::Error> = flockwork::model::time::duration::option::serialize::<S>(a0, a1); } // flockwork::model::time::duration::option::serialize
+fn _2060(a0: &str) { let _: Result<std::time::Duration, String> = flockwork::model::time::duration::parse(a0); } // flockwork::model::time::duration::parse
+fn _2061<S: serde::ser::Serializer>(a0: &std::time::Duration, a1: S) { let _: Result<S::Ok, S::Error> = flockwork::model::time::duration::serialize::<S>(a0, a1); } // flockwork::model::time::duration::serialize
 use flockwork::model::trace as _; // flockwork::model::trace
 use flockwork::model::trace::Span; // flockwork::model::trace::Span
-fn _2051(it: &Span) { let _: &u64 = &it.id; } // flockwork::model::trace::Span.id
-fn _2052(it: &Span) { let _: &ObjectId = &it.trace; } // flockwork::model::trace::Span.trace
-fn _2053(a0: ObjectId, a1: Option<u32>, a2: u32, a3: &str) { let _: Span = <Span>::of_attempt(a0, a1, a2, a3); } // flockwork::model::trace::Span::of_attempt
-fn _2054(a0: ObjectId, a1: Option<u32>) { let _: Span = <Span>::of_job(a0, a1); } // flockwork::model::trace::Span::of_job
+fn _2064(it: &Span) { let _: &u64 = &it.id; } // flockwork::model::trace::Span.id
+fn _2065(it: &Span) { let _: &ObjectId = &it.trace; } // flockwork::model::trace::Span.trace
+fn _2066(a0: ObjectId, a1: Option<u32>, a2: u32, a3: &str) { let _: Span = <Span>::of_attempt(a0, a1, a2, a3); } // flockwork::model::trace::Span::of_attempt
+fn _2067(a0: ObjectId, a1: Option<u32>) { let _: Span = <Span>::of_job(a0, a1); } // flockwork::model::trace::Span::of_job
 use flockwork::model::unknown as _; // flockwork::model::unknown
 use flockwork::model::unknown::Extended; // flockwork::model::unknown::Extended
-fn _2057<T>(a0: T, a1: UnknownFields) { let _: Extended<T> = <Extended<T>>::new(a0, a1); } // flockwork::model::unknown::Extended::new
-fn _2058<T>(a0: &Extended<T>) { let _: &UnknownFields = <Extended<T>>::unknown(a0); } // flockwork::model::unknown::Extended::unknown
+fn _2070<T>(a0: T, a1: UnknownFields) { let _: Extended<T> = <Extended<T>>::new(a0, a1); } // flockwork::model::unknown::Extended::new
+fn _2071<T>(a0: &Extended<T>) { let _: &UnknownFields = <Extended<T>>::unknown(a0); } // flockwork::model::unknown::Extended::unknown
 use flockwork::model::unknown::Extensible; // flockwork::model::unknown::Extensible
-fn _2060<Implementor: flockwork::model::unknown::Extensible>() { let _: bool = Implementor::HAS_OPEN_ENUMS; } // flockwork::model::unknown::Extensible::HAS_OPEN_ENUMS
-fn _2061<Implementor: flockwork::model::unknown::Extensible>() { let _: &'static str = Implementor::LAST_FIELD_OF_0_1; } // flockwork::model::unknown::Extensible::LAST_FIELD_OF_0_1
+fn _2073<Implementor: flockwork::model::unknown::Extensible>() { let _: bool = Implementor::HAS_OPEN_ENUMS; } // flockwork::model::unknown::Extensible::HAS_OPEN_ENUMS
+fn _2074<Implementor: flockwork::model::unknown::Extensible>() { let _: &'static str = Implementor::LAST_FIELD_OF_0_1; } // flockwork::model::unknown::Extensible::LAST_FIELD_OF_0_1
 use flockwork::model::unknown::UnknownFields; // flockwork::model::unknown::UnknownFields
-fn _2063(a0: &UnknownFields) { let _: bool = <UnknownFields>::is_empty(a0); } // flockwork::model::unknown::UnknownFields::is_empty
-fn _2064(a0: &mut UnknownFields, a1: &UnknownFields) { let _: () = <UnknownFields>::merge(a0, a1); } // flockwork::model::unknown::UnknownFields::merge
-fn _2065(a0: &UnknownFields) { let _: _ = <UnknownFields>::names(a0); } // flockwork::model::unknown::UnknownFields::names
-fn _2066(a0: &str, a1: &(impl serde::ser::Serialize)) { let _: Result<UnknownFields, rmp_serde::encode::Error> = <UnknownFields>::one(a0, a1); } // flockwork::model::unknown::UnknownFields::one
+fn _2076(a0: &UnknownFields) { let _: bool = <UnknownFields>::is_empty(a0); } // flockwork::model::unknown::UnknownFields::is_empty
+fn _2077(a0: &mut UnknownFields, a1: &UnknownFields) { let _: () = <UnknownFields>::merge(a0, a1); } // flockwork::model::unknown::UnknownFields::merge
+fn _2078(a0: &UnknownFields) { let _: _ = <UnknownFields>::names(a0); } // flockwork::model::unknown::UnknownFields::names
+fn _2079(a0: &str, a1: &(impl serde::ser::Serialize)) { let _: Result<UnknownFields, rmp_serde::encode::Error> = <UnknownFields>::one(a0, a1); } // flockwork::model::unknown::UnknownFields::one
 use flockwork::model::wire as _; // flockwork::model::wire
-fn _2068() { let _: &usize = &flockwork::model::wire::BLOB_PART_BYTES; } // flockwork::model::wire::BLOB_PART_BYTES
+fn _2081() { let _: &usize = &flockwork::model::wire::BLOB_PART_BYTES; } // flockwork::model::wire::BLOB_PART_BYTES
 use flockwork::model::wire::BlobPart; // flockwork::model::wire::BlobPart
-fn _2070(it: &BlobPart) { if let BlobPart::Absent = it {} } // flockwork::model::wire::BlobPart::Absent
-fn _2071(it: &BlobPart) { if let BlobPart::Busy = it {} } // flockwork::model::wire::BlobPart::Busy
-fn _2072(it: &BlobPart) { if let BlobPart::Bytes(..) = it {} } // flockwork::model::wire::BlobPart::Bytes
-fn _2073(it: &BlobPart) { if let BlobPart::Bytes { 0: x, .. } = it { let _: &bytes::Bytes = x; } } // flockwork::model::wire::BlobPart::Bytes.0
+fn _2083(it: &BlobPart) { if let BlobPart::Absent = it {} } // flockwork::model::wire::BlobPart::Absent
+fn _2084(it: &BlobPart) { if let BlobPart::Busy = it {} } // flockwork::model::wire::BlobPart::Busy
+fn _2085(it: &BlobPart) { if let BlobPart::Bytes(..) = it {} } // flockwork::model::wire::BlobPart::Bytes
+fn _2086(it: &BlobPart) { if let BlobPart::Bytes { 0: x, .. } = it { let _: &bytes::Bytes = x; } } // flockwork::model::wire::BlobPart::Bytes.0
 use flockwork::model::wire::CallTicket; // flockwork::model::wire::CallTicket
-fn _2075(it: &CallTicket) { let _: &[u8; 16] = &it.0; } // flockwork::model::wire::CallTicket.0
+fn _2088(it: &CallTicket) { let _: &[u8; 16] = &it.0; } // flockwork::model::wire::CallTicket.0
 use flockwork::model::wire::Credential; // flockwork::model::wire::Credential
-fn _2077(it: &Credential) { let _: &KeyId = &it.cluster; } // flockwork::model::wire::Credential.cluster
-fn _2078(it: &Credential) { let _: &Vec<Statement> = &it.proof; } // flockwork::model::wire::Credential.proof
-fn _2079(it: &Credential) { let _: &Option<String> = &it.refusal; } // flockwork::model::wire::Credential.refusal
+fn _2090(it: &Credential) { let _: &KeyId = &it.cluster; } // flockwork::model::wire::Credential.cluster
+fn _2091(it: &Credential) { let _: &Vec<Statement> = &it.proof; } // flockwork::model::wire::Credential.proof
+fn _2092(it: &Credential) { let _: &Option<String> = &it.refusal; } // flockwork::model::wire::Credential.refusal
 use flockwork::model::wire::Frame; // flockwork::model::wire::Frame
-fn _2081(it: &Frame) { if let Frame::ActivityRequest { .. } = it {} } // flockwork::model::wire::Frame::ActivityRequest
-fn _2082(it: &Frame) { if let Frame::ActivityRequest { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::ActivityRequest.call
-fn _2083(it: &Frame) { if let Frame::ActivityRequest { job: x, .. } = it { let _: &Option<ObjectId> = x; } } // flockwork::model::wire::Frame::ActivityRequest.job
-fn _2084(it: &Frame) { if let Frame::ActivityResponse { .. } = it {} } // flockwork::model::wire::Frame::ActivityResponse
-fn _2085(it: &Frame) { if let Frame::ActivityResponse { activity: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Frame::ActivityResponse.activity
-fn _2086(it: &Frame) { if let Frame::ActivityResponse { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::ActivityResponse.call
-fn _2087(it: &Frame) { if let Frame::BlobRequest { .. } = it {} } // flockwork::model::wire::Frame::BlobRequest
-fn _2088(it: &Frame) { if let Frame::BlobRequest { blob: x, .. } = it { let _: &BlobId = x; } } // flockwork::model::wire::Frame::BlobRequest.blob
-fn _2089(it: &Frame) { if let Frame::BlobRequest { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::BlobRequest.call
-fn _2090(it: &Frame) { if let Frame::BlobRequest { part: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Frame::BlobRequest.part
-fn _2091(it: &Frame) { if let Frame::BlobResponse { .. } = it {} } // flockwork::model::wire::Frame::BlobResponse
-fn _2092(it: &Frame) { if let Frame::BlobResponse { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::BlobResponse.call
-fn _2093(it: &Frame) { if let Frame::BlobResponse { part: x, .. } = it { let _: &BlobPart = x; } } // flockwork::model::wire::Frame::BlobResponse.part
-fn _2094(it: &Frame) { if let Frame::Gossip(..) = it {} } // flockwork::model::wire::Frame::Gossip
-fn _2095(it: &Frame) { if let Frame::Gossip { 0: x, .. } = it { let _: &Vec<u8> = x; } } // flockwork::model::wire::Frame::Gossip.0
-fn _2096(it: &Frame) { if let Frame::LogRequest { .. } = it {} } // flockwork::model::wire::Frame::LogRequest
-fn _2097(it: &Frame) { if let Frame::LogRequest { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::LogRequest.call
-fn _2098(it: &Frame) { if let Frame::LogRequest { request: x, .. } = it { let _: &LogRequest = x; } } // flockwork::model::wire::Frame::LogRequest.request
-fn _2099(it: &Frame) { if let Frame::LogResponse { .. } = it {} } // flockwork::model::wire::Frame::LogResponse
-fn _2100(it: &Frame) { if let Frame::LogResponse { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::LogResponse.call
-fn _2101(it: &Frame) { if let Frame::LogResponse { response: x, .. } = it { let _: &Result<LogChunk, String> = x; } } // flockwork::model::wire::Frame::LogResponse.response
-fn _2102(it: &Frame) { if let Frame::Message(..) = it {} } // flockwork::model::wire::Frame::Message
-fn _2103(it: &Frame) { if let Frame::Message { 0: x, .. } = it { let _: &Message = x; } } // flockwork::model::wire::Frame::Message.0
-fn _2104(it: &Frame) { if let Frame::Probe(..) = it {} } // flockwork::model::wire::Frame::Probe
-fn _2105(it: &Frame) { if let Frame::Probe { 0: x, .. } = it { let _: &Probe = x; } } // flockwork::model::wire::Frame::Probe.0
-fn _2106(it: &Frame) { if let Frame::Relay(..) = it {} } // flockwork::model::wire::Frame::Relay
-fn _2107(it: &Frame) { if let Frame::Relay { 0: x, .. } = it { let _: &RelayMessage = x; } } // flockwork::model::wire::Frame::Relay.0
-fn _2108(it: &Frame) { if let Frame::Roster { .. } = it {} } // flockwork::model::wire::Frame::Roster
-fn _2109(it: &Frame) { if let Frame::Roster { statements: x, .. } = it { let _: &Vec<Statement> = x; } } // flockwork::model::wire::Frame::Roster.statements
-fn _2110(it: &Frame) { if let Frame::Roster { version: x, .. } = it { let _: &flockwork::model::job::Version = x; } } // flockwork::model::wire::Frame::Roster.version
-fn _2111(it: &Frame) { if let Frame::Roster { wants_answer: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Frame::Roster.wants_answer
-fn _2112(a0: &[u8]) { let _: Result<Frame, UnreadableFrame> = <Frame>::read(a0); } // flockwork::model::wire::Frame::read
+fn _2094(it: &Frame) { if let Frame::ActivityRequest { .. } = it {} } // flockwork::model::wire::Frame::ActivityRequest
+fn _2095(it: &Frame) { if let Frame::ActivityRequest { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::ActivityRequest.call
+fn _2096(it: &Frame) { if let Frame::ActivityRequest { job: x, .. } = it { let _: &Option<ObjectId> = x; } } // flockwork::model::wire::Frame::ActivityRequest.job
+fn _2097(it: &Frame) { if let Frame::ActivityResponse { .. } = it {} } // flockwork::model::wire::Frame::ActivityResponse
+fn _2098(it: &Frame) { if let Frame::ActivityResponse { activity: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Frame::ActivityResponse.activity
+fn _2099(it: &Frame) { if let Frame::ActivityResponse { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::ActivityResponse.call
+fn _2100(it: &Frame) { if let Frame::BlobRequest { .. } = it {} } // flockwork::model::wire::Frame::BlobRequest
+fn _2101(it: &Frame) { if let Frame::BlobRequest { blob: x, .. } = it { let _: &BlobId = x; } } // flockwork::model::wire::Frame::BlobRequest.blob
+fn _2102(it: &Frame) { if let Frame::BlobRequest { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::BlobRequest.call
+fn _2103(it: &Frame) { if let Frame::BlobRequest { part: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Frame::BlobRequest.part
+fn _2104(it: &Frame) { if let Frame::BlobResponse { .. } = it {} } // flockwork::model::wire::Frame::BlobResponse
+fn _2105(it: &Frame) { if let Frame::BlobResponse { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::BlobResponse.call
+fn _2106(it: &Frame) { if let Frame::BlobResponse { part: x, .. } = it { let _: &BlobPart = x; } } // flockwork::model::wire::Frame::BlobResponse.part
+fn _2107(it: &Frame) { if let Frame::Gossip(..) = it {} } // flockwork::model::wire::Frame::Gossip
+fn _2108(it: &Frame) { if let Frame::Gossip { 0: x, .. } = it { let _: &Vec<u8> = x; } } // flockwork::model::wire::Frame::Gossip.0
+fn _2109(it: &Frame) { if let Frame::LogRequest { .. } = it {} } // flockwork::model::wire::Frame::LogRequest
+fn _2110(it: &Frame) { if let Frame::LogRequest { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::LogRequest.call
+fn _2111(it: &Frame) { if let Frame::LogRequest { request: x, .. } = it { let _: &LogRequest = x; } } // flockwork::model::wire::Frame::LogRequest.request
+fn _2112(it: &Frame) { if let Frame::LogResponse { .. } = it {} } // flockwork::model::wire::Frame::LogResponse
+fn _2113(it: &Frame) { if let Frame::LogResponse { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Frame::LogResponse.call
+fn _2114(it: &Frame) { if let Frame::LogResponse { response: x, .. } = it { let _: &Result<LogChunk, String> = x; } } // flockwork::model::wire::Frame::LogResponse.response
+fn _2115(it: &Frame) { if let Frame::Message(..) = it {} } // flockwork::model::wire::Frame::Message
+fn _2116(it: &Frame) { if let Frame::Message { 0: x, .. } = it { let _: &Message = x; } } // flockwork::model::wire::Frame::Message.0
+fn _2117(it: &Frame) { if let Frame::Probe(..) = it {} } // flockwork::model::wire::Frame::Probe
+fn _2118(it: &Frame) { if let Frame::Probe { 0: x, .. } = it { let _: &Probe = x; } } // flockwork::model::wire::Frame::Probe.0
+fn _2119(it: &Frame) { if let Frame::Relay(..) = it {} } // flockwork::model::wire::Frame::Relay
+fn _2120(it: &Frame) { if let Frame::Relay { 0: x, .. } = it { let _: &RelayMessage = x; } } // flockwork::model::wire::Frame::Relay.0
+fn _2121(it: &Frame) { if let Frame::Roster { .. } = it {} } // flockwork::model::wire::Frame::Roster
+fn _2122(it: &Frame) { if let Frame::Roster { statements: x, .. } = it { let _: &Vec<Statement> = x; } } // flockwork::model::wire::Frame::Roster.statements
+fn _2123(it: &Frame) { if let Frame::Roster { version: x, .. } = it { let _: &flockwork::model::job::Version = x; } } // flockwork::model::wire::Frame::Roster.version
+fn _2124(it: &Frame) { if let Frame::Roster { wants_answer: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Frame::Roster.wants_answer
+fn _2125(a0: &[u8]) { let _: Result<Frame, UnreadableFrame> = <Frame>::read(a0); } // flockwork::model::wire::Frame::read
 use flockwork::model::wire::Hello; // flockwork::model::wire::Hello
-fn _2114(it: &Hello) { let _: &String = &it.cluster; } // flockwork::model::wire::Hello.cluster
-fn _2115(it: &Hello) { let _: &std::net::SocketAddr = &it.cluster_addr; } // flockwork::model::wire::Hello.cluster_addr
-fn _2116(it: &Hello) { let _: &Generation = &it.generation; } // flockwork::model::wire::Hello.generation
-fn _2117(it: &Hello) { let _: &NodeId = &it.node; } // flockwork::model::wire::Hello.node
-fn _2118(it: &Hello) { let _: &u16 = &it.wire_version; } // flockwork::model::wire::Hello.wire_version
+fn _2127(it: &Hello) { let _: &String = &it.cluster; } // flockwork::model::wire::Hello.cluster
+fn _2128(it: &Hello) { let _: &std::net::SocketAddr = &it.cluster_addr; } // flockwork::model::wire::Hello.cluster_addr
+fn _2129(it: &Hello) { let _: &Generation = &it.generation; } // flockwork::model::wire::Hello.generation
+fn _2130(it: &Hello) { let _: &NodeId = &it.node; } // flockwork::model::wire::Hello.node
+fn _2131(it: &Hello) { let _: &u16 = &it.wire_version; } // flockwork::model::wire::Hello.wire_version
 use flockwork::model::wire::LogChunk; // flockwork::model::wire::LogChunk
-fn _2120(it: &LogChunk) { let _: &Vec<u8> = &it.bytes; } // flockwork::model::wire::LogChunk.bytes
-fn _2121(it: &LogChunk) { let _: &bool = &it.end; } // flockwork::model::wire::LogChunk.end
-fn _2122(it: &LogChunk) { let _: &u64 = &it.offset; } // flockwork::model::wire::LogChunk.offset
-fn _2123(it: &LogChunk) { let _: &Option<Vec<LogPiece>> = &it.pieces; } // flockwork::model::wire::LogChunk.pieces
+fn _2133(it: &LogChunk) { let _: &Vec<u8> = &it.bytes; } // flockwork::model::wire::LogChunk.bytes
+fn _2134(it: &LogChunk) { let _: &bool = &it.end; } // flockwork::model::wire::LogChunk.end
+fn _2135(it: &LogChunk) { let _: &u64 = &it.offset; } // flockwork::model::wire::LogChunk.offset
+fn _2136(it: &LogChunk) { let _: &Option<Vec<LogPiece>> = &it.pieces; } // flockwork::model::wire::LogChunk.pieces
 use flockwork::model::wire::LogPiece; // flockwork::model::wire::LogPiece
-fn _2125(it: &LogPiece) { let _: &Option<String> = &it.missing; } // flockwork::model::wire::LogPiece.missing
-fn _2126(it: &LogPiece) { let _: &u64 = &it.offset; } // flockwork::model::wire::LogPiece.offset
-fn _2127(it: &LogPiece) { let _: &u64 = &it.size; } // flockwork::model::wire::LogPiece.size
-fn _2128(it: &LogPiece) { let _: &Stream = &it.stream; } // flockwork::model::wire::LogPiece.stream
-fn _2129(it: &LogPiece) { let _: &Option<Timestamp> = &it.written_at; } // flockwork::model::wire::LogPiece.written_at
+fn _2138(it: &LogPiece) { let _: &Option<String> = &it.missing; } // flockwork::model::wire::LogPiece.missing
+fn _2139(it: &LogPiece) { let _: &u64 = &it.offset; } // flockwork::model::wire::LogPiece.offset
+fn _2140(it: &LogPiece) { let _: &u64 = &it.size; } // flockwork::model::wire::LogPiece.size
+fn _2141(it: &LogPiece) { let _: &Stream = &it.stream; } // flockwork::model::wire::LogPiece.stream
+fn _2142(it: &LogPiece) { let _: &Option<Timestamp> = &it.written_at; } // flockwork::model::wire::LogPiece.written_at
 use flockwork::model::wire::LogRequest; // flockwork::model::wire::LogRequest
-fn _2131(it: &LogRequest) { let _: &Dot = &it.claim; } // flockwork::model::wire::LogRequest.claim
-fn _2132(it: &LogRequest) { let _: &bool = &it.in_pieces; } // flockwork::model::wire::LogRequest.in_pieces
-fn _2133(it: &LogRequest) { let _: &ObjectId = &it.job; } // flockwork::model::wire::LogRequest.job
-fn _2134(it: &LogRequest) { let _: &u32 = &it.limit; } // flockwork::model::wire::LogRequest.limit
-fn _2135(it: &LogRequest) { let _: &u64 = &it.offset; } // flockwork::model::wire::LogRequest.offset
-fn _2136(it: &LogRequest) { let _: &Option<u64> = &it.other_offset; } // flockwork::model::wire::LogRequest.other_offset
-fn _2137(it: &LogRequest) { let _: &Stream = &it.stream; } // flockwork::model::wire::LogRequest.stream
-fn _2138(it: &LogRequest) { let _: &u32 = &it.wait_ms; } // flockwork::model::wire::LogRequest.wait_ms
-fn _2139() { let _: &usize = &flockwork::model::wire::MAX_CHECK_RECORDS; } // flockwork::model::wire::MAX_CHECK_RECORDS
-fn _2140() { let _: &usize = &flockwork::model::wire::MAX_COMPARE_PARTITIONS; } // flockwork::model::wire::MAX_COMPARE_PARTITIONS
-fn _2141() { let _: &usize = &flockwork::model::wire::MAX_DOWN_MEMBERS; } // flockwork::model::wire::MAX_DOWN_MEMBERS
-fn _2142() { let _: &usize = &flockwork::model::wire::MAX_EVENTS; } // flockwork::model::wire::MAX_EVENTS
-fn _2143() { let _: &usize = &flockwork::model::wire::MAX_FETCHED_RECORDS; } // flockwork::model::wire::MAX_FETCHED_RECORDS
-fn _2144() { let _: &usize = &flockwork::model::wire::MAX_FETCH_JOBS; } // flockwork::model::wire::MAX_FETCH_JOBS
-fn _2145() { let _: &usize = &flockwork::model::wire::MAX_FORGOTTEN_MEMBERS; } // flockwork::model::wire::MAX_FORGOTTEN_MEMBERS
-fn _2146() { let _: &usize = &flockwork::model::wire::MAX_KEPT_FILES; } // flockwork::model::wire::MAX_KEPT_FILES
-fn _2147() { let _: &usize = &flockwork::model::wire::MAX_LIST_RECORDS; } // flockwork::model::wire::MAX_LIST_RECORDS
-fn _2148() { let _: &usize = &flockwork::model::wire::MAX_NODES; } // flockwork::model::wire::MAX_NODES
-fn _2149() { let _: &usize = &flockwork::model::wire::MAX_PROOF_STATEMENTS; } // flockwork::model::wire::MAX_PROOF_STATEMENTS
-fn _2150() { let _: &usize = &flockwork::model::wire::MAX_PUSH_RECORDS; } // flockwork::model::wire::MAX_PUSH_RECORDS
-fn _2151() { let _: &usize = &flockwork::model::wire::MAX_ROSTER_STATEMENTS; } // flockwork::model::wire::MAX_ROSTER_STATEMENTS
-fn _2152() { let _: &usize = &flockwork::model::wire::MAX_SUBMIT_JOBS; } // flockwork::model::wire::MAX_SUBMIT_JOBS
+fn _2144(it: &LogRequest) { let _: &Dot = &it.claim; } // flockwork::model::wire::LogRequest.claim
+fn _2145(it: &LogRequest) { let _: &bool = &it.in_pieces; } // flockwork::model::wire::LogRequest.in_pieces
+fn _2146(it: &LogRequest) { let _: &ObjectId = &it.job; } // flockwork::model::wire::LogRequest.job
+fn _2147(it: &LogRequest) { let _: &u32 = &it.limit; } // flockwork::model::wire::LogRequest.limit
+fn _2148(it: &LogRequest) { let _: &u64 = &it.offset; } // flockwork::model::wire::LogRequest.offset
+fn _2149(it: &LogRequest) { let _: &Option<u64> = &it.other_offset; } // flockwork::model::wire::LogRequest.other_offset
+fn _2150(it: &LogRequest) { let _: &Stream = &it.stream; } // flockwork::model::wire::LogRequest.stream
+fn _2151(it: &LogRequest) { let _: &u32 = &it.wait_ms; } // flockwork::model::wire::LogRequest.wait_ms
+fn _2152() { let _: &usize = &flockwork::model::wire::MAX_CHECK_RECORDS; } // flockwork::model::wire::MAX_CHECK_RECORDS
+fn _2153() { let _: &usize = &flockwork::model::wire::MAX_COMPARE_PARTITIONS; } // flockwork::model::wire::MAX_COMPARE_PARTITIONS
+fn _2154() { let _: &usize = &flockwork::model::wire::MAX_DOWN_MEMBERS; } // flockwork::model::wire::MAX_DOWN_MEMBERS
+fn _2155() { let _: &usize = &flockwork::model::wire::MAX_EVENTS; } // flockwork::model::wire::MAX_EVENTS
+fn _2156() { let _: &usize = &flockwork::model::wire::MAX_FETCHED_RECORDS; } // flockwork::model::wire::MAX_FETCHED_RECORDS
+fn _2157() { let _: &usize = &flockwork::model::wire::MAX_FETCH_JOBS; } // flockwork::model::wire::MAX_FETCH_JOBS
+fn _2158() { let _: &usize = &flockwork::model::wire::MAX_FORGOTTEN_MEMBERS; } // flockwork::model::wire::MAX_FORGOTTEN_MEMBERS
+fn _2159() { let _: &usize = &flockwork::model::wire::MAX_KEPT_FILES; } // flockwork::model::wire::MAX_KEPT_FILES
+fn _2160() { let _: &usize = &flockwork::model::wire::MAX_LIST_RECORDS; } // flockwork::model::wire::MAX_LIST_RECORDS
+fn _2161() { let _: &usize = &flockwork::model::wire::MAX_NODES; } // flockwork::model::wire::MAX_NODES
+fn _2162() { let _: &usize = &flockwork::model::wire::MAX_PROOF_STATEMENTS; } // flockwork::model::wire::MAX_PROOF_STATEMENTS
+fn _2163() { let _: &usize = &flockwork::model::wire::MAX_PUSH_RECORDS; } // flockwork::model::wire::MAX_PUSH_RECORDS
+fn _2164() { let _: &usize = &flockwork::model::wire::MAX_ROSTER_STATEMENTS; } // flockwork::model::wire::MAX_ROSTER_STATEMENTS
+fn _2165() { let _: &usize = &flockwork::model::wire::MAX_SUBMIT_JOBS; } // flockwork::model::wire::MAX_SUBMIT_JOBS
 use flockwork::model::wire::Message; // flockwork::model::wire::Message
-fn _2154(it: &Message) { if let Message::AbsentMembers { .. } = it {} } // flockwork::model::wire::Message::AbsentMembers
-fn _2155(it: &Message) { if let Message::AbsentMembers { members: x, .. } = it { let _: &AbsentMembers = x; } } // flockwork::model::wire::Message::AbsentMembers.members
-fn _2156(it: &Message) { if let Message::CancelOffer { .. } = it {} } // flockwork::model::wire::Message::CancelOffer
-fn _2157(it: &Message) { if let Message::CancelOffer { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::CancelOffer.job
-fn _2158(it: &Message) { if let Message::CannotPreempt { .. } = it {} } // flockwork::model::wire::Message::CannotPreempt
-fn _2159(it: &Message) { if let Message::CannotPreempt { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::CannotPreempt.job
-fn _2160(it: &Message) { if let Message::Check { .. } = it {} } // flockwork::model::wire::Message::Check
-fn _2161(it: &Message) { if let Message::Check { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Check.round
-fn _2162(it: &Message) { if let Message::Check { versions: x, .. } = it { let _: &Vec<(ObjectId, flockwork::model::job::Version)> = x; } } // flockwork::model::wire::Message::Check.versions
-fn _2163(it: &Message) { if let Message::Checked { .. } = it {} } // flockwork::model::wire::Message::Checked
-fn _2164(it: &Message) { if let Message::Checked { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Checked.round
-fn _2165(it: &Message) { if let Message::Checked { same: x, .. } = it { let _: &Vec<bool> = x; } } // flockwork::model::wire::Message::Checked.same
-fn _2166(it: &Message) { if let Message::Compare { .. } = it {} } // flockwork::model::wire::Message::Compare
-fn _2167(it: &Message) { if let Message::Compare { digests: x, .. } = it { let _: &Vec<(Partition, flockwork::model::job::Version)> = x; } } // flockwork::model::wire::Message::Compare.digests
-fn _2168(it: &Message) { if let Message::Compare { horizon: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Message::Compare.horizon
-fn _2169(it: &Message) { if let Message::Compare { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Compare.round
-fn _2170(it: &Message) { if let Message::Compare { takeover: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Compare.takeover
-fn _2171(it: &Message) { if let Message::Differences { .. } = it {} } // flockwork::model::wire::Message::Differences
-fn _2172(it: &Message) { if let Message::Differences { horizon: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Message::Differences.horizon
-fn _2173(it: &Message) { if let Message::Differences { partitions: x, .. } = it { let _: &Vec<(Partition, Vec<(ObjectId, flockwork::model::job::Version)>)> = x; } } // flockwork::model::wire::Message::Differences.partitions
-fn _2174(it: &Message) { if let Message::Differences { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Differences.round
-fn _2175(it: &Message) { if let Message::Differences { unsaved: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::Differences.unsaved
-fn _2176(it: &Message) { if let Message::Fetch { .. } = it {} } // flockwork::model::wire::Message::Fetch
-fn _2177(it: &Message) { if let Message::Fetch { jobs: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::Fetch.jobs
-fn _2178(it: &Message) { if let Message::Fetch { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Fetch.round
-fn _2179(it: &Message) { if let Message::Fetched { .. } = it {} } // flockwork::model::wire::Message::Fetched
-fn _2180(it: &Message) { if let Message::Fetched { known_for: x, .. } = it { let _: &Vec<(ObjectId, std::time::Duration)> = x; } } // flockwork::model::wire::Message::Fetched.known_for
-fn _2181(it: &Message) { if let Message::Fetched { last: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Fetched.last
-fn _2182(it: &Message) { if let Message::Fetched { records: x, .. } = it { let _: &Vec<std::sync::Arc<Job>> = x; } } // flockwork::model::wire::Message::Fetched.records
-fn _2183(it: &Message) { if let Message::Fetched { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Fetched.round
-fn _2184(it: &Message) { if let Message::Heads { .. } = it {} } // flockwork::model::wire::Message::Heads
-fn _2185(it: &Message) { if let Message::Heads { has_offered: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Heads.has_offered
-fn _2186(it: &Message) { if let Message::Heads { heads: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::Heads.heads
-fn _2187(it: &Message) { if let Message::Heads { revision: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Heads.revision
-fn _2188(it: &Message) { if let Message::KeepCapacity { .. } = it {} } // flockwork::model::wire::Message::KeepCapacity
-fn _2189(it: &Message) { if let Message::KeepCapacity { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::KeepCapacity.job
-fn _2190(it: &Message) { if let Message::KeepCapacity { need: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::KeepCapacity.need
-fn _2191(it: &Message) { if let Message::KeepCapacity { ticket: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::KeepCapacity.ticket
-fn _2192(it: &Message) { if let Message::KeepFiles { .. } = it {} } // flockwork::model::wire::Message::KeepFiles
-fn _2193(it: &Message) { if let Message::KeepFiles { are_parts: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::KeepFiles.are_parts
-fn _2194(it: &Message) { if let Message::KeepFiles { files: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::KeepFiles.files
-fn _2195(it: &Message) { if let Message::KeepFiles { until: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::wire::Message::KeepFiles.until
-fn _2196(it: &Message) { if let Message::KeepJobs { .. } = it {} } // flockwork::model::wire::Message::KeepJobs
-fn _2197(it: &Message) { if let Message::KeepJobs { jobs: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::KeepJobs.jobs
-fn _2198(it: &Message) { if let Message::KeepJobs { with_files: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::KeepJobs.with_files
-fn _2199(it: &Message) { if let Message::Offer { .. } = it {} } // flockwork::model::wire::Message::Offer
-fn _2200(it: &Message) { if let Message::Offer { grow: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Offer.grow
-fn _2201(it: &Message) { if let Message::Offer { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::Offer.job
-fn _2202(it: &Message) { if let Message::Offer { need: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::Offer.need
-fn _2203(it: &Message) { if let Message::Offer { ticket: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::Offer.ticket
-fn _2204(it: &Message) { if let Message::OfferAnswer { .. } = it {} } // flockwork::model::wire::Message::OfferAnswer
-fn _2205(it: &Message) { if let Message::OfferAnswer { accepted: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::OfferAnswer.accepted
-fn _2206(it: &Message) { if let Message::OfferAnswer { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::OfferAnswer.job
-fn _2207(it: &Message) { if let Message::OfferAnswer { load: x, .. } = it { let _: &Load = x; } } // flockwork::model::wire::Message::OfferAnswer.load
-fn _2208(it: &Message) { if let Message::Preempt { .. } = it {} } // flockwork::model::wire::Message::Preempt
-fn _2209(it: &Message) { if let Message::Preempt { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::Preempt.job
-fn _2210(it: &Message) { if let Message::Preempt { need: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::Preempt.need
-fn _2211(it: &Message) { if let Message::Push { .. } = it {} } // flockwork::model::wire::Message::Push
-fn _2212(it: &Message) { if let Message::Push { blobs: x, .. } = it { let _: &Vec<Blob> = x; } } // flockwork::model::wire::Message::Push.blobs
-fn _2213(it: &Message) { if let Message::Push { known_for: x, .. } = it { let _: &Vec<(ObjectId, std::time::Duration)> = x; } } // flockwork::model::wire::Message::Push.known_for
-fn _2214(it: &Message) { if let Message::Push { lacking: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::Push.lacking
-fn _2215(it: &Message) { if let Message::Push { records: x, .. } = it { let _: &Vec<std::sync::Arc<Job>> = x; } } // flockwork::model::wire::Message::Push.records
-fn _2216(it: &Message) { if let Message::Push { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Push.seq
-fn _2217(it: &Message) { if let Message::Request { .. } = it {} } // flockwork::model::wire::Message::Request
-fn _2218(it: &Message) { if let Message::Request { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Request.call
-fn _2219(it: &Message) { if let Message::Request { request: x, .. } = it { let _: &Request = x; } } // flockwork::model::wire::Message::Request.request
-fn _2220(it: &Message) { if let Message::RequestPush { .. } = it {} } // flockwork::model::wire::Message::RequestPush
-fn _2221(it: &Message) { if let Message::RequestPush { jobs: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::RequestPush.jobs
-fn _2222(it: &Message) { if let Message::RequestTurn { .. } = it {} } // flockwork::model::wire::Message::RequestTurn
-fn _2223(it: &Message) { if let Message::RequestTurn { free: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::RequestTurn.free
-fn _2224(it: &Message) { if let Message::RequestTurn { jobs: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Message::RequestTurn.jobs
-fn _2225(it: &Message) { if let Message::RequestTurn { until: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::RequestTurn.until
-fn _2226(it: &Message) { if let Message::RequestWork { .. } = it {} } // flockwork::model::wire::Message::RequestWork
-fn _2227(it: &Message) { if let Message::RequestWork { free: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::RequestWork.free
-fn _2228(it: &Message) { if let Message::Response { .. } = it {} } // flockwork::model::wire::Message::Response
-fn _2229(it: &Message) { if let Message::Response { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Response.call
-fn _2230(it: &Message) { if let Message::Response { response: x, .. } = it { let _: &Response = x; } } // flockwork::model::wire::Message::Response.response
-fn _2231(it: &Message) { if let Message::Start { .. } = it {} } // flockwork::model::wire::Message::Start
-fn _2232(it: &Message) { if let Message::Start { claim: x, .. } = it { let _: &Dot = x; } } // flockwork::model::wire::Message::Start.claim
-fn _2233(it: &Message) { if let Message::Start { record: x, .. } = it { let _: &std::sync::Arc<Job> = x; } } // flockwork::model::wire::Message::Start.record
-fn _2234(it: &Message) { if let Message::Stored { .. } = it {} } // flockwork::model::wire::Message::Stored
-fn _2235(it: &Message) { if let Message::Stored { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Stored.seq
-fn _2236(it: &Message) { if let Message::Stored { versions: x, .. } = it { let _: &Vec<Option<flockwork::model::job::Version>> = x; } } // flockwork::model::wire::Message::Stored.versions
+fn _2167(it: &Message) { if let Message::AbsentMembers { .. } = it {} } // flockwork::model::wire::Message::AbsentMembers
+fn _2168(it: &Message) { if let Message::AbsentMembers { members: x, .. } = it { let _: &AbsentMembers = x; } } // flockwork::model::wire::Message::AbsentMembers.members
+fn _2169(it: &Message) { if let Message::CancelOffer { .. } = it {} } // flockwork::model::wire::Message::CancelOffer
+fn _2170(it: &Message) { if let Message::CancelOffer { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::CancelOffer.job
+fn _2171(it: &Message) { if let Message::CannotPreempt { .. } = it {} } // flockwork::model::wire::Message::CannotPreempt
+fn _2172(it: &Message) { if let Message::CannotPreempt { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::CannotPreempt.job
+fn _2173(it: &Message) { if let Message::Check { .. } = it {} } // flockwork::model::wire::Message::Check
+fn _2174(it: &Message) { if let Message::Check { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Check.round
+fn _2175(it: &Message) { if let Message::Check { versions: x, .. } = it { let _: &Vec<(ObjectId, flockwork::model::job::Version)> = x; } } // flockwork::model::wire::Message::Check.versions
+fn _2176(it: &Message) { if let Message::Checked { .. } = it {} } // flockwork::model::wire::Message::Checked
+fn _2177(it: &Message) { if let Message::Checked { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Checked.round
+fn _2178(it: &Message) { if let Message::Checked { same: x, .. } = it { let _: &Vec<bool> = x; } } // flockwork::model::wire::Message::Checked.same
+fn _2179(it: &Message) { if let Message::Compare { .. } = it {} } // flockwork::model::wire::Message::Compare
+fn _2180(it: &Message) { if let Message::Compare { digests: x, .. } = it { let _: &Vec<(Partition, flockwork::model::job::Version)> = x; } } // flockwork::model::wire::Message::Compare.digests
+fn _2181(it: &Message) { if let Message::Compare { horizon: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Message::Compare.horizon
+fn _2182(it: &Message) { if let Message::Compare { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Compare.round
+fn _2183(it: &Message) { if let Message::Compare { takeover: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Compare.takeover
+fn _2184(it: &Message) { if let Message::Differences { .. } = it {} } // flockwork::model::wire::Message::Differences
+fn _2185(it: &Message) { if let Message::Differences { horizon: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Message::Differences.horizon
+fn _2186(it: &Message) { if let Message::Differences { partitions: x, .. } = it { let _: &Vec<(Partition, Vec<(ObjectId, flockwork::model::job::Version)>)> = x; } } // flockwork::model::wire::Message::Differences.partitions
+fn _2187(it: &Message) { if let Message::Differences { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Differences.round
+fn _2188(it: &Message) { if let Message::Differences { unsaved: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::Differences.unsaved
+fn _2189(it: &Message) { if let Message::Fetch { .. } = it {} } // flockwork::model::wire::Message::Fetch
+fn _2190(it: &Message) { if let Message::Fetch { jobs: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::Fetch.jobs
+fn _2191(it: &Message) { if let Message::Fetch { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Fetch.round
+fn _2192(it: &Message) { if let Message::Fetched { .. } = it {} } // flockwork::model::wire::Message::Fetched
+fn _2193(it: &Message) { if let Message::Fetched { known_for: x, .. } = it { let _: &Vec<(ObjectId, std::time::Duration)> = x; } } // flockwork::model::wire::Message::Fetched.known_for
+fn _2194(it: &Message) { if let Message::Fetched { last: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Fetched.last
+fn _2195(it: &Message) { if let Message::Fetched { records: x, .. } = it { let _: &Vec<std::sync::Arc<Job>> = x; } } // flockwork::model::wire::Message::Fetched.records
+fn _2196(it: &Message) { if let Message::Fetched { round: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Fetched.round
+fn _2197(it: &Message) { if let Message::Heads { .. } = it {} } // flockwork::model::wire::Message::Heads
+fn _2198(it: &Message) { if let Message::Heads { has_offered: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Heads.has_offered
+fn _2199(it: &Message) { if let Message::Heads { heads: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::Heads.heads
+fn _2200(it: &Message) { if let Message::Heads { revision: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Heads.revision
+fn _2201(it: &Message) { if let Message::KeepCapacity { .. } = it {} } // flockwork::model::wire::Message::KeepCapacity
+fn _2202(it: &Message) { if let Message::KeepCapacity { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::KeepCapacity.job
+fn _2203(it: &Message) { if let Message::KeepCapacity { need: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::KeepCapacity.need
+fn _2204(it: &Message) { if let Message::KeepCapacity { ticket: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::KeepCapacity.ticket
+fn _2205(it: &Message) { if let Message::KeepFiles { .. } = it {} } // flockwork::model::wire::Message::KeepFiles
+fn _2206(it: &Message) { if let Message::KeepFiles { are_parts: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::KeepFiles.are_parts
+fn _2207(it: &Message) { if let Message::KeepFiles { files: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::KeepFiles.files
+fn _2208(it: &Message) { if let Message::KeepFiles { until: x, .. } = it { let _: &Timestamp = x; } } // flockwork::model::wire::Message::KeepFiles.until
+fn _2209(it: &Message) { if let Message::KeepJobs { .. } = it {} } // flockwork::model::wire::Message::KeepJobs
+fn _2210(it: &Message) { if let Message::KeepJobs { jobs: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::KeepJobs.jobs
+fn _2211(it: &Message) { if let Message::KeepJobs { with_files: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::KeepJobs.with_files
+fn _2212(it: &Message) { if let Message::Offer { .. } = it {} } // flockwork::model::wire::Message::Offer
+fn _2213(it: &Message) { if let Message::Offer { grow: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::Offer.grow
+fn _2214(it: &Message) { if let Message::Offer { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::Offer.job
+fn _2215(it: &Message) { if let Message::Offer { need: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::Offer.need
+fn _2216(it: &Message) { if let Message::Offer { ticket: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::Offer.ticket
+fn _2217(it: &Message) { if let Message::OfferAnswer { .. } = it {} } // flockwork::model::wire::Message::OfferAnswer
+fn _2218(it: &Message) { if let Message::OfferAnswer { accepted: x, .. } = it { let _: &bool = x; } } // flockwork::model::wire::Message::OfferAnswer.accepted
+fn _2219(it: &Message) { if let Message::OfferAnswer { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::OfferAnswer.job
+fn _2220(it: &Message) { if let Message::OfferAnswer { load: x, .. } = it { let _: &Load = x; } } // flockwork::model::wire::Message::OfferAnswer.load
+fn _2221(it: &Message) { if let Message::Preempt { .. } = it {} } // flockwork::model::wire::Message::Preempt
+fn _2222(it: &Message) { if let Message::Preempt { job: x, .. } = it { let _: &ObjectId = x; } } // flockwork::model::wire::Message::Preempt.job
+fn _2223(it: &Message) { if let Message::Preempt { need: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::Preempt.need
+fn _2224(it: &Message) { if let Message::Push { .. } = it {} } // flockwork::model::wire::Message::Push
+fn _2225(it: &Message) { if let Message::Push { blobs: x, .. } = it { let _: &Vec<Blob> = x; } } // flockwork::model::wire::Message::Push.blobs
+fn _2226(it: &Message) { if let Message::Push { known_for: x, .. } = it { let _: &Vec<(ObjectId, std::time::Duration)> = x; } } // flockwork::model::wire::Message::Push.known_for
+fn _2227(it: &Message) { if let Message::Push { lacking: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::Push.lacking
+fn _2228(it: &Message) { if let Message::Push { records: x, .. } = it { let _: &Vec<std::sync::Arc<Job>> = x; } } // flockwork::model::wire::Message::Push.records
+fn _2229(it: &Message) { if let Message::Push { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Push.seq
+fn _2230(it: &Message) { if let Message::Request { .. } = it {} } // flockwork::model::wire::Message::Request
+fn _2231(it: &Message) { if let Message::Request { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Request.call
+fn _2232(it: &Message) { if let Message::Request { request: x, .. } = it { let _: &Request = x; } } // flockwork::model::wire::Message::Request.request
+fn _2233(it: &Message) { if let Message::RequestPush { .. } = it {} } // flockwork::model::wire::Message::RequestPush
+fn _2234(it: &Message) { if let Message::RequestPush { jobs: x, .. } = it { let _: &Vec<ObjectId> = x; } } // flockwork::model::wire::Message::RequestPush.jobs
+fn _2235(it: &Message) { if let Message::RequestTurn { .. } = it {} } // flockwork::model::wire::Message::RequestTurn
+fn _2236(it: &Message) { if let Message::RequestTurn { free: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::RequestTurn.free
+fn _2237(it: &Message) { if let Message::RequestTurn { jobs: x, .. } = it { let _: &u32 = x; } } // flockwork::model::wire::Message::RequestTurn.jobs
+fn _2238(it: &Message) { if let Message::RequestTurn { until: x, .. } = it { let _: &_ = x; } } // flockwork::model::wire::Message::RequestTurn.until
+fn _2239(it: &Message) { if let Message::RequestWork { .. } = it {} } // flockwork::model::wire::Message::RequestWork
+fn _2240(it: &Message) { if let Message::RequestWork { free: x, .. } = it { let _: &Resources = x; } } // flockwork::model::wire::Message::RequestWork.free
+fn _2241(it: &Message) { if let Message::Response { .. } = it {} } // flockwork::model::wire::Message::Response
+fn _2242(it: &Message) { if let Message::Response { call: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Response.call
+fn _2243(it: &Message) { if let Message::Response { response: x, .. } = it { let _: &Response = x; } } // flockwork::model::wire::Message::Response.response
+fn _2244(it: &Message) { if let Message::Start { .. } = it {} } // flockwork::model::wire::Message::Start
+fn _2245(it: &Message) { if let Message::Start { claim: x, .. } = it { let _: &Dot = x; } } // flockwork::model::wire::Message::Start.claim
+fn _2246(it: &Message) { if let Message::Start { record: x, .. } = it { let _: &std::sync::Arc<Job> = x; } } // flockwork::model::wire::Message::Start.record
+fn _2247(it: &Message) { if let Message::Stored { .. } = it {} } // flockwork::model::wire::Message::Stored
+fn _2248(it: &Message) { if let Message::Stored { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::Message::Stored.seq
+fn _2249(it: &Message) { if let Message::Stored { versions: x, .. } = it { let _: &Vec<Option<flockwork::model::job::Version>> = x; } } // flockwork::model::wire::Message::Stored.versions
 use flockwork::model::wire::Probe; // flockwork::model::wire::Probe
-fn _2238(it: &Probe) { let _: &ProbeBody = &it.body; } // flockwork::model::wire::Probe.body
-fn _2239(it: &Probe) { let _: &String = &it.cluster; } // flockwork::model::wire::Probe.cluster
-fn _2240(it: &Probe) { let _: &NodeId = &it.from; } // flockwork::model::wire::Probe.from
-fn _2241(it: &Probe) { let _: &Generation = &it.generation; } // flockwork::model::wire::Probe.generation
-fn _2242(it: &Probe) { let _: &NodeId = &it.to; } // flockwork::model::wire::Probe.to
+fn _2251(it: &Probe) { let _: &ProbeBody = &it.body; } // flockwork::model::wire::Probe.body
+fn _2252(it: &Probe) { let _: &String = &it.cluster; } // flockwork::model::wire::Probe.cluster
+fn _2253(it: &Probe) { let _: &NodeId = &it.from; } // flockwork::model::wire::Probe.from
+fn _2254(it: &Probe) { let _: &Generation = &it.generation; } // flockwork::model::wire::Probe.generation
+fn _2255(it: &Probe) { let _: &NodeId = &it.to; } // flockwork::model::wire::Probe.to
 use flockwork::model::wire::ProbeBody; // flockwork::model::wire::ProbeBody
-fn _2244(it: &ProbeBody) { if let ProbeBody::Ack { .. } = it {} } // flockwork::model::wire::ProbeBody::Ack
-fn _2245(it: &ProbeBody) { if let ProbeBody::Ack { generation: x, .. } = it { let _: &Generation = x; } } // flockwork::model::wire::ProbeBody::Ack.generation
-fn _2246(it: &ProbeBody) { if let ProbeBody::Ack { incarnation: x, .. } = it { let _: &Incarnation = x; } } // flockwork::model::wire::ProbeBody::Ack.incarnation
-fn _2247(it: &ProbeBody) { if let ProbeBody::Ack { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::Ack.seq
-fn _2248(it: &ProbeBody) { if let ProbeBody::IndirectAck { .. } = it {} } // flockwork::model::wire::ProbeBody::IndirectAck
-fn _2249(it: &ProbeBody) { if let ProbeBody::IndirectAck { generation: x, .. } = it { let _: &Generation = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.generation
-fn _2250(it: &ProbeBody) { if let ProbeBody::IndirectAck { incarnation: x, .. } = it { let _: &Incarnation = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.incarnation
-fn _2251(it: &ProbeBody) { if let ProbeBody::IndirectAck { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.seq
-fn _2252(it: &ProbeBody) { if let ProbeBody::IndirectAck { target: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.target
-fn _2253(it: &ProbeBody) { if let ProbeBody::Nack { .. } = it {} } // flockwork::model::wire::ProbeBody::Nack
-fn _2254(it: &ProbeBody) { if let ProbeBody::Nack { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::Nack.seq
-fn _2255(it: &ProbeBody) { if let ProbeBody::Ping { .. } = it {} } // flockwork::model::wire::ProbeBody::Ping
-fn _2256(it: &ProbeBody) { if let ProbeBody::Ping { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::Ping.seq
-fn _2257(it: &ProbeBody) { if let ProbeBody::Ping { suspected: x, .. } = it { let _: &Option<(Generation, Incarnation)> = x; } } // flockwork::model::wire::ProbeBody::Ping.suspected
-fn _2258(it: &ProbeBody) { if let ProbeBody::PingReq { .. } = it {} } // flockwork::model::wire::ProbeBody::PingReq
-fn _2259(it: &ProbeBody) { if let ProbeBody::PingReq { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::PingReq.seq
-fn _2260(it: &ProbeBody) { if let ProbeBody::PingReq { target: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::wire::ProbeBody::PingReq.target
-fn _2261(it: &ProbeBody) { if let ProbeBody::PingReq { target_addr: x, .. } = it { let _: &std::net::SocketAddr = x; } } // flockwork::model::wire::ProbeBody::PingReq.target_addr
+fn _2257(it: &ProbeBody) { if let ProbeBody::Ack { .. } = it {} } // flockwork::model::wire::ProbeBody::Ack
+fn _2258(it: &ProbeBody) { if let ProbeBody::Ack { generation: x, .. } = it { let _: &Generation = x; } } // flockwork::model::wire::ProbeBody::Ack.generation
+fn _2259(it: &ProbeBody) { if let ProbeBody::Ack { incarnation: x, .. } = it { let _: &Incarnation = x; } } // flockwork::model::wire::ProbeBody::Ack.incarnation
+fn _2260(it: &ProbeBody) { if let ProbeBody::Ack { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::Ack.seq
+fn _2261(it: &ProbeBody) { if let ProbeBody::IndirectAck { .. } = it {} } // flockwork::model::wire::ProbeBody::IndirectAck
+fn _2262(it: &ProbeBody) { if let ProbeBody::IndirectAck { generation: x, .. } = it { let _: &Generation = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.generation
+fn _2263(it: &ProbeBody) { if let ProbeBody::IndirectAck { incarnation: x, .. } = it { let _: &Incarnation = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.incarnation
+fn _2264(it: &ProbeBody) { if let ProbeBody::IndirectAck { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.seq
+fn _2265(it: &ProbeBody) { if let ProbeBody::IndirectAck { target: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::wire::ProbeBody::IndirectAck.target
+fn _2266(it: &ProbeBody) { if let ProbeBody::Nack { .. } = it {} } // flockwork::model::wire::ProbeBody::Nack
+fn _2267(it: &ProbeBody) { if let ProbeBody::Nack { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::Nack.seq
+fn _2268(it: &ProbeBody) { if let ProbeBody::Ping { .. } = it {} } // flockwork::model::wire::ProbeBody::Ping
+fn _2269(it: &ProbeBody) { if let ProbeBody::Ping { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::Ping.seq
+fn _2270(it: &ProbeBody) { if let ProbeBody::Ping { suspected: x, .. } = it { let _: &Option<(Generation, Incarnation)> = x; } } // flockwork::model::wire::ProbeBody::Ping.suspected
+fn _2271(it: &ProbeBody) { if let ProbeBody::PingReq { .. } = it {} } // flockwork::model::wire::ProbeBody::PingReq
+fn _2272(it: &ProbeBody) { if let ProbeBody::PingReq { seq: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::ProbeBody::PingReq.seq
+fn _2273(it: &ProbeBody) { if let ProbeBody::PingReq { target: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::wire::ProbeBody::PingReq.target
+fn _2274(it: &ProbeBody) { if let ProbeBody::PingReq { target_addr: x, .. } = it { let _: &std::net::SocketAddr = x; } } // flockwork::model::wire::ProbeBody::PingReq.target_addr
 use flockwork::model::wire::RelayMessage; // flockwork::model::wire::RelayMessage
-fn _2263(it: &RelayMessage) { if let RelayMessage::Answer { .. } = it {} } // flockwork::model::wire::RelayMessage::Answer
-fn _2264(it: &RelayMessage) { if let RelayMessage::Answer { refusal: x, .. } = it { let _: &Option<String> = x; } } // flockwork::model::wire::RelayMessage::Answer.refusal
-fn _2265(it: &RelayMessage) { if let RelayMessage::Answer { ticket: x, .. } = it { let _: &CallTicket = x; } } // flockwork::model::wire::RelayMessage::Answer.ticket
-fn _2266(it: &RelayMessage) { if let RelayMessage::Come { .. } = it {} } // flockwork::model::wire::RelayMessage::Come
-fn _2267(it: &RelayMessage) { if let RelayMessage::Come { join_at: x, .. } = it { let _: &Option<std::net::SocketAddr> = x; } } // flockwork::model::wire::RelayMessage::Come.join_at
-fn _2268(it: &RelayMessage) { if let RelayMessage::Come { ticket: x, .. } = it { let _: &CallTicket = x; } } // flockwork::model::wire::RelayMessage::Come.ticket
-fn _2269(it: &RelayMessage) { if let RelayMessage::Connect { .. } = it {} } // flockwork::model::wire::RelayMessage::Connect
-fn _2270(it: &RelayMessage) { if let RelayMessage::Connect { join_at: x, .. } = it { let _: &Option<std::net::SocketAddr> = x; } } // flockwork::model::wire::RelayMessage::Connect.join_at
-fn _2271(it: &RelayMessage) { if let RelayMessage::Connect { ticket: x, .. } = it { let _: &CallTicket = x; } } // flockwork::model::wire::RelayMessage::Connect.ticket
-fn _2272(it: &RelayMessage) { if let RelayMessage::Connect { to: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::wire::RelayMessage::Connect.to
-fn _2273(it: &RelayMessage) { if let RelayMessage::Keep = it {} } // flockwork::model::wire::RelayMessage::Keep
+fn _2276(it: &RelayMessage) { if let RelayMessage::Answer { .. } = it {} } // flockwork::model::wire::RelayMessage::Answer
+fn _2277(it: &RelayMessage) { if let RelayMessage::Answer { refusal: x, .. } = it { let _: &Option<String> = x; } } // flockwork::model::wire::RelayMessage::Answer.refusal
+fn _2278(it: &RelayMessage) { if let RelayMessage::Answer { ticket: x, .. } = it { let _: &CallTicket = x; } } // flockwork::model::wire::RelayMessage::Answer.ticket
+fn _2279(it: &RelayMessage) { if let RelayMessage::Come { .. } = it {} } // flockwork::model::wire::RelayMessage::Come
+fn _2280(it: &RelayMessage) { if let RelayMessage::Come { join_at: x, .. } = it { let _: &Option<std::net::SocketAddr> = x; } } // flockwork::model::wire::RelayMessage::Come.join_at
+fn _2281(it: &RelayMessage) { if let RelayMessage::Come { ticket: x, .. } = it { let _: &CallTicket = x; } } // flockwork::model::wire::RelayMessage::Come.ticket
+fn _2282(it: &RelayMessage) { if let RelayMessage::Connect { .. } = it {} } // flockwork::model::wire::RelayMessage::Connect
+fn _2283(it: &RelayMessage) { if let RelayMessage::Connect { join_at: x, .. } = it { let _: &Option<std::net::SocketAddr> = x; } } // flockwork::model::wire::RelayMessage::Connect.join_at
+fn _2284(it: &RelayMessage) { if let RelayMessage::Connect { ticket: x, .. } = it { let _: &CallTicket = x; } } // flockwork::model::wire::RelayMessage::Connect.ticket
+fn _2285(it: &RelayMessage) { if let RelayMessage::Connect { to: x, .. } = it { let _: &NodeId = x; } } // flockwork::model::wire::RelayMessage::Connect.to
+fn _2286(it: &RelayMessage) { if let RelayMessage::Keep = it {} } // flockwork::model::wire::RelayMessage::Keep
 use flockwork::model::wire::Stream; // flockwork::model::wire::Stream
-fn _2275() { let _: [Stream; _] = <Stream>::BOTH; } // flockwork::model::wire::Stream::BOTH
-fn _2276(it: &Stream) { if let Stream::Stderr = it {} } // flockwork::model::wire::Stream::Stderr
-fn _2277(it: &Stream) { if let Stream::Stdout = it {} } // flockwork::model::wire::Stream::Stdout
-fn _2278() { let _: &usize = &flockwork::model::wire::TYPICAL_RECORD_BYTES; } // flockwork::model::wire::TYPICAL_RECORD_BYTES
+fn _2288() { let _: [Stream; _] = <Stream>::BOTH; } // flockwork::model::wire::Stream::BOTH
+fn _2289(it: &Stream) { if let Stream::Stderr = it {} } // flockwork::model::wire::Stream::Stderr
+fn _2290(it: &Stream) { if let Stream::Stdout = it {} } // flockwork::model::wire::Stream::Stdout
+fn _2291() { let _: &usize = &flockwork::model::wire::TYPICAL_RECORD_BYTES; } // flockwork::model::wire::TYPICAL_RECORD_BYTES
 use flockwork::model::wire::UnknownFrame; // flockwork::model::wire::UnknownFrame
-fn _2280(it: &UnknownFrame) { if let UnknownFrame::LogRequest(..) = it {} } // flockwork::model::wire::UnknownFrame::LogRequest
-fn _2281(it: &UnknownFrame) { if let UnknownFrame::LogRequest { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::LogRequest.0
-fn _2282(it: &UnknownFrame) { if let UnknownFrame::LogResponse(..) = it {} } // flockwork::model::wire::UnknownFrame::LogResponse
-fn _2283(it: &UnknownFrame) { if let UnknownFrame::LogResponse { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::LogResponse.0
-fn _2284(it: &UnknownFrame) { if let UnknownFrame::Other = it {} } // flockwork::model::wire::UnknownFrame::Other
-fn _2285(it: &UnknownFrame) { if let UnknownFrame::Request(..) = it {} } // flockwork::model::wire::UnknownFrame::Request
-fn _2286(it: &UnknownFrame) { if let UnknownFrame::Request { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::Request.0
-fn _2287(it: &UnknownFrame) { if let UnknownFrame::Response(..) = it {} } // flockwork::model::wire::UnknownFrame::Response
-fn _2288(it: &UnknownFrame) { if let UnknownFrame::Response { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::Response.0
+fn _2293(it: &UnknownFrame) { if let UnknownFrame::LogRequest(..) = it {} } // flockwork::model::wire::UnknownFrame::LogRequest
+fn _2294(it: &UnknownFrame) { if let UnknownFrame::LogRequest { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::LogRequest.0
+fn _2295(it: &UnknownFrame) { if let UnknownFrame::LogResponse(..) = it {} } // flockwork::model::wire::UnknownFrame::LogResponse
+fn _2296(it: &UnknownFrame) { if let UnknownFrame::LogResponse { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::LogResponse.0
+fn _2297(it: &UnknownFrame) { if let UnknownFrame::Other = it {} } // flockwork::model::wire::UnknownFrame::Other
+fn _2298(it: &UnknownFrame) { if let UnknownFrame::Request(..) = it {} } // flockwork::model::wire::UnknownFrame::Request
+fn _2299(it: &UnknownFrame) { if let UnknownFrame::Request { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::Request.0
+fn _2300(it: &UnknownFrame) { if let UnknownFrame::Response(..) = it {} } // flockwork::model::wire::UnknownFrame::Response
+fn _2301(it: &UnknownFrame) { if let UnknownFrame::Response { 0: x, .. } = it { let _: &u64 = x; } } // flockwork::model::wire::UnknownFrame::Response.0
 use flockwork::model::wire::UnreadableFrame; // flockwork::model::wire::UnreadableFrame
-fn _2290(it: &UnreadableFrame) { let _: &Option<UnknownFrame> = &it.kind; } // flockwork::model::wire::UnreadableFrame.kind
-fn _2291(it: &UnreadableFrame) { let _: &String = &it.reason; } // flockwork::model::wire::UnreadableFrame.reason
-fn _2292<'de, D: serde::de::Deserializer<'de>, T: serde::de::Deserialize<'de>, const MAX: usize>(a0: D) { let _: Result<Vec<T>, D::Error> = flockwork::model::wire::at_most::<D, T, MAX>(a0); } // flockwork::model::wire::at_most
-fn _2293<'de, D: serde::de::Deserializer<'de>, T: serde::de::Deserialize<'de>, const MAX: usize>(a0: D) { let _: Result<Vec<std::sync::Arc<T>>, D::Error> = flockwork::model::wire::at_most_shared::<D, T, MAX>(a0); } // flockwork::model::wire::at_most_shared
-fn _2294(a0: &[u8]) { let _: usize = flockwork::model::wire::memory_for(a0); } // flockwork::model::wire::memory_for
-fn _2295<'de, D: serde::de::Deserializer<'de>, T: serde::de::Deserialize<'de>>(a0: D) { let _: Result<std::sync::Arc<T>, D::Error> = flockwork::model::wire::shared::<D, T>(a0); } // flockwork::model::wire::shared
+fn _2303(it: &UnreadableFrame) { let _: &Option<UnknownFrame> = &it.kind; } // flockwork::model::wire::UnreadableFrame.kind
+fn _2304(it: &UnreadableFrame) { let _: &String = &it.reason; } // flockwork::model::wire::UnreadableFrame.reason
+fn _2305<'de, D: serde::de::Deserializer<'de>, T: serde::de::Deserialize<'de>, const MAX: usize>(a0: D) { let _: Result<Vec<T>, D::Error> = flockwork::model::wire::at_most::<D, T, MAX>(a0); } // flockwork::model::wire::at_most
+fn _2306<'de, D: serde::de::Deserializer<'de>, T: serde::de::Deserialize<'de>, const MAX: usize>(a0: D) { let _: Result<Vec<std::sync::Arc<T>>, D::Error> = flockwork::model::wire::at_most_shared::<D, T, MAX>(a0); } // flockwork::model::wire::at_most_shared
+fn _2307(a0: &[u8]) { let _: usize = flockwork::model::wire::memory_for(a0); } // flockwork::model::wire::memory_for
+fn _2308<'de, D: serde::de::Deserializer<'de>, T: serde::de::Deserialize<'de>>(a0: D) { let _: Result<std::sync::Arc<T>, D::Error> = flockwork::model::wire::shared::<D, T>(a0); } // flockwork::model::wire::shared
 use flockwork::node as _; // flockwork::node
 use flockwork::node::Node; // flockwork::node::Node
-fn _2298(a0: &Node) { let _: std::net::SocketAddr = <Node>::cluster_addr(a0); } // flockwork::node::Node::cluster_addr
-fn _2299(a0: &Node) { let _: Option<std::sync::Arc<Credentials>> = <Node>::credentials(a0); } // flockwork::node::Node::credentials
-fn _2300(a0: &Node) { let _: Handle = <Node>::handle(a0); } // flockwork::node::Node::handle
-fn _2301(a0: &Node) { let _: NodeId = <Node>::id(a0); } // flockwork::node::Node::id
-fn _2302(a0: &Node) { let _: &str = <Node>::name(a0); } // flockwork::node::Node::name
-async fn _2303(a0: &std::path::Path, a1: Option<std::path::PathBuf>) { let _: bool = <Node>::remove_leftover_containers(a0, a1).await; } // flockwork::node::Node::remove_leftover_containers
-async fn _2304(a0: &Node) { let _: Stopped = <Node>::shut_down(a0).await; } // flockwork::node::Node::shut_down
-async fn _2305(a0: NodeOptions, a1: Handlers, a2: GuardProgram) { let _: Result<Node, StartError> = <Node>::start(a0, a1, a2).await; } // flockwork::node::Node::start
-async fn _2306(a0: &Node) { let _: Stopped = <Node>::stopped(a0).await; } // flockwork::node::Node::stopped
-async fn _2307(a0: &Node) { let _: Vec<Unreached> = <Node>::unreached(a0).await; } // flockwork::node::Node::unreached
+fn _2311(a0: &Node) { let _: std::net::SocketAddr = <Node>::cluster_addr(a0); } // flockwork::node::Node::cluster_addr
+fn _2312(a0: &Node) { let _: Option<std::sync::Arc<Credentials>> = <Node>::credentials(a0); } // flockwork::node::Node::credentials
+fn _2313(a0: &Node) { let _: Handle = <Node>::handle(a0); } // flockwork::node::Node::handle
+fn _2314(a0: &Node) { let _: NodeId = <Node>::id(a0); } // flockwork::node::Node::id
+fn _2315(a0: &Node) { let _: &str = <Node>::name(a0); } // flockwork::node::Node::name
+async fn _2316(a0: &std::path::Path, a1: Option<std::path::PathBuf>) { let _: bool = <Node>::remove_leftover_containers(a0, a1).await; } // flockwork::node::Node::remove_leftover_containers
+async fn _2317(a0: &Node) { let _: Stopped = <Node>::shut_down(a0).await; } // flockwork::node::Node::shut_down
+async fn _2318(a0: NodeOptions, a1: Handlers, a2: GuardProgram) { let _: Result<Node, StartError> = <Node>::start(a0, a1, a2).await; } // flockwork::node::Node::start
+async fn _2319(a0: &Node) { let _: Stopped = <Node>::stopped(a0).await; } // flockwork::node::Node::stopped
+async fn _2320(a0: &Node) { let _: Vec<Unreached> = <Node>::unreached(a0).await; } // flockwork::node::Node::unreached
 use flockwork::node::StartError; // flockwork::node::StartError
-fn _2309(it: &StartError) { if let StartError::Advertise { .. } = it {} } // flockwork::node::StartError::Advertise
-fn _2310(it: &StartError) { if let StartError::Advertise { error: x, .. } = it { let _: &std::io::Error = x; } } // flockwork::node::StartError::Advertise.error
-fn _2311(it: &StartError) { if let StartError::Advertise { host: x, .. } = it { let _: &String = x; } } // flockwork::node::StartError::Advertise.host
-fn _2312(it: &StartError) { if let StartError::Credentials(..) = it {} } // flockwork::node::StartError::Credentials
-fn _2313(it: &StartError) { if let StartError::Credentials { 0: x, .. } = it { let _: &CredentialsError = x; } } // flockwork::node::StartError::Credentials.0
-fn _2314(it: &StartError) { if let StartError::Duplicate { .. } = it {} } // flockwork::node::StartError::Duplicate
-fn _2315(it: &StartError) { if let StartError::Duplicate { addr: x, .. } = it { let _: &std::net::SocketAddr = x; } } // flockwork::node::StartError::Duplicate.addr
-fn _2316(it: &StartError) { if let StartError::Duplicate { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::node::StartError::Duplicate.node
-fn _2317(it: &StartError) { if let StartError::Executor(..) = it {} } // flockwork::node::StartError::Executor
-fn _2318(it: &StartError) { if let StartError::Executor { 0: x, .. } = it { let _: &std::io::Error = x; } } // flockwork::node::StartError::Executor.0
-fn _2319(it: &StartError) { if let StartError::Gossip(..) = it {} } // flockwork::node::StartError::Gossip
-fn _2320(it: &StartError) { if let StartError::Gossip { 0: x, .. } = it { let _: &_ = x; } } // flockwork::node::StartError::Gossip.0
-fn _2321(it: &StartError) { if let StartError::Listen { .. } = it {} } // flockwork::node::StartError::Listen
-fn _2322(it: &StartError) { if let StartError::Listen { addr: x, .. } = it { let _: &std::net::SocketAddr = x; } } // flockwork::node::StartError::Listen.addr
-fn _2323(it: &StartError) { if let StartError::Listen { error: x, .. } = it { let _: &std::io::Error = x; } } // flockwork::node::StartError::Listen.error
-fn _2324(it: &StartError) { if let StartError::NoMember(..) = it {} } // flockwork::node::StartError::NoMember
-fn _2325(it: &StartError) { if let StartError::NoMember { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::StartError::NoMember.0
-fn _2326(it: &StartError) { if let StartError::NotAdmitted(..) = it {} } // flockwork::node::StartError::NotAdmitted
-fn _2327(it: &StartError) { if let StartError::NotAdmitted { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::StartError::NotAdmitted.0
-fn _2328(it: &StartError) { if let StartError::Options(..) = it {} } // flockwork::node::StartError::Options
-fn _2329(it: &StartError) { if let StartError::Options { 0: x, .. } = it { let _: &InvalidField = x; } } // flockwork::node::StartError::Options.0
-fn _2330(it: &StartError) { if let StartError::Store(..) = it {} } // flockwork::node::StartError::Store
-fn _2331(it: &StartError) { if let StartError::Store { 0: x, .. } = it { let _: &_ = x; } } // flockwork::node::StartError::Store.0
+fn _2322(it: &StartError) { if let StartError::Advertise { .. } = it {} } // flockwork::node::StartError::Advertise
+fn _2323(it: &StartError) { if let StartError::Advertise { error: x, .. } = it { let _: &std::io::Error = x; } } // flockwork::node::StartError::Advertise.error
+fn _2324(it: &StartError) { if let StartError::Advertise { host: x, .. } = it { let _: &String = x; } } // flockwork::node::StartError::Advertise.host
+fn _2325(it: &StartError) { if let StartError::Credentials(..) = it {} } // flockwork::node::StartError::Credentials
+fn _2326(it: &StartError) { if let StartError::Credentials { 0: x, .. } = it { let _: &CredentialsError = x; } } // flockwork::node::StartError::Credentials.0
+fn _2327(it: &StartError) { if let StartError::Duplicate { .. } = it {} } // flockwork::node::StartError::Duplicate
+fn _2328(it: &StartError) { if let StartError::Duplicate { addr: x, .. } = it { let _: &std::net::SocketAddr = x; } } // flockwork::node::StartError::Duplicate.addr
+fn _2329(it: &StartError) { if let StartError::Duplicate { node: x, .. } = it { let _: &NodeId = x; } } // flockwork::node::StartError::Duplicate.node
+fn _2330(it: &StartError) { if let StartError::Executor(..) = it {} } // flockwork::node::StartError::Executor
+fn _2331(it: &StartError) { if let StartError::Executor { 0: x, .. } = it { let _: &std::io::Error = x; } } // flockwork::node::StartError::Executor.0
+fn _2332(it: &StartError) { if let StartError::Gossip(..) = it {} } // flockwork::node::StartError::Gossip
+fn _2333(it: &StartError) { if let StartError::Gossip { 0: x, .. } = it { let _: &_ = x; } } // flockwork::node::StartError::Gossip.0
+fn _2334(it: &StartError) { if let StartError::Listen { .. } = it {} } // flockwork::node::StartError::Listen
+fn _2335(it: &StartError) { if let StartError::Listen { addr: x, .. } = it { let _: &std::net::SocketAddr = x; } } // flockwork::node::StartError::Listen.addr
+fn _2336(it: &StartError) { if let StartError::Listen { error: x, .. } = it { let _: &std::io::Error = x; } } // flockwork::node::StartError::Listen.error
+fn _2337(it: &StartError) { if let StartError::NoMember(..) = it {} } // flockwork::node::StartError::NoMember
+fn _2338(it: &StartError) { if let StartError::NoMember { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::StartError::NoMember.0
+fn _2339(it: &StartError) { if let StartError::NotAdmitted(..) = it {} } // flockwork::node::StartError::NotAdmitted
+fn _2340(it: &StartError) { if let StartError::NotAdmitted { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::StartError::NotAdmitted.0
+fn _2341(it: &StartError) { if let StartError::Options(..) = it {} } // flockwork::node::StartError::Options
+fn _2342(it: &StartError) { if let StartError::Options { 0: x, .. } = it { let _: &InvalidField = x; } } // flockwork::node::StartError::Options.0
+fn _2343(it: &StartError) { if let StartError::Store(..) = it {} } // flockwork::node::StartError::Store
+fn _2344(it: &StartError) { if let StartError::Store { 0: x, .. } = it { let _: &_ = x; } } // flockwork::node::StartError::Store.0
 use flockwork::node::Stopped; // flockwork::node::Stopped
-fn _2333(it: &Stopped) { if let Stopped::Failed(..) = it {} } // flockwork::node::Stopped::Failed
-fn _2334(it: &Stopped) { if let Stopped::Failed { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::Stopped::Failed.0
-fn _2335(it: &Stopped) { if let Stopped::Left = it {} } // flockwork::node::Stopped::Left
-fn _2336(it: &Stopped) { if let Stopped::Refused(..) = it {} } // flockwork::node::Stopped::Refused
-fn _2337(it: &Stopped) { if let Stopped::Refused { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::Stopped::Refused.0
+fn _2346(it: &Stopped) { if let Stopped::Failed(..) = it {} } // flockwork::node::Stopped::Failed
+fn _2347(it: &Stopped) { if let Stopped::Failed { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::Stopped::Failed.0
+fn _2348(it: &Stopped) { if let Stopped::Left = it {} } // flockwork::node::Stopped::Left
+fn _2349(it: &Stopped) { if let Stopped::Refused(..) = it {} } // flockwork::node::Stopped::Refused
+fn _2350(it: &Stopped) { if let Stopped::Refused { 0: x, .. } = it { let _: &String = x; } } // flockwork::node::Stopped::Refused.0
 use flockwork::node::Unreached; // flockwork::node::Unreached
-fn _2339(it: &Unreached) { let _: &String = &it.address; } // flockwork::node::Unreached.address
-fn _2340(it: &Unreached) { let _: &String = &it.cause; } // flockwork::node::Unreached.cause
-fn _2341(it: &Unreached) { let _: &bool = &it.has_answered; } // flockwork::node::Unreached.has_answered
+fn _2352(it: &Unreached) { let _: &String = &it.address; } // flockwork::node::Unreached.address
+fn _2353(it: &Unreached) { let _: &String = &it.cause; } // flockwork::node::Unreached.cause
+fn _2354(it: &Unreached) { let _: &bool = &it.has_answered; } // flockwork::node::Unreached.has_answered
 use flockwork::node::WaitError; // flockwork::node::WaitError
-fn _2343(it: &WaitError) { if let WaitError::Cancelled(..) = it {} } // flockwork::node::WaitError::Cancelled
-fn _2344(it: &WaitError) { if let WaitError::Cancelled { 0: x, .. } = it { let _: &std::sync::Arc<Job> = x; } } // flockwork::node::WaitError::Cancelled.0
-fn _2345(it: &WaitError) { if let WaitError::Failed { .. } = it {} } // flockwork::node::WaitError::Failed
-fn _2346(it: &WaitError) { if let WaitError::Failed { job: x, .. } = it { let _: &std::sync::Arc<Job> = x; } } // flockwork::node::WaitError::Failed.job
-fn _2347(it: &WaitError) { if let WaitError::Failed { last_error_line: x, .. } = it { let _: &Option<String> = x; } } // flockwork::node::WaitError::Failed.last_error_line
-fn _2348(it: &WaitError) { if let WaitError::Request(..) = it {} } // flockwork::node::WaitError::Request
-fn _2349(it: &WaitError) { if let WaitError::Request { 0: x, .. } = it { let _: &RequestError = x; } } // flockwork::node::WaitError::Request.0
+fn _2356(it: &WaitError) { if let WaitError::Cancelled(..) = it {} } // flockwork::node::WaitError::Cancelled
+fn _2357(it: &WaitError) { if let WaitError::Cancelled { 0: x, .. } = it { let _: &std::sync::Arc<Job> = x; } } // flockwork::node::WaitError::Cancelled.0
+fn _2358(it: &WaitError) { if let WaitError::Failed { .. } = it {} } // flockwork::node::WaitError::Failed
+fn _2359(it: &WaitError) { if let WaitError::Failed { job: x, .. } = it { let _: &std::sync::Arc<Job> = x; } } // flockwork::node::WaitError::Failed.job
+fn _2360(it: &WaitError) { if let WaitError::Failed { last_error_line: x, .. } = it { let _: &Option<String> = x; } } // flockwork::node::WaitError::Failed.last_error_line
+fn _2361(it: &WaitError) { if let WaitError::Request(..) = it {} } // flockwork::node::WaitError::Request
+fn _2362(it: &WaitError) { if let WaitError::Request { 0: x, .. } = it { let _: &RequestError = x; } } // flockwork::node::WaitError::Request.0
 use flockwork::node::files as _; // flockwork::node::files
 use flockwork::node::files::ClusterFiles; // flockwork::node::files::ClusterFiles
-async fn _2352(a0: &ClusterFiles, a1: FileRef) { let _: Result<(FileContent, Vec<NodeId>), RequestError> = <ClusterFiles>::content(a0, a1).await; } // flockwork::node::files::ClusterFiles::content
-fn _2353(a0: Handle) { let _: ClusterFiles = <ClusterFiles>::new(a0); } // flockwork::node::files::ClusterFiles::new
-async fn _2354(a0: &ClusterFiles, a1: FileRef, a2: u64) { let _: _ = <ClusterFiles>::read(a0, a1, a2).await; } // flockwork::node::files::ClusterFiles::read
-async fn _2355(a0: &ClusterFiles, a1: impl tokio::io::AsyncRead + Send + std::marker::Unpin) { let _: Result<FileRef, RequestError> = <ClusterFiles>::store(a0, a1).await; } // flockwork::node::files::ClusterFiles::store
-async fn _2356(a0: &ClusterFiles, a1: std::collections::BTreeMap<String, FileRef>) { let _: Result<FileRef, RequestError> = <ClusterFiles>::store_directory(a0, a1).await; } // flockwork::node::files::ClusterFiles::store_directory
-async fn _2357(a0: &ClusterFiles, a1: FileRef) { let _: Result<Option<std::sync::Arc<Tree>>, RequestError> = <ClusterFiles>::tree(a0, a1).await; } // flockwork::node::files::ClusterFiles::tree
+async fn _2365(a0: &ClusterFiles, a1: FileRef) { let _: Result<(FileContent, Vec<NodeId>), RequestError> = <ClusterFiles>::content(a0, a1).await; } // flockwork::node::files::ClusterFiles::content
+fn _2366(a0: Handle) { let _: ClusterFiles = <ClusterFiles>::new(a0); } // flockwork::node::files::ClusterFiles::new
+async fn _2367(a0: &ClusterFiles, a1: FileRef, a2: u64) { let _: _ = <ClusterFiles>::read(a0, a1, a2).await; } // flockwork::node::files::ClusterFiles::read
+async fn _2368(a0: &ClusterFiles, a1: impl tokio::io::AsyncRead + Send + std::marker::Unpin) { let _: Result<FileRef, RequestError> = <ClusterFiles>::store(a0, a1).await; } // flockwork::node::files::ClusterFiles::store
+async fn _2369(a0: &ClusterFiles, a1: std::collections::BTreeMap<String, FileRef>) { let _: Result<FileRef, RequestError> = <ClusterFiles>::store_directory(a0, a1).await; } // flockwork::node::files::ClusterFiles::store_directory
+async fn _2370(a0: &ClusterFiles, a1: FileRef) { let _: Result<Option<std::sync::Arc<Tree>>, RequestError> = <ClusterFiles>::tree(a0, a1).await; } // flockwork::node::files::ClusterFiles::tree
 use flockwork::node::handle as _; // flockwork::node::handle
 use flockwork::node::handle::Handle; // flockwork::node::handle::Handle
-async fn _2360(a0: &Handle, a1: JobIdPrefix, a2: ScheduleAction) { let _: Result<JobSnapshot, RequestError> = <Handle>::act_on_schedule(a0, a1, a2).await; } // flockwork::node::handle::Handle::act_on_schedule
-async fn _2361(a0: &Handle, a1: Request) { let _: Result<Response, RequestError> = <Handle>::ask(a0, a1).await; } // flockwork::node::handle::Handle::ask
-async fn _2362(a0: &Handle, a1: NodeId, a2: Request) { let _: Result<Response, RequestError> = <Handle>::ask_node(a0, a1, a2).await; } // flockwork::node::handle::Handle::ask_node
-async fn _2363(a0: &Handle, a1: JobIdPrefix, a2: String) { let _: Result<JobSnapshot, RequestError> = <Handle>::cancel(a0, a1, a2).await; } // flockwork::node::handle::Handle::cancel
-async fn _2364(a0: &Handle, a1: Permission, a2: Vec<String>) { let _: Result<Token, RequestError> = <Handle>::create_token(a0, a1, a2).await; } // flockwork::node::handle::Handle::create_token
-async fn _2365(a0: &Handle, a1: NodeId) { let _: Result<NodeImpact, RequestError> = <Handle>::dependents(a0, a1).await; } // flockwork::node::handle::Handle::dependents
-async fn _2366(a0: &Handle, a1: bool) { let _: Result<(), RequestError> = <Handle>::drain(a0, a1).await; } // flockwork::node::handle::Handle::drain
-async fn _2367(a0: &Handle) { let _: Result<(), RequestError> = <Handle>::drain_now(a0).await; } // flockwork::node::handle::Handle::drain_now
-fn _2368(a0: &Handle) { let _: tokio::sync::broadcast::Receiver<(NodeId, Event)> = <Handle>::events(a0); } // flockwork::node::handle::Handle::events
-async fn _2369(a0: &Handle, a1: JobIdPrefix) { let _: Result<Explanation, RequestError> = <Handle>::explain(a0, a1).await; } // flockwork::node::handle::Handle::explain
-async fn _2370(a0: &Handle, a1: NodeId) { let _: Result<(), RequestError> = <Handle>::forget(a0, a1).await; } // flockwork::node::handle::Handle::forget
-async fn _2371(a0: &Handle) { let _: Result<std::sync::Arc<Snapshot>, RequestError> = <Handle>::fresh_snapshot(a0).await; } // flockwork::node::handle::Handle::fresh_snapshot
-async fn _2372(a0: &Handle, a1: std::time::Duration) { let _: Result<(Invite, Timestamp), RequestError> = <Handle>::invite(a0, a1).await; } // flockwork::node::handle::Handle::invite
-async fn _2373(a0: &Handle, a1: JobIdPrefix) { let _: Result<JobSnapshot, RequestError> = <Handle>::job(a0, a1).await; } // flockwork::node::handle::Handle::job
-async fn _2374(a0: &Handle, a1: JobFilter, a2: Option<ListCursor>, a3: u32) { let _: Result<JobPage, RequestError> = <Handle>::list(a0, a1, a2, a3).await; } // flockwork::node::handle::Handle::list
-async fn _2375(a0: &Handle) { let _: _ = <Handle>::members(a0).await; } // flockwork::node::handle::Handle::members
-async fn _2376(a0: &Handle, a1: JobIdPrefix, a2: bool) { let _: Result<JobSnapshot, RequestError> = <Handle>::pause(a0, a1, a2).await; } // flockwork::node::handle::Handle::pause
-async fn _2377(a0: &Handle) { let _: Result<Vec<QueueStatus>, RequestError> = <Handle>::queues(a0).await; } // flockwork::node::handle::Handle::queues
-async fn _2378(a0: &Handle, a1: BlobRef, a2: Vec<NodeId>) { let _: Result<Blob, RequestError> = <Handle>::read_blob(a0, a1, a2).await; } // flockwork::node::handle::Handle::read_blob
-async fn _2379(a0: &Handle, a1: NodeId, a2: LogRequest) { let _: Result<LogChunk, RequestError> = <Handle>::read_log(a0, a1, a2).await; } // flockwork::node::handle::Handle::read_log
-async fn _2380(a0: &Handle, a1: Option<NodeId>) { let _: Result<(), RequestError> = <Handle>::revoke(a0, a1).await; } // flockwork::node::handle::Handle::revoke
-async fn _2381(a0: &Handle, a1: String, a2: bool) { let _: Result<(), RequestError> = <Handle>::revoke_token(a0, a1, a2).await; } // flockwork::node::handle::Handle::revoke_token
-async fn _2382(a0: &Handle, a1: bool) { let _: Result<(), RequestError> = <Handle>::set_open(a0, a1).await; } // flockwork::node::handle::Handle::set_open
-async fn _2383(a0: &Handle, a1: String, a2: Option<Vec<u8>>) { let _: Result<(), RequestError> = <Handle>::set_secret(a0, a1, a2).await; } // flockwork::node::handle::Handle::set_secret
-fn _2384(a0: &Handle) { let _: std::sync::Arc<Snapshot> = <Handle>::snapshot(a0); } // flockwork::node::handle::Handle::snapshot
-fn _2385(a0: &Handle) { let _: tokio::sync::watch::Receiver<std::sync::Arc<Snapshot>> = <Handle>::snapshots(a0); } // flockwork::node::handle::Handle::snapshots
-async fn _2386(a0: &Handle, a1: Vec<JobDraft>) { let _: Result<Vec<Result<Submitted, RequestError>>, RequestError> = <Handle>::submit(a0, a1).await; } // flockwork::node::handle::Handle::submit
-async fn _2387(a0: &Handle, a1: JobIdPrefix, a2: Update) { let _: Result<JobSnapshot, RequestError> = <Handle>::update(a0, a1, a2).await; } // flockwork::node::handle::Handle::update
-async fn _2388(a0: &Handle, a1: ObjectId) { let _: Result<Option<bytes::Bytes>, WaitError> = <Handle>::wait_for_result(a0, a1).await; } // flockwork::node::handle::Handle::wait_for_result
-async fn _2389(a0: &Handle, a1: ObjectId, a2: Option<flockwork::model::job::Version>, a3: std::time::Duration) { let _: Result<JobSnapshot, RequestError> = <Handle>::watch(a0, a1, a2, a3).await; } // flockwork::node::handle::Handle::watch
+async fn _2373(a0: &Handle, a1: JobIdPrefix, a2: ScheduleAction) { let _: Result<JobSnapshot, RequestError> = <Handle>::act_on_schedule(a0, a1, a2).await; } // flockwork::node::handle::Handle::act_on_schedule
+async fn _2374(a0: &Handle, a1: Request) { let _: Result<Response, RequestError> = <Handle>::ask(a0, a1).await; } // flockwork::node::handle::Handle::ask
+async fn _2375(a0: &Handle, a1: NodeId, a2: Request) { let _: Result<Response, RequestError> = <Handle>::ask_node(a0, a1, a2).await; } // flockwork::node::handle::Handle::ask_node
+async fn _2376(a0: &Handle, a1: JobIdPrefix, a2: String) { let _: Result<JobSnapshot, RequestError> = <Handle>::cancel(a0, a1, a2).await; } // flockwork::node::handle::Handle::cancel
+async fn _2377(a0: &Handle, a1: Permission, a2: Vec<String>) { let _: Result<Token, RequestError> = <Handle>::create_token(a0, a1, a2).await; } // flockwork::node::handle::Handle::create_token
+async fn _2378(a0: &Handle, a1: NodeId) { let _: Result<NodeImpact, RequestError> = <Handle>::dependents(a0, a1).await; } // flockwork::node::handle::Handle::dependents
+async fn _2379(a0: &Handle, a1: bool) { let _: Result<(), RequestError> = <Handle>::drain(a0, a1).await; } // flockwork::node::handle::Handle::drain
+async fn _2380(a0: &Handle) { let _: Result<(), RequestError> = <Handle>::drain_now(a0).await; } // flockwork::node::handle::Handle::drain_now
+fn _2381(a0: &Handle) { let _: tokio::sync::broadcast::Receiver<(NodeId, Event)> = <Handle>::events(a0); } // flockwork::node::handle::Handle::events
+async fn _2382(a0: &Handle, a1: JobIdPrefix) { let _: Result<Explanation, RequestError> = <Handle>::explain(a0, a1).await; } // flockwork::node::handle::Handle::explain
+async fn _2383(a0: &Handle, a1: NodeId) { let _: Result<(), RequestError> = <Handle>::forget(a0, a1).await; } // flockwork::node::handle::Handle::forget
+async fn _2384(a0: &Handle) { let _: Result<std::sync::Arc<Snapshot>, RequestError> = <Handle>::fresh_snapshot(a0).await; } // flockwork::node::handle::Handle::fresh_snapshot
+async fn _2385(a0: &Handle, a1: std::time::Duration) { let _: Result<(Invite, Timestamp), RequestError> = <Handle>::invite(a0, a1).await; } // flockwork::node::handle::Handle::invite
+async fn _2386(a0: &Handle, a1: JobIdPrefix) { let _: Result<JobSnapshot, RequestError> = <Handle>::job(a0, a1).await; } // flockwork::node::handle::Handle::job
+async fn _2387(a0: &Handle, a1: JobFilter, a2: Option<ListCursor>, a3: u32) { let _: Result<JobPage, RequestError> = <Handle>::list(a0, a1, a2, a3).await; } // flockwork::node::handle::Handle::list
+async fn _2388(a0: &Handle) { let _: _ = <Handle>::members(a0).await; } // flockwork::node::handle::Handle::members
+async fn _2389(a0: &Handle, a1: JobIdPrefix, a2: bool) { let _: Result<JobSnapshot, RequestError> = <Handle>::pause(a0, a1, a2).await; } // flockwork::node::handle::Handle::pause
+async fn _2390(a0: &Handle) { let _: Result<Vec<QueueStatus>, RequestError> = <Handle>::queues(a0).await; } // flockwork::node::handle::Handle::queues
+async fn _2391(a0: &Handle, a1: BlobRef, a2: Vec<NodeId>) { let _: Result<Blob, RequestError> = <Handle>::read_blob(a0, a1, a2).await; } // flockwork::node::handle::Handle::read_blob
+async fn _2392(a0: &Handle, a1: NodeId, a2: LogRequest) { let _: Result<LogChunk, RequestError> = <Handle>::read_log(a0, a1, a2).await; } // flockwork::node::handle::Handle::read_log
+async fn _2393(a0: &Handle, a1: Option<NodeId>) { let _: Result<(), RequestError> = <Handle>::revoke(a0, a1).await; } // flockwork::node::handle::Handle::revoke
+async fn _2394(a0: &Handle, a1: String, a2: bool) { let _: Result<(), RequestError> = <Handle>::revoke_token(a0, a1, a2).await; } // flockwork::node::handle::Handle::revoke_token
+async fn _2395(a0: &Handle, a1: bool) { let _: Result<(), RequestError> = <Handle>::set_open(a0, a1).await; } // flockwork::node::handle::Handle::set_open
+async fn _2396(a0: &Handle, a1: String, a2: Option<Vec<u8>>) { let _: Result<(), RequestError> = <Handle>::set_secret(a0, a1, a2).await; } // flockwork::node::handle::Handle::set_secret
+fn _2397(a0: &Handle) { let _: std::sync::Arc<Snapshot> = <Handle>::snapshot(a0); } // flockwork::node::handle::Handle::snapshot
+fn _2398(a0: &Handle) { let _: tokio::sync::watch::Receiver<std::sync::Arc<Snapshot>> = <Handle>::snapshots(a0); } // flockwork::node::handle::Handle::snapshots
+async fn _2399(a0: &Handle, a1: Vec<JobDraft>) { let _: Result<Vec<Result<Submitted, RequestError>>, RequestError> = <Handle>::submit(a0, a1).await; } // flockwork::node::handle::Handle::submit
+async fn _2400(a0: &Handle, a1: JobIdPrefix, a2: Update) { let _: Result<JobSnapshot, RequestError> = <Handle>::update(a0, a1, a2).await; } // flockwork::node::handle::Handle::update
+async fn _2401(a0: &Handle, a1: ObjectId) { let _: Result<Option<bytes::Bytes>, WaitError> = <Handle>::wait_for_result(a0, a1).await; } // flockwork::node::handle::Handle::wait_for_result
+async fn _2402(a0: &Handle, a1: ObjectId, a2: Option<flockwork::model::job::Version>, a3: std::time::Duration) { let _: Result<JobSnapshot, RequestError> = <Handle>::watch(a0, a1, a2, a3).await; } // flockwork::node::handle::Handle::watch
 use flockwork::node::options as _; // flockwork::node::options
-fn _2391() { let _: &u16 = &flockwork::node::options::DEFAULT_CLUSTER_PORT; } // flockwork::node::options::DEFAULT_CLUSTER_PORT
-fn _2392() { let _: &u16 = &flockwork::node::options::DEFAULT_HTTP_PORT; } // flockwork::node::options::DEFAULT_HTTP_PORT
-fn _2393() { let _: &u64 = &flockwork::node::options::DEFAULT_LOG_LIMIT_BYTES; } // flockwork::node::options::DEFAULT_LOG_LIMIT_BYTES
+fn _2404() { let _: &u16 = &flockwork::node::options::DEFAULT_CLUSTER_PORT; } // flockwork::node::options::DEFAULT_CLUSTER_PORT
+fn _2405() { let _: &u16 = &flockwork::node::options::DEFAULT_HTTP_PORT; } // flockwork::node::options::DEFAULT_HTTP_PORT
+fn _2406() { let _: &u64 = &flockwork::node::options::DEFAULT_LOG_LIMIT_BYTES; } // flockwork::node::options::DEFAULT_LOG_LIMIT_BYTES
 use flockwork::node::options::NodeOptions; // flockwork::node::options::NodeOptions
-fn _2395(it: &NodeOptions) { let _: &Option<String> = &it.advertise; } // flockwork::node::options::NodeOptions.advertise
-fn _2396(it: &NodeOptions) { let _: &u64 = &it.cache_limit_bytes; } // flockwork::node::options::NodeOptions.cache_limit_bytes
-fn _2397(it: &NodeOptions) { let _: &Config = &it.config; } // flockwork::node::options::NodeOptions.config
-fn _2398(it: &NodeOptions) { let _: &std::path::PathBuf = &it.data_dir; } // flockwork::node::options::NodeOptions.data_dir
-fn _2399(it: &NodeOptions) { let _: &Option<std::path::PathBuf> = &it.docker; } // flockwork::node::options::NodeOptions.docker
-fn _2400(it: &NodeOptions) { let _: &_ = &it.faults; } // flockwork::node::options::NodeOptions.faults
-fn _2401(it: &NodeOptions) { let _: &std::net::SocketAddr = &it.http_addr; } // flockwork::node::options::NodeOptions.http_addr
-fn _2402(it: &NodeOptions) { let _: &bool = &it.insecure; } // flockwork::node::options::NodeOptions.insecure
-fn _2403(it: &NodeOptions) { let _: &Option<Invite> = &it.invite; } // flockwork::node::options::NodeOptions.invite
-fn _2404(it: &NodeOptions) { let _: &std::net::SocketAddr = &it.listen; } // flockwork::node::options::NodeOptions.listen
-fn _2405(it: &NodeOptions) { let _: &u64 = &it.log_limit_bytes; } // flockwork::node::options::NodeOptions.log_limit_bytes
-fn _2406(it: &NodeOptions) { let _: &Option<String> = &it.name; } // flockwork::node::options::NodeOptions.name
-fn _2407(it: &NodeOptions) { let _: &Vec<String> = &it.seeds; } // flockwork::node::options::NodeOptions.seeds
-fn _2408(it: &NodeOptions) { let _: &bool = &it.starts_open; } // flockwork::node::options::NodeOptions.starts_open
-fn _2409(a0: impl std::convert::Into<std::path::PathBuf>, a1: Config) { let _: NodeOptions = <NodeOptions>::new(a0, a1); } // flockwork::node::options::NodeOptions::new
-fn _2410(a0: &NodeOptions) { let _: Result<(), InvalidField> = <NodeOptions>::validate(a0); } // flockwork::node::options::NodeOptions::validate
+fn _2408(it: &NodeOptions) { let _: &Option<String> = &it.advertise; } // flockwork::node::options::NodeOptions.advertise
+fn _2409(it: &NodeOptions) { let _: &u64 = &it.cache_limit_bytes; } // flockwork::node::options::NodeOptions.cache_limit_bytes
+fn _2410(it: &NodeOptions) { let _: &Config = &it.config; } // flockwork::node::options::NodeOptions.config
+fn _2411(it: &NodeOptions) { let _: &std::path::PathBuf = &it.data_dir; } // flockwork::node::options::NodeOptions.data_dir
+fn _2412(it: &NodeOptions) { let _: &Option<std::path::PathBuf> = &it.docker; } // flockwork::node::options::NodeOptions.docker
+fn _2413(it: &NodeOptions) { let _: &_ = &it.faults; } // flockwork::node::options::NodeOptions.faults
+fn _2414(it: &NodeOptions) { let _: &std::net::SocketAddr = &it.http_addr; } // flockwork::node::options::NodeOptions.http_addr
+fn _2415(it: &NodeOptions) { let _: &bool = &it.insecure; } // flockwork::node::options::NodeOptions.insecure
+fn _2416(it: &NodeOptions) { let _: &Option<Invite> = &it.invite; } // flockwork::node::options::NodeOptions.invite
+fn _2417(it: &NodeOptions) { let _: &std::net::SocketAddr = &it.listen; } // flockwork::node::options::NodeOptions.listen
+fn _2418(it: &NodeOptions) { let _: &u64 = &it.log_limit_bytes; } // flockwork::node::options::NodeOptions.log_limit_bytes
+fn _2419(it: &NodeOptions) { let _: &Option<String> = &it.name; } // flockwork::node::options::NodeOptions.name
+fn _2420(it: &NodeOptions) { let _: &Vec<String> = &it.seeds; } // flockwork::node::options::NodeOptions.seeds
+fn _2421(it: &NodeOptions) { let _: &bool = &it.starts_open; } // flockwork::node::options::NodeOptions.starts_open
+fn _2422(a0: impl std::convert::Into<std::path::PathBuf>, a1: Config) { let _: NodeOptions = <NodeOptions>::new(a0, a1); } // flockwork::node::options::NodeOptions::new
+fn _2423(a0: &NodeOptions) { let _: Result<(), InvalidField> = <NodeOptions>::validate(a0); } // flockwork::node::options::NodeOptions::validate
 use flockwork::protocol as _; // flockwork::protocol
 use flockwork::protocol::snapshot as _; // flockwork::protocol::snapshot
 use flockwork::protocol::snapshot::Convergence; // flockwork::protocol::snapshot::Convergence
-fn _2414(it: &Convergence) { let _: &Vec<Partition> = &it.behind; } // flockwork::protocol::snapshot::Convergence.behind
-fn _2415(it: &Convergence) { let _: &bool = &it.converged; } // flockwork::protocol::snapshot::Convergence.converged
-fn _2416(it: &Convergence) { let _: &Vec<(NodeId, Fingerprint)> = &it.fingerprints; } // flockwork::protocol::snapshot::Convergence.fingerprints
-fn _2417(it: &Convergence) { let _: &u32 = &it.in_sync; } // flockwork::protocol::snapshot::Convergence.in_sync
-fn _2418(it: &Convergence) { let _: &u32 = &it.misplaced_copies; } // flockwork::protocol::snapshot::Convergence.misplaced_copies
-fn _2419(it: &Convergence) { let _: &MissingCopies = &it.missing_copies; } // flockwork::protocol::snapshot::Convergence.missing_copies
-fn _2420(it: &Convergence) { let _: &Option<Moving> = &it.moving; } // flockwork::protocol::snapshot::Convergence.moving
-fn _2421(it: &Convergence) { let _: &u32 = &it.replicated_partitions; } // flockwork::protocol::snapshot::Convergence.replicated_partitions
-fn _2422(it: &Convergence) { let _: &Timestamp = &it.since; } // flockwork::protocol::snapshot::Convergence.since
-fn _2423(it: &Convergence) { let _: &Moment = &it.since_moment; } // flockwork::protocol::snapshot::Convergence.since_moment
+fn _2427(it: &Convergence) { let _: &Vec<Partition> = &it.behind; } // flockwork::protocol::snapshot::Convergence.behind
+fn _2428(it: &Convergence) { let _: &bool = &it.converged; } // flockwork::protocol::snapshot::Convergence.converged
+fn _2429(it: &Convergence) { let _: &Vec<(NodeId, Fingerprint)> = &it.fingerprints; } // flockwork::protocol::snapshot::Convergence.fingerprints
+fn _2430(it: &Convergence) { let _: &u32 = &it.in_sync; } // flockwork::protocol::snapshot::Convergence.in_sync
+fn _2431(it: &Convergence) { let _: &u32 = &it.misplaced_copies; } // flockwork::protocol::snapshot::Convergence.misplaced_copies
+fn _2432(it: &Convergence) { let _: &MissingCopies = &it.missing_copies; } // flockwork::protocol::snapshot::Convergence.missing_copies
+fn _2433(it: &Convergence) { let _: &Option<Moving> = &it.moving; } // flockwork::protocol::snapshot::Convergence.moving
+fn _2434(it: &Convergence) { let _: &u32 = &it.replicated_partitions; } // flockwork::protocol::snapshot::Convergence.replicated_partitions
+fn _2435(it: &Convergence) { let _: &Timestamp = &it.since; } // flockwork::protocol::snapshot::Convergence.since
+fn _2436(it: &Convergence) { let _: &Moment = &it.since_moment; } // flockwork::protocol::snapshot::Convergence.since_moment
 use flockwork::protocol::snapshot::JobCounts; // flockwork::protocol::snapshot::JobCounts
-fn _2425(it: &JobCounts) { let _: &u64 = &it.held; } // flockwork::protocol::snapshot::JobCounts.held
-fn _2426(it: &JobCounts) { let _: &u64 = &it.impossible; } // flockwork::protocol::snapshot::JobCounts.impossible
-fn _2427(it: &JobCounts) { let _: &u64 = &it.open; } // flockwork::protocol::snapshot::JobCounts.open
-fn _2428(it: &JobCounts) { let _: &u64 = &it.owned; } // flockwork::protocol::snapshot::JobCounts.owned
-fn _2429(it: &JobCounts) { let _: &u64 = &it.pods; } // flockwork::protocol::snapshot::JobCounts.pods
-fn _2430(it: &JobCounts) { let _: &u64 = &it.waiting; } // flockwork::protocol::snapshot::JobCounts.waiting
+fn _2438(it: &JobCounts) { let _: &u64 = &it.held; } // flockwork::protocol::snapshot::JobCounts.held
+fn _2439(it: &JobCounts) { let _: &u64 = &it.impossible; } // flockwork::protocol::snapshot::JobCounts.impossible
+fn _2440(it: &JobCounts) { let _: &u64 = &it.open; } // flockwork::protocol::snapshot::JobCounts.open
+fn _2441(it: &JobCounts) { let _: &u64 = &it.owned; } // flockwork::protocol::snapshot::JobCounts.owned
+fn _2442(it: &JobCounts) { let _: &u64 = &it.pods; } // flockwork::protocol::snapshot::JobCounts.pods
+fn _2443(it: &JobCounts) { let _: &u64 = &it.waiting; } // flockwork::protocol::snapshot::JobCounts.waiting
 use flockwork::protocol::snapshot::MissingCopies; // flockwork::protocol::snapshot::MissingCopies
-fn _2432(it: &MissingCopies) { let _: &Option<Timestamp> = &it.copied_from; } // flockwork::protocol::snapshot::MissingCopies.copied_from
-fn _2433(it: &MissingCopies) { let _: &u64 = &it.objects; } // flockwork::protocol::snapshot::MissingCopies.objects
+fn _2445(it: &MissingCopies) { let _: &Option<Timestamp> = &it.copied_from; } // flockwork::protocol::snapshot::MissingCopies.copied_from
+fn _2446(it: &MissingCopies) { let _: &u64 = &it.objects; } // flockwork::protocol::snapshot::MissingCopies.objects
 use flockwork::protocol::snapshot::Moving; // flockwork::protocol::snapshot::Moving
-fn _2435(it: &Moving) { let _: &u64 = &it.handed_off; } // flockwork::protocol::snapshot::Moving.handed_off
-fn _2436(it: &Moving) { let _: &u32 = &it.partitions; } // flockwork::protocol::snapshot::Moving.partitions
-fn _2437(it: &Moving) { let _: &u64 = &it.records; } // flockwork::protocol::snapshot::Moving.records
-fn _2438(it: &Moving) { let _: &Timestamp = &it.since; } // flockwork::protocol::snapshot::Moving.since
-fn _2439(it: &Moving) { let _: &Moment = &it.since_moment; } // flockwork::protocol::snapshot::Moving.since_moment
-fn _2440(it: &Moving) { let _: &u64 = &it.waiting_to_be_sent; } // flockwork::protocol::snapshot::Moving.waiting_to_be_sent
+fn _2448(it: &Moving) { let _: &u64 = &it.handed_off; } // flockwork::protocol::snapshot::Moving.handed_off
+fn _2449(it: &Moving) { let _: &u32 = &it.partitions; } // flockwork::protocol::snapshot::Moving.partitions
+fn _2450(it: &Moving) { let _: &u64 = &it.records; } // flockwork::protocol::snapshot::Moving.records
+fn _2451(it: &Moving) { let _: &Timestamp = &it.since; } // flockwork::protocol::snapshot::Moving.since
+fn _2452(it: &Moving) { let _: &Moment = &it.since_moment; } // flockwork::protocol::snapshot::Moving.since_moment
+fn _2453(it: &Moving) { let _: &u64 = &it.waiting_to_be_sent; } // flockwork::protocol::snapshot::Moving.waiting_to_be_sent
 use flockwork::protocol::snapshot::QuarantinedRecord; // flockwork::protocol::snapshot::QuarantinedRecord
-fn _2442(it: &QuarantinedRecord) { let _: &Option<ObjectId> = &it.job; } // flockwork::protocol::snapshot::QuarantinedRecord.job
-fn _2443(it: &QuarantinedRecord) { let _: &String = &it.reason; } // flockwork::protocol::snapshot::QuarantinedRecord.reason
+fn _2455(it: &QuarantinedRecord) { let _: &Option<ObjectId> = &it.job; } // flockwork::protocol::snapshot::QuarantinedRecord.job
+fn _2456(it: &QuarantinedRecord) { let _: &String = &it.reason; } // flockwork::protocol::snapshot::QuarantinedRecord.reason
 use flockwork::protocol::snapshot::Snapshot; // flockwork::protocol::snapshot::Snapshot
-fn _2445(it: &Snapshot) { let _: &_ = &it.absences; } // flockwork::protocol::snapshot::Snapshot.absences
-fn _2446(it: &Snapshot) { let _: &Vec<(NodeId, i64)> = &it.clock_skews_ms; } // flockwork::protocol::snapshot::Snapshot.clock_skews_ms
-fn _2447(it: &Snapshot) { let _: &_ = &it.commit_times; } // flockwork::protocol::snapshot::Snapshot.commit_times
-fn _2448(it: &Snapshot) { let _: &Vec<String> = &it.complaints; } // flockwork::protocol::snapshot::Snapshot.complaints
-fn _2449(it: &Snapshot) { let _: &Convergence = &it.convergence; } // flockwork::protocol::snapshot::Snapshot.convergence
-fn _2450(it: &Snapshot) { let _: &Vec<(&'static str, u64)> = &it.counters; } // flockwork::protocol::snapshot::Snapshot.counters
-fn _2451(it: &Snapshot) { let _: &u64 = &it.free_disk_bytes; } // flockwork::protocol::snapshot::Snapshot.free_disk_bytes
-fn _2452(it: &Snapshot) { let _: &Generation = &it.generation; } // flockwork::protocol::snapshot::Snapshot.generation
-fn _2453(it: &Snapshot) { let _: &_ = &it.hold_back; } // flockwork::protocol::snapshot::Snapshot.hold_back
-fn _2454(it: &Snapshot) { let _: &JobCounts = &it.jobs; } // flockwork::protocol::snapshot::Snapshot.jobs
-fn _2455(it: &Snapshot) { let _: &u32 = &it.local_health; } // flockwork::protocol::snapshot::Snapshot.local_health
-fn _2456(it: &Snapshot) { let _: &NodeId = &it.node; } // flockwork::protocol::snapshot::Snapshot.node
-fn _2457(it: &Snapshot) { let _: &NodeInfo = &it.node_info; } // flockwork::protocol::snapshot::Snapshot.node_info
-fn _2458(it: &Snapshot) { let _: &Option<String> = &it.not_ready; } // flockwork::protocol::snapshot::Snapshot.not_ready
-fn _2459(it: &Snapshot) { let _: &Now = &it.now; } // flockwork::protocol::snapshot::Snapshot.now
-fn _2460(it: &Snapshot) { let _: &_ = &it.paths; } // flockwork::protocol::snapshot::Snapshot.paths
-fn _2461(it: &Snapshot) { let _: &std::sync::Arc<Placement> = &it.placement; } // flockwork::protocol::snapshot::Snapshot.placement
-fn _2462(it: &Snapshot) { let _: &Vec<QuarantinedRecord> = &it.quarantined; } // flockwork::protocol::snapshot::Snapshot.quarantined
-fn _2463(it: &Snapshot) { let _: &_ = &it.round_trips; } // flockwork::protocol::snapshot::Snapshot.round_trips
-fn _2464(it: &Snapshot) { let _: &usize = &it.seeds_unanswered; } // flockwork::protocol::snapshot::Snapshot.seeds_unanswered
-fn _2465(it: &Snapshot) { let _: &_ = &it.statistics; } // flockwork::protocol::snapshot::Snapshot.statistics
-fn _2466(it: &Snapshot) { let _: &ClusterView = &it.view; } // flockwork::protocol::snapshot::Snapshot.view
-fn _2467(a0: &Snapshot) { let _: DrainProgress = <Snapshot>::drain_progress(a0); } // flockwork::protocol::snapshot::Snapshot::drain_progress
-fn _2468(a0: &Snapshot) { let _: bool = <Snapshot>::has_drained(a0); } // flockwork::protocol::snapshot::Snapshot::has_drained
-fn _2469(a0: &Snapshot, a1: std::time::Duration, a2: bool) { let _: _ = <Snapshot>::plan_scaling(a0, a1, a2); } // flockwork::protocol::snapshot::Snapshot::plan_scaling
-fn _2470(a0: &Snapshot, a1: ObjectId) { let _: std::collections::BTreeSet<NodeId> = <Snapshot>::possible_holders(a0, a1); } // flockwork::protocol::snapshot::Snapshot::possible_holders
-fn _2471() { let _: Config = Config { cluster: loop {}, timing: loop {}, capacity: loop {}, gpus: loop {}, weight: loop {}, labels: loop {}, drivers: loop {}, retention: loop {}, file_retention: loop {}, leaves_when_idle: loop {} }; } // the shape of flockwork::Config
-fn _2472(it: Driver) { match it { Driver::Process | Driver::Container | Driver::Handler => {} } } // the shape of flockwork::Driver
-fn _2473(it: ErrorCode) { match it { ErrorCode::Malformed | ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::TooLarge | ErrorCode::Invalid | ErrorCode::SlowDown | ErrorCode::Unavailable | ErrorCode::Full | ErrorCode::Internal => {} } } // the shape of flockwork::ErrorCode
-fn _2474(it: GuardProgram) { match it { GuardProgram::ThisProgram | GuardProgram::Program(_, _) | GuardProgram::Awk => {} } } // the shape of flockwork::GuardProgram
-fn _2475() { let _: Invite = Invite { cluster: loop {}, secret: loop {}, addresses: loop {} }; } // the shape of flockwork::Invite
-fn _2476() { let _: Job = Job { id: loop {}, submission: loop {}, clock: loop {}, stop: loop {}, attempts: loop {}, checkpoint: loop {}, seal: loop {}, changes: loop {}, handled_until: loop {}, inputs_hash: loop {}, kept_until: loop {}, pauses: loop {}, released_at: loop {}, reported: loop {}, reused: loop {}, tasks: loop {}, unknown: loop {} }; } // the shape of flockwork::Job
-fn _2477() { let _: JobDraft = JobDraft { spec: loop {}, retry_of: loop {} }; } // the shape of flockwork::JobDraft
-fn _2478(it: flockwork::model::job::JobState) { match it { flockwork::model::job::JobState::Pending | flockwork::model::job::JobState::Running | flockwork::model::job::JobState::Succeeded | flockwork::model::job::JobState::Failed | flockwork::model::job::JobState::Cancelled => {} } } // the shape of flockwork::JobState
-fn _2479() { let _: NodeOptions = NodeOptions { name: loop {}, data_dir: loop {}, listen: loop {}, http_addr: loop {}, advertise: loop {}, seeds: loop {}, invite: loop {}, config: loop {}, insecure: loop {}, log_limit_bytes: loop {}, cache_limit_bytes: loop {}, docker: loop {}, faults: loop {}, starts_open: loop {} }; } // the shape of flockwork::NodeOptions
-fn _2480() { let _: ObjectId = ObjectId(loop {}); } // the shape of flockwork::ObjectId
-fn _2481(it: OnPartition) { match it { OnPartition::Run | OnPartition::Pause => {} } } // the shape of flockwork::OnPartition
-fn _2482(it: Profile) { match it { Profile::Local | Profile::Lan | Profile::Wan => {} } } // the shape of flockwork::Profile
-fn _2483() { let _: RequestError = RequestError { code: loop {}, message: loop {}, hint: loop {}, field: loop {} }; } // the shape of flockwork::RequestError
-fn _2484() { let _: Spec = Spec { command: loop {}, name: loop {}, env: loop {}, cwd: loop {}, user: loop {}, umask: loop {}, limits: loop {}, stdin: loop {}, cpus: loop {}, memory: loop {}, slots: loop {}, require: loop {}, timeout: loop {}, heartbeat_timeout: loop {}, queue_timeout: loop {}, total_timeout: loop {}, retries: loop {}, backoff: loop {}, no_retry_on: loop {}, lost_limit: loop {}, key: loop {}, delay: loop {}, ttl: loop {}, priority: loop {}, durability: loop {}, on_partition: loop {}, driver: loop {}, image: loop {}, pull: loop {}, handler: loop {}, payload: loop {}, after: loop {}, api: loop {}, array: loop {}, cache: loop {}, cwd_optional: loop {}, data: loop {}, files_from: loop {}, files_in: loop {}, files_out: loop {}, gpus: loop {}, halt: loop {}, hold: loop {}, keep_output: loop {}, launcher: loop {}, lost_after: loop {}, nodes: loop {}, on_end: loop {}, on_failure: loop {}, parallel: loop {}, preemptible: loop {}, queue: loop {}, resources: loop {}, schedule: loop {}, secret_versions: loop {}, secrets: loop {}, serve: loop {}, steps: loop {}, stop_grace: loop {}, submitted_by: loop {}, submitter_env: loop {}, terminal: loop {}, token_id: loop {}, unknown: loop {} }; } // the shape of flockwork::Spec
-fn _2485(it: StartError) { match it { StartError::Options(_) | StartError::Store(_) | StartError::Listen { addr: _, error: _ } | StartError::Duplicate { node: _, addr: _ } | StartError::Credentials(_) | StartError::NotAdmitted(_) | StartError::NoMember(_) | StartError::Advertise { host: _, error: _ } | StartError::Executor(_) | StartError::Gossip(_) => {} } } // the shape of flockwork::StartError
-fn _2486(it: WaitError) { match it { WaitError::Failed { job: _, last_error_line: _ } | WaitError::Cancelled(_) | WaitError::Request(_) | _ => {} } } // the shape of flockwork::WaitError
-fn _2487() { let _: ApiConfig = ApiConfig { allowed_hosts: loop {}, allows_localhost: loop {}, header_timeout: loop {}, body_timeout: loop {}, answer_timeout: loop {}, insecure: loop {}, credentials: loop {}, max_connections: loop {}, max_connections_per_address: loop {}, max_requests: loop {}, max_long_requests: loop {}, max_body_bytes_in_all: loop {}, max_body_bytes_per_address: loop {}, shutdown_grace: loop {}, faults: loop {} }; } // the shape of flockwork::api::ApiConfig
-fn _2488(it: flockwork::io::crash_points::CrashPoint) { match it { flockwork::io::crash_points::CrashPoint::Claim | flockwork::io::crash_points::CrashPoint::Start | flockwork::io::crash_points::CrashPoint::Launch | flockwork::io::crash_points::CrashPoint::Spawn | flockwork::io::crash_points::CrashPoint::Running | flockwork::io::crash_points::CrashPoint::Exit | flockwork::io::crash_points::CrashPoint::Report | flockwork::io::crash_points::CrashPoint::Save => {} } } // the shape of flockwork::io::crash_points::CrashPoint
-fn _2489(it: CredentialsError) { match it { CredentialsError::File { path: _, error: _ } | CredentialsError::Damaged { path: _ } | CredentialsError::OtherCluster { own: _, invited: _, path: _ } | CredentialsError::Key(_) => {} } } // the shape of flockwork::io::credentials::CredentialsError
-fn _2490() { let _: flockwork::io::datagram::DatagramStatus = flockwork::io::datagram::DatagramStatus { received: loop {}, garbage: loop {}, overrun: loop {}, sent: loop {}, sent_bytes: loop {}, received_bytes: loop {}, unsent: loop {} }; } // the shape of flockwork::io::datagram::DatagramStatus
-fn _2491() { let _: ExecutorConfig = ExecutorConfig { dir: loop {}, node_name: loop {}, client_addr: loop {}, generation: loop {}, log_limit_bytes: loop {}, cache_limit_bytes: loop {}, stop_grace: loop {}, slots: loop {}, handlers: loop {}, guard: loop {}, blobs: loop {}, address: loop {}, credentials: loop {}, docker: loop {} }; } // the shape of flockwork::io::executor::ExecutorConfig
-fn _2492(it: GuardProgram) { match it { GuardProgram::ThisProgram | GuardProgram::Program(_, _) | GuardProgram::Awk => {} } } // the shape of flockwork::io::executor::GuardProgram
-fn _2493(it: flockwork::io::executor::ReportError) { match it { flockwork::io::executor::ReportError::Stale | flockwork::io::executor::ReportError::TooLarge { what: _, limit_bytes: _ } | flockwork::io::executor::ReportError::Invalid { field: _, message: _ } | flockwork::io::executor::ReportError::Busy | flockwork::io::executor::ReportError::Overtaken | flockwork::io::executor::ReportError::NotStored | flockwork::io::executor::ReportError::NoSpace | flockwork::io::executor::ReportError::Unavailable => {} } } // the shape of flockwork::io::executor::ReportError
-fn _2494(it: flockwork::io::faults::DiskFault) { match it { flockwork::io::faults::DiskFault::Real | flockwork::io::faults::DiskFault::Full | flockwork::io::faults::DiskFault::FailsToSync => {} } } // the shape of flockwork::io::faults::DiskFault
-fn _2495() { let _: flockwork::io::faults::FaultPlan = flockwork::io::faults::FaultPlan { drop_to: loop {}, drop_from: loop {}, block_udp: loop {}, block_tcp: loop {}, disk: loop {}, clock_offset_ms: loop {} }; } // the shape of flockwork::io::faults::FaultPlan
-fn _2496(it: flockwork::io::gossip::EncodeNodeInfoError) { match it { flockwork::io::gossip::EncodeNodeInfoError::TooLarge { key: _, bytes: _ } | flockwork::io::gossip::EncodeNodeInfoError::Unencodable { key: _, reason: _ } => {} } } // the shape of flockwork::io::gossip::EncodeNodeInfoError
-fn _2497() { let _: flockwork::io::gossip::GossipConfig = flockwork::io::gossip::GossipConfig { interval: loop {}, seeds: loop {} }; } // the shape of flockwork::io::gossip::GossipConfig
-fn _2498(it: flockwork::io::gossip::GossipError) { match it { flockwork::io::gossip::GossipError::NodeInfo(_) | flockwork::io::gossip::GossipError::Generation(_) | flockwork::io::gossip::GossipError::Library(_) => {} } } // the shape of flockwork::io::gossip::GossipError
-fn _2499() { let _: flockwork::io::gossip::GossipStatus = flockwork::io::gossip::GossipStatus { running: loop {}, restarts: loop {}, last_failure: loop {}, known_starts: loop {}, digest_bytes: loop {}, digest_limit_bytes: loop {}, crowded: loop {}, refused_messages: loop {}, kept_out_starts: loop {}, datagrams_from_strangers: loop {}, dropped_messages: loop {}, digest_entries: loop {}, sent_as_datagrams: loop {}, sent_over_links: loop {}, received_as_datagrams: loop {}, received_over_links: loop {}, outdone_by: loop {} }; } // the shape of flockwork::io::gossip::GossipStatus
-fn _2500() { let _: flockwork::io::gossip::Traffic = flockwork::io::gossip::Traffic { messages: loop {}, bytes: loop {} }; } // the shape of flockwork::io::gossip::Traffic
-fn _2501() { let _: Found = Found { gpus: loop {}, warnings: loop {} }; } // the shape of flockwork::io::gpus::Found
-fn _2502() { let _: KeyError = KeyError; } // the shape of flockwork::io::keys::KeyError
-fn _2503() { let _: MachineLoad = MachineLoad { cpu_permille: loop {}, memory_available_bytes: loop {} }; } // the shape of flockwork::io::machine::MachineLoad
-fn _2504() { let _: OwnGroups = OwnGroups { unified: loop {}, memory: loop {}, cpu: loop {}, pids: loop {} }; } // the shape of flockwork::io::machine::OwnGroups
-fn _2505() { let _: ProcessUsage = ProcessUsage { cpu_seconds: loop {}, resident_bytes: loop {}, open_files: loop {}, started_at: loop {} }; } // the shape of flockwork::io::machine::ProcessUsage
-fn _2506(it: flockwork::io::pod_api::ReportError) { match it { flockwork::io::pod_api::ReportError::Stale | flockwork::io::pod_api::ReportError::TooLarge { what: _, limit_bytes: _ } | flockwork::io::pod_api::ReportError::Invalid { field: _, message: _ } | flockwork::io::pod_api::ReportError::Busy | flockwork::io::pod_api::ReportError::Overtaken | flockwork::io::pod_api::ReportError::NotStored | flockwork::io::pod_api::ReportError::NoSpace | flockwork::io::pod_api::ReportError::Unavailable => {} } } // the shape of flockwork::io::pod_api::ReportError
-fn _2507(it: flockwork::io::private::Access) { match it { flockwork::io::private::Access::Owner | flockwork::io::private::Access::Passage => {} } } // the shape of flockwork::io::private::Access
-fn _2508(it: flockwork::io::store::BlobError) { match it { flockwork::io::store::BlobError::Absent | flockwork::io::store::BlobError::Damaged | flockwork::io::store::BlobError::Closed => {} } } // the shape of flockwork::io::store::BlobError
-fn _2509(it: flockwork::io::store::BlobRead) { match it { flockwork::io::store::BlobRead::Part(_) | flockwork::io::store::BlobRead::Absent | flockwork::io::store::BlobRead::Damaged => {} } } // the shape of flockwork::io::store::BlobRead
-fn _2510() { let _: flockwork::io::store::CommitDone = flockwork::io::store::CommitDone { number: loop {}, result: loop {} }; } // the shape of flockwork::io::store::CommitDone
-fn _2511(it: flockwork::io::store::CommitError) { match it { flockwork::io::store::CommitError::Full(_) | flockwork::io::store::CommitError::Fatal(_) => {} } } // the shape of flockwork::io::store::CommitError
-fn _2512() { let _: flockwork::io::store::DamagedRecord = flockwork::io::store::DamagedRecord { id: loop {}, reason: loop {} }; } // the shape of flockwork::io::store::DamagedRecord
-fn _2513() { let _: flockwork::io::store::Identity = flockwork::io::store::Identity { node: loop {}, name: loop {}, generation: loop {}, last_cluster_addr: loop {} }; } // the shape of flockwork::io::store::Identity
-fn _2514() { let _: flockwork::io::store::Loaded = flockwork::io::store::Loaded { identity: loop {}, records: loop {}, known_at: loop {}, blobs: loop {}, members: loop {}, damaged: loop {}, was_running: loop {} }; } // the shape of flockwork::io::store::Loaded
-fn _2515(it: flockwork::io::store::StoreError) { match it { flockwork::io::store::StoreError::InUse { dir: _, holder: _ } | flockwork::io::store::StoreError::Newer { path: _, found: _, known: _ } | flockwork::io::store::StoreError::Damaged { dir: _, path: _, reason: _ } | flockwork::io::store::StoreError::Full { dir: _ } | flockwork::io::store::StoreError::Refused { doing: _, path: _, reason: _ } => {} } } // the shape of flockwork::io::store::StoreError
-fn _2516(it: LogFormat) { match it { LogFormat::Text | LogFormat::Json => {} } } // the shape of flockwork::io::telemetry::LogFormat
-fn _2517(it: TelemetryError) { match it { TelemetryError::Filter { text: _, reason: _ } | TelemetryError::AlreadySet => {} } } // the shape of flockwork::io::telemetry::TelemetryError
-fn _2518() { let _: flockwork::io::transport::Count = flockwork::io::transport::Count { frames: loop {}, bytes: loop {} }; } // the shape of flockwork::io::transport::Count
-fn _2519(it: flockwork::io::transport::Incoming) { match it { flockwork::io::transport::Incoming::Frame { from: _, frame: _, memory: _ } | flockwork::io::transport::Incoming::Unknown { from: _, frame: _ } | flockwork::io::transport::Incoming::Link { node: _, addr: _, event: _ } => {} } } // the shape of flockwork::io::transport::Incoming
-fn _2520(it: flockwork::io::transport::LinkEvent) { match it { flockwork::io::transport::LinkEvent::Up | flockwork::io::transport::LinkEvent::Refused | flockwork::io::transport::LinkEvent::NoConnection(_) | flockwork::io::transport::LinkEvent::Unreachable(_) | flockwork::io::transport::LinkEvent::Closed(_) => {} } } // the shape of flockwork::io::transport::LinkEvent
-fn _2521(it: flockwork::io::transport::LinkState) { match it { flockwork::io::transport::LinkState::Closed | flockwork::io::transport::LinkState::Connecting | flockwork::io::transport::LinkState::Open | flockwork::io::transport::LinkState::HalfOpen | flockwork::io::transport::LinkState::Backoff => {} } } // the shape of flockwork::io::transport::LinkState
-fn _2522() { let _: flockwork::io::transport::LinkStatus = flockwork::io::transport::LinkStatus { node: loop {}, addr: loop {}, state: loop {}, retry_in_ms: loop {}, queued_frames: loop {}, queued_bytes: loop {}, sent_frames: loop {}, received_frames: loop {}, dropped_frames: loop {}, last_error: loop {} }; } // the shape of flockwork::io::transport::LinkStatus
-fn _2523(it: flockwork::io::transport::Listener) { match it { flockwork::io::transport::Listener::Node(_) | flockwork::io::transport::Listener::Itself | flockwork::io::transport::Listener::Duplicate | flockwork::io::transport::Listener::NotAdmitted(_) | flockwork::io::transport::Listener::NoPeer(_) => {} } } // the shape of flockwork::io::transport::Listener
-fn _2524(it: flockwork::io::transport::RosterError) { match it { flockwork::io::transport::RosterError::Insecure | flockwork::io::transport::RosterError::UnknownNode | flockwork::io::transport::RosterError::UnknownToken(_) | flockwork::io::transport::RosterError::UnknownSecret(_) | flockwork::io::transport::RosterError::TooManySecrets | flockwork::io::transport::RosterError::NotStored | flockwork::io::transport::RosterError::Key(_) => {} } } // the shape of flockwork::io::transport::RosterError
-fn _2525() { let _: flockwork::io::transport::Traffic = flockwork::io::transport::Traffic { sent: loop {}, received: loop {}, comparison_sent: loop {}, comparison_received: loop {} }; } // the shape of flockwork::io::transport::Traffic
-fn _2526() { let _: flockwork::io::transport::TransportConfig = flockwork::io::transport::TransportConfig { hello: loop {}, max_frame_bytes: loop {}, queue_bytes: loop {}, connect_within: loop {}, hello_within: loop {}, write_within: loop {}, max_unknown: loop {}, max_unknown_per_address: loop {}, max_peers: loop {}, backoff_min: loop {}, backoff_max: loop {}, dismantle_after: loop {}, close_unused_after: loop {}, faults: loop {}, credentials: loop {} }; } // the shape of flockwork::io::transport::TransportConfig
-fn _2527() { let _: Array = Array { range: loop {}, lines: loop {}, tasks_per_job: loop {} }; } // the shape of flockwork::model::array::Array
-fn _2528() { let _: ArrayProgress = ArrayProgress { revision: loop {}, at: loop {}, started_at: loop {}, is_halted: loop {}, tasks: loop {} }; } // the shape of flockwork::model::array::ArrayProgress
-fn _2529() { let _: Row = Row(loop {}); } // the shape of flockwork::model::array::Row
-fn _2530() { let _: TaskCounts = TaskCounts { pending: loop {}, running: loop {}, succeeded: loop {}, failed: loop {}, cancelled: loop {} }; } // the shape of flockwork::model::array::TaskCounts
-fn _2531() { let _: TaskMemory = TaskMemory { largest: loop {}, total: loop {} }; } // the shape of flockwork::model::array::TaskMemory
-fn _2532() { let _: TaskOf = TaskOf { array: loop {}, number: loop {} }; } // the shape of flockwork::model::array::TaskOf
-fn _2533() { let _: Attempt = Attempt { claim: loop {}, started_at: loop {}, outcome: loop {}, progress: loop {}, result: loop {}, tails: loop {}, usage: loop {}, cut_off: loop {}, failed_cut_off: loop {}, files: loop {}, mark: loop {}, round: loop {}, unknown: loop {} }; } // the shape of flockwork::model::attempt::Attempt
-fn _2534() { let _: AttemptOutcome = AttemptOutcome { phase: loop {}, reported_by_executor: loop {}, dot: loop {}, at: loop {}, exit: loop {}, reason: loop {} }; } // the shape of flockwork::model::attempt::AttemptOutcome
-fn _2535() { let _: Claim = Claim { number: loop {}, executor: loop {}, at: loop {}, known_writes: loop {}, resumed_from: loop {}, majority: loop {}, queue_fence: loop {} }; } // the shape of flockwork::model::attempt::Claim
-fn _2536(it: Exit) { match it { Exit::Code(_) | Exit::Signal(_) | Exit::TimedOut => {} } } // the shape of flockwork::model::attempt::Exit
-fn _2537(it: LostMark) { match it { LostMark::Provisional | LostMark::Firm => {} } } // the shape of flockwork::model::attempt::LostMark
-fn _2538() { let _: flockwork::model::attempt::Overlap = flockwork::model::attempt::Overlap { first: loop {}, second: loop {}, certain: loop {} }; } // the shape of flockwork::model::attempt::Overlap
-fn _2539(it: Phase) { match it { Phase::Claimed | Phase::Running | Phase::Lost | Phase::Returned | Phase::Failed | Phase::Stopped | Phase::Succeeded => {} } } // the shape of flockwork::model::attempt::Phase
-fn _2540() { let _: Usage = Usage { cpu_ms: loop {}, peak_memory_bytes: loop {} }; } // the shape of flockwork::model::attempt::Usage
-fn _2541() { let _: BlobId = BlobId(loop {}); } // the shape of flockwork::model::blob::BlobId
-fn _2542() { let _: BlobRef = BlobRef { id: loop {}, size: loop {} }; } // the shape of flockwork::model::blob::BlobRef
-fn _2543() { let _: ParseBlobIdError = ParseBlobIdError; } // the shape of flockwork::model::blob::ParseBlobIdError
-fn _2544() { let _: Config = Config { cluster: loop {}, timing: loop {}, capacity: loop {}, gpus: loop {}, weight: loop {}, labels: loop {}, drivers: loop {}, retention: loop {}, file_retention: loop {}, leaves_when_idle: loop {} }; } // the shape of flockwork::model::config::Config
-fn _2545(it: Profile) { match it { Profile::Local | Profile::Lan | Profile::Wan => {} } } // the shape of flockwork::model::config::Profile
-fn _2546() { let _: Timing = Timing { gossip_interval: loop {}, probe_interval: loop {}, probe_timeout: loop {}, suspicion_min: loop {}, suspicion_max: loop {}, suspicion_refused: loop {}, join_grace: loop {}, repair_after: loop {}, compare_interval: loop {}, resend_after: loop {}, acknowledge_within: loop {} }; } // the shape of flockwork::model::config::Timing
-fn _2547(it: Condition) { match it { Condition::Succeeded | Condition::Failed | Condition::Ended => {} } } // the shape of flockwork::model::dependency::Condition
-fn _2548() { let _: Dependency = Dependency { job: loop {}, condition: loop {} }; } // the shape of flockwork::model::dependency::Dependency
-fn _2549(it: Entry) { match it { Entry::Start(_) | Entry::Job(_) | Entry::Piece(_) | Entry::Parts(_) | Entry::Gap(_) | Entry::Warning(_) | Entry::End(_) => {} } } // the shape of flockwork::model::export::Entry
-fn _2550(it: ReadError) { match it { ReadError::Foreign | ReadError::LaterFormat(_) | ReadError::Truncated | ReadError::Damaged(_) => {} } } // the shape of flockwork::model::export::ReadError
-fn _2551() { let _: ExportedJob = ExportedJob { record: loop {}, blobs: loop {} }; } // the shape of flockwork::model::export::records::ExportedJob
-fn _2552() { let _: Attributes = Attributes { directories: loop {}, links: loop {}, modes: loop {} }; } // the shape of flockwork::model::file::Attributes
-fn _2553(it: FileContent) { match it { FileContent::Piece(_) | FileContent::Pieces(_) | FileContent::Directory(_) => {} } } // the shape of flockwork::model::file::FileContent
-fn _2554() { let _: FileRef = FileRef { id: loop {}, size: loop {}, executable: loop {} }; } // the shape of flockwork::model::file::FileRef
-fn _2555() { let _: Tree = Tree { files: loop {}, attributes: loop {} }; } // the shape of flockwork::model::file::Tree
-fn _2556() { let _: Step = Step { name: loop {}, spec: loop {}, after: loop {}, files_from: loop {}, retry_of: loop {} }; } // the shape of flockwork::model::flow::Step
-fn _2557() { let _: Gpu = Gpu { index: loop {}, model: loop {}, memory: loop {} }; } // the shape of flockwork::model::gpu::Gpu
-fn _2558() { let _: HookOf = HookOf { job: loop {}, source: loop {}, tails: loop {} }; } // the shape of flockwork::model::hook::HookOf
-fn _2559(it: Trigger) { match it { Trigger::Failure | Trigger::End => {} } } // the shape of flockwork::model::hook::Trigger
-fn _2560() { let _: Actor = Actor { node: loop {}, generation: loop {} }; } // the shape of flockwork::model::id::Actor
-fn _2561() { let _: AttemptKey = AttemptKey { job: loop {}, claim: loop {} }; } // the shape of flockwork::model::id::AttemptKey
-fn _2562() { let _: Dot = Dot { actor: loop {}, counter: loop {} }; } // the shape of flockwork::model::id::Dot
-fn _2563() { let _: Generation = Generation(loop {}); } // the shape of flockwork::model::id::Generation
-fn _2564() { let _: Incarnation = Incarnation(loop {}); } // the shape of flockwork::model::id::Incarnation
-fn _2565() { let _: JobIdPrefix = JobIdPrefix { low: loop {}, high: loop {}, task: loop {} }; } // the shape of flockwork::model::id::JobIdPrefix
-fn _2566() { let _: KeyId = KeyId(loop {}); } // the shape of flockwork::model::id::KeyId
-fn _2567() { let _: NodeId = NodeId(loop {}); } // the shape of flockwork::model::id::NodeId
-fn _2568() { let _: ObjectId = ObjectId(loop {}); } // the shape of flockwork::model::id::ObjectId
-fn _2569() { let _: Partition = Partition(loop {}); } // the shape of flockwork::model::id::Partition
-fn _2570() { let _: Invite = Invite { cluster: loop {}, secret: loop {}, addresses: loop {} }; } // the shape of flockwork::model::invite::Invite
-fn _2571(it: ParseInviteError) { match it { ParseInviteError::NoInvite | ParseInviteError::Damaged => {} } } // the shape of flockwork::model::invite::ParseInviteError
-fn _2572(it: ParseTokenError) { match it { ParseTokenError::NoToken | ParseTokenError::Damaged => {} } } // the shape of flockwork::model::invite::ParseTokenError
-fn _2573() { let _: Secret = Secret(loop {}); } // the shape of flockwork::model::invite::Secret
-fn _2574() { let _: Token = Token { cluster: loop {}, secret: loop {}, addresses: loop {} }; } // the shape of flockwork::model::invite::Token
-fn _2575() { let _: EqualJob = EqualJob { key: loop {}, reuse: loop {}, attempt: loop {} }; } // the shape of flockwork::model::job::EqualJob
-fn _2576() { let _: Job = Job { id: loop {}, submission: loop {}, clock: loop {}, stop: loop {}, attempts: loop {}, checkpoint: loop {}, seal: loop {}, changes: loop {}, handled_until: loop {}, inputs_hash: loop {}, kept_until: loop {}, pauses: loop {}, released_at: loop {}, reported: loop {}, reused: loop {}, tasks: loop {}, unknown: loop {} }; } // the shape of flockwork::model::job::Job
-fn _2577(it: flockwork::model::job::JobState) { match it { flockwork::model::job::JobState::Pending | flockwork::model::job::JobState::Running | flockwork::model::job::JobState::Succeeded | flockwork::model::job::JobState::Failed | flockwork::model::job::JobState::Cancelled => {} } } // the shape of flockwork::model::job::JobState
-fn _2578() { let _: Reuse = Reuse { claim: loop {}, origin: loop {}, origin_task: loop {}, source: loop {}, holder: loop {} }; } // the shape of flockwork::model::job::Reuse
-fn _2579() { let _: flockwork::model::job::Seal = flockwork::model::job::Seal { expires_hour: loop {}, dot: loop {}, at: loop {} }; } // the shape of flockwork::model::job::Seal
-fn _2580(it: flockwork::model::job::StopKind) { match it { flockwork::model::job::StopKind::TimedOut | flockwork::model::job::StopKind::Cancelled => {} } } // the shape of flockwork::model::job::StopKind
-fn _2581() { let _: StopRequest = StopRequest { kind: loop {}, dot: loop {}, at: loop {}, reason: loop {}, skipped: loop {} }; } // the shape of flockwork::model::job::StopRequest
-fn _2582() { let _: flockwork::model::job::Submission = flockwork::model::job::Submission { spec: loop {}, submitted_at: loop {}, coordinator: loop {}, preference_list: loop {}, retry_of: loop {}, file: loop {}, flow: loop {}, hook_of: loop {}, task_of: loop {}, unknown: loop {} }; } // the shape of flockwork::model::job::Submission
-fn _2583() { let _: Update = Update { priority: loop {}, by_admin: loop {}, timeout: loop {}, total_timeout: loop {}, parallel: loop {}, hold: loop {} }; } // the shape of flockwork::model::job::Update
-fn _2584() { let _: flockwork::model::job::Version = flockwork::model::job::Version(loop {}); } // the shape of flockwork::model::job::Version
-fn _2585(it: Kind) { match it { Kind::Job | Kind::Array | Kind::Flow | Kind::Schedule | Kind::QueueSetting | Kind::File => {} } } // the shape of flockwork::model::kind::Kind
-fn _2586() { let _: AbsentMember = AbsentMember { info: loop {}, gone_for: loop {} }; } // the shape of flockwork::model::member::AbsentMember
-fn _2587() { let _: AbsentMembers = AbsentMembers { down: loop {}, forgotten: loop {} }; } // the shape of flockwork::model::member::AbsentMembers
-fn _2588() { let _: ClusterSettings = ClusterSettings { name: loop {}, partitions: loop {}, replicas: loop {}, forget_after: loop {} }; } // the shape of flockwork::model::member::ClusterSettings
-fn _2589(it: DrainOrder) { match it { DrainOrder::Begin | DrainOrder::BeginNow | DrainOrder::End => {} } } // the shape of flockwork::model::member::DrainOrder
-fn _2590() { let _: DrainProgress = DrainProgress { status: loop {}, running: loop {}, to_hand_off: loop {}, partitions: loop {} }; } // the shape of flockwork::model::member::DrainProgress
-fn _2591() { let _: Fingerprint = Fingerprint(loop {}); } // the shape of flockwork::model::member::Fingerprint
-fn _2592() { let _: Load = Load { used: loop {}, backlog: loop {}, cpu_permille: loop {}, memory_available_bytes: loop {}, sharing: loop {} }; } // the shape of flockwork::model::member::Load
-fn _2593() { let _: Member = Member { info: loop {}, state: loop {}, since: loop {} }; } // the shape of flockwork::model::member::Member
-fn _2594(it: MemberState) { match it { MemberState::Alive | MemberState::Suspect | MemberState::Down | MemberState::Left => {} } } // the shape of flockwork::model::member::MemberState
-fn _2595() { let _: NodeInfo = NodeInfo { node: loop {}, name: loop {}, generation: loop {}, incarnation: loop {}, cluster_addr: loop {}, http_addr: loop {}, status: loop {}, revision: loop {}, capacity: loop {}, gpus: loop {}, weight: loop {}, load: loop {}, idle_since: loop {}, leaves_when_idle: loop {}, waiting: loop {}, services: loop {}, labels: loop {}, drivers: loop {}, held_partitions: loop {}, ring: loop {}, cluster: loop {}, wire_version: loop {}, version: loop {}, feature_level: loop {}, suspicions: loop {}, departed: loop {}, dismissed: loop {}, awaited: loop {}, hides_alias: loop {} }; } // the shape of flockwork::model::member::NodeInfo
-fn _2596(it: Status) { match it { Status::Joining | Status::Restarting | Status::Serving | Status::Draining | Status::ReadOnly | Status::Left => {} } } // the shape of flockwork::model::member::Status
-fn _2597() { let _: WaitingDemand = WaitingDemand { need: loop {}, jobs: loop {}, oldest: loop {} }; } // the shape of flockwork::model::member::WaitingDemand
-fn _2598() { let _: flockwork::model::output_order::Run = flockwork::model::output_order::Run { stream: loop {}, from: loop {}, until: loop {}, written_at: loop {} }; } // the shape of flockwork::model::output_order::Run
-fn _2599() { let _: flockwork::model::packed::PackedRecord = flockwork::model::packed::PackedRecord { id: loop {}, submitted_at: loop {}, version: loop {}, summary: loop {}, body: loop {} }; } // the shape of flockwork::model::packed::PackedRecord
-fn _2600() { let _: flockwork::model::packed::Submitter = flockwork::model::packed::Submitter { name_hash: loop {}, jobs: loop {}, blob_bytes: loop {} }; } // the shape of flockwork::model::packed::Submitter
-fn _2601() { let _: Excess = Excess { running: loop {}, limit: loop {}, from: loop {}, until: loop {} }; } // the shape of flockwork::model::queue::Excess
-fn _2602() { let _: Queue = Queue { name: loop {}, limit: loop {}, for_all: loop {}, rate: loop {} }; } // the shape of flockwork::model::queue::Queue
-fn _2603() { let _: QueueStatus = QueueStatus { name: loop {}, limit: loop {}, set_by: loop {}, rate: loop {}, running: loop {}, waiting: loop {}, oldest_waiting: loop {}, excess: loop {} }; } // the shape of flockwork::model::queue::QueueStatus
-fn _2604() { let _: Rate = Rate { starts: loop {}, window: loop {} }; } // the shape of flockwork::model::queue::Rate
-fn _2605() { let _: Checkpoint = Checkpoint { chain: loop {}, number: loop {}, node: loop {}, serial: loop {}, claim: loop {}, blob: loop {}, saved_at: loop {}, stored: loop {} }; } // the shape of flockwork::model::report::Checkpoint
-fn _2606() { let _: LogTail = LogTail { offset: loop {}, blob: loop {}, as_of: loop {} }; } // the shape of flockwork::model::report::LogTail
-fn _2607() { let _: LogTails = LogTails { stdout: loop {}, stderr: loop {}, order: loop {} }; } // the shape of flockwork::model::report::LogTails
-fn _2608() { let _: Progress = Progress { serial: loop {}, permille: loop {}, message: loop {} }; } // the shape of flockwork::model::report::Progress
-fn _2609() { let _: ResultRef = ResultRef { serial: loop {}, id: loop {}, size: loop {} }; } // the shape of flockwork::model::report::ResultRef
-fn _2610() { let _: StoredCheckpoint = StoredCheckpoint { content: loop {}, is_directory: loop {} }; } // the shape of flockwork::model::report::StoredCheckpoint
-fn _2611() { let _: TailOrder = TailOrder { written: loop {}, blob: loop {} }; } // the shape of flockwork::model::report::TailOrder
-fn _2612(it: ErrorCode) { match it { ErrorCode::Malformed | ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::TooLarge | ErrorCode::Invalid | ErrorCode::SlowDown | ErrorCode::Unavailable | ErrorCode::Full | ErrorCode::Internal => {} } } // the shape of flockwork::model::request::ErrorCode
-fn _2613() { let _: Event = Event { seq: loop {}, at: loop {}, kind: loop {} }; } // the shape of flockwork::model::request::Event
-fn _2614(it: EventKind) { match it { EventKind::Member { node: _, name: _, state: _, status: _, was: _, reason: _ } | EventKind::Forgotten { node: _, name: _ } | EventKind::Job { job: _, task_of: _, title: _, state: _, attempt: _, node: _, reason: _ } | EventKind::Overlap { job: _, task_of: _, title: _, attempts: _, certain: _ } | EventKind::Rejected { job: _, from: _, reason: _ } => {} } } // the shape of flockwork::model::request::EventKind
-fn _2615() { let _: Explanation = Explanation { id: loop {}, state: loop {}, reason: loop {}, owner: loop {}, due_at: loop {}, ahead: loop {}, nodes: loop {} }; } // the shape of flockwork::model::request::Explanation
-fn _2616() { let _: JobDraft = JobDraft { spec: loop {}, retry_of: loop {} }; } // the shape of flockwork::model::request::JobDraft
-fn _2617() { let _: JobFilter = JobFilter { state: loop {}, name: loop {}, node: loop {}, overlapped: loop {}, array: loop {}, queue: loop {}, dependent: loop {}, unfinished: loop {}, person: loop {} }; } // the shape of flockwork::model::request::JobFilter
-fn _2618<R>() { let _: JobPage<R> = JobPage { records: loop {}, more: loop {}, complete_until: loop {}, is_large: loop {}, missing: loop {} }; } // the shape of flockwork::model::request::JobPage
-fn _2619() { let _: JobSnapshot = JobSnapshot { record: loop {}, version: loop {}, by: loop {}, by_owner: loop {}, as_of: loop {}, replicas: loop {} }; } // the shape of flockwork::model::request::JobSnapshot
-fn _2620() { let _: JobToCreate = JobToCreate { id: loop {}, submission: loop {}, blob: loop {}, imported: loop {} }; } // the shape of flockwork::model::request::JobToCreate
-fn _2621() { let _: ListCursor = ListCursor { submitted_at: loop {}, job: loop {} }; } // the shape of flockwork::model::request::ListCursor
-fn _2622() { let _: NodeImpact = NodeImpact { partitions: loop {}, running: loop {}, stuck: loop {}, stuck_jobs: loop {}, held: loop {}, thin: loop {}, only_here: loop {} }; } // the shape of flockwork::model::request::NodeImpact
-fn _2623() { let _: Receipt = Receipt { stored: loop {}, wanted: loop {}, replicas: loop {} }; } // the shape of flockwork::model::request::Receipt
-fn _2624(it: Request) { match it { Request::Submit { jobs: _, accept_without_ownership: _ } | Request::Job(_) | Request::Watch { job: _, known: _, patience: _ } | Request::Cancel { job: _, reason: _ } | Request::Pause { job: _, is_paused: _ } | Request::Schedule { job: _, action: _ } | Request::Update { job: _, update: _ } | Request::Explain(_) | Request::List { filter: _, after: _, limit: _, partitions: _, accepts_encoded: _ } | Request::NodeImpact(_) | Request::Drain(_) | Request::Queues { partitions: _ } | Request::EqualJobs { keys: _ } | Request::Copy(_) | Request::Events { after: _, patience: _ } => {} } } // the shape of flockwork::model::request::Request
-fn _2625() { let _: RequestError = RequestError { code: loop {}, message: loop {}, hint: loop {}, field: loop {} }; } // the shape of flockwork::model::request::RequestError
-fn _2626(it: Response) { match it { Response::Submitted(_) | Response::Job(_) | Response::Jobs(_) | Response::EncodedJobs(_) | Response::Explanation(_) | Response::NodeImpact(_) | Response::Drain(_) | Response::Queues(_) | Response::EqualJobs(_) | Response::Copy(_) | Response::Events { newest: _, events: _ } | Response::NotOwner | Response::Refused(_) => {} } } // the shape of flockwork::model::request::Response
-fn _2627(it: SubmitOutcome) { match it { SubmitOutcome::Written(_) | SubmitOutcome::Refused(_) | SubmitOutcome::NotOwner => {} } } // the shape of flockwork::model::request::SubmitOutcome
-fn _2628() { let _: Submitted = Submitted { id: loop {}, state: loop {}, existed: loop {}, receipt: loop {} }; } // the shape of flockwork::model::request::Submitted
-fn _2629() { let _: Cpus = Cpus { millis: loop {} }; } // the shape of flockwork::model::resources::Cpus
-fn _2630() { let _: Gpus = Gpus { millis: loop {} }; } // the shape of flockwork::model::resources::Gpus
-fn _2631() { let _: Memory = Memory { bytes: loop {} }; } // the shape of flockwork::model::resources::Memory
-fn _2632() { let _: Resources = Resources { cpus: loop {}, memory: loop {}, slots: loop {}, gpus: loop {}, named: loop {}, ports: loop {} }; } // the shape of flockwork::model::resources::Resources
-fn _2633(it: Content) { match it { Content::Node { key: _, node: _ } | Content::Invite { key: _, ends_at: _ } | Content::Token { key: _, permission: _ } | Content::Secret { name: _, value: _, set_at: _ } | Content::Revoke { key: _, keep: _, cancels_jobs: _ } => {} } } // the shape of flockwork::model::roster::Content
-fn _2634(it: NotAdmitted) { match it { NotAdmitted::OtherCluster { ours: _, theirs: _ } | NotAdmitted::Revoked | NotAdmitted::InviteRevoked | NotAdmitted::InviteEnded { ended_at: _, now: _ } | NotAdmitted::UnknownInvite { cluster: _ } => {} } } // the shape of flockwork::model::roster::NotAdmitted
-fn _2635() { let _: Permission = Permission { name: loop {}, role: loop {}, ends_at: loop {}, os_user: loop {}, token_id: loop {} }; } // the shape of flockwork::model::roster::Permission
-fn _2636(it: Role) { match it { Role::Read | Role::Submit | Role::Admin => {} } } // the shape of flockwork::model::roster::Role
-fn _2637() { let _: Statement = Statement { signer: loop {}, content: loop {}, signature: loop {} }; } // the shape of flockwork::model::roster::Statement
-fn _2638() { let _: Rank = Rank { executor: loop {}, address: loop {}, ready: loop {}, is_stopping: loop {}, end: loop {}, reported: loop {}, files: loop {}, usage: loop {} }; } // the shape of flockwork::model::round::Rank
-fn _2639() { let _: RankEnd = RankEnd { phase: loop {}, at: loop {}, exit: loop {}, reason: loop {} }; } // the shape of flockwork::model::round::RankEnd
-fn _2640(it: RankPhase) { match it { RankPhase::Succeeded | RankPhase::Stopped | RankPhase::Failed | RankPhase::Returned | RankPhase::Lost => {} } } // the shape of flockwork::model::round::RankPhase
-fn _2641() { let _: Round = Round { ranks: loop {} }; } // the shape of flockwork::model::round::Round
-fn _2642() { let _: Scale = Scale(loop {}); } // the shape of flockwork::model::scale::Scale
-fn _2643(it: Missed) { match it { Missed::Last | Missed::All | Missed::None => {} } } // the shape of flockwork::model::schedule::Missed
-fn _2644(it: flockwork::model::schedule::Overlap) { match it { flockwork::model::schedule::Overlap::Skip | flockwork::model::schedule::Overlap::Replace | flockwork::model::schedule::Overlap::Allow => {} } } // the shape of flockwork::model::schedule::Overlap
-fn _2645() { let _: Schedule = Schedule { cron: loop {}, time_zone: loop {}, every: loop {}, overlap: loop {}, missed: loop {} }; } // the shape of flockwork::model::schedule::Schedule
-fn _2646(it: ScheduleAction) { match it { ScheduleAction::Trigger { at: _ } | ScheduleAction::Retire { reason: _ } => {} } } // the shape of flockwork::model::schedule::ScheduleAction
-fn _2647(it: Times) { match it { Times::Cron(_, _) | Times::Every(_, _) => {} } } // the shape of flockwork::model::schedule::Times
-fn _2648(it: Check) { match it { Check::Tcp | Check::Http(_) => {} } } // the shape of flockwork::model::service::Check
-fn _2649() { let _: Service = Service { name: loop {}, port: loop {}, check: loop {} }; } // the shape of flockwork::model::service::Service
-fn _2650() { let _: ServiceInstance = ServiceInstance { name: loop {}, port: loop {}, job: loop {}, is_healthy: loop {} }; } // the shape of flockwork::model::service::ServiceInstance
-fn _2651(it: Obstacle) { match it { Obstacle::Unavailable(_) | Obstacle::Version(_) | Obstacle::Driver(_) | Obstacle::Label(_) | Obstacle::Capacity(_, _) => {} } } // the shape of flockwork::model::shape::Obstacle
-fn _2652() { let _: Shape = Shape { driver: loop {}, require: loop {}, need: loop {}, feature_level: loop {} }; } // the shape of flockwork::model::shape::Shape
-fn _2653() { let _: Backoff = Backoff { initial: loop {}, factor: loop {}, max: loop {} }; } // the shape of flockwork::model::spec::Backoff
-fn _2654(it: Driver) { match it { Driver::Process | Driver::Container | Driver::Handler => {} } } // the shape of flockwork::model::spec::Driver
-fn _2655(it: Durability) { match it { Durability::One | Durability::Majority | Durability::All => {} } } // the shape of flockwork::model::spec::Durability
-fn _2656() { let _: InvalidField = InvalidField { field: loop {}, message: loop {} }; } // the shape of flockwork::model::spec::InvalidField
-fn _2657(it: Limit) { match it { Limit::AddressSpace | Limit::CoreSize | Limit::CpuTime | Limit::FileSize | Limit::OpenFiles | Limit::Processes => {} } } // the shape of flockwork::model::spec::Limit
-fn _2658(it: OnPartition) { match it { OnPartition::Run | OnPartition::Pause => {} } } // the shape of flockwork::model::spec::OnPartition
-fn _2659(it: Pull) { match it { Pull::Missing | Pull::Always | Pull::Never => {} } } // the shape of flockwork::model::spec::Pull
-fn _2660() { let _: Spec = Spec { command: loop {}, name: loop {}, env: loop {}, cwd: loop {}, user: loop {}, umask: loop {}, limits: loop {}, stdin: loop {}, cpus: loop {}, memory: loop {}, slots: loop {}, require: loop {}, timeout: loop {}, heartbeat_timeout: loop {}, queue_timeout: loop {}, total_timeout: loop {}, retries: loop {}, backoff: loop {}, no_retry_on: loop {}, lost_limit: loop {}, key: loop {}, delay: loop {}, ttl: loop {}, priority: loop {}, durability: loop {}, on_partition: loop {}, driver: loop {}, image: loop {}, pull: loop {}, handler: loop {}, payload: loop {}, after: loop {}, api: loop {}, array: loop {}, cache: loop {}, cwd_optional: loop {}, data: loop {}, files_from: loop {}, files_in: loop {}, files_out: loop {}, gpus: loop {}, halt: loop {}, hold: loop {}, keep_output: loop {}, launcher: loop {}, lost_after: loop {}, nodes: loop {}, on_end: loop {}, on_failure: loop {}, parallel: loop {}, preemptible: loop {}, queue: loop {}, resources: loop {}, schedule: loop {}, secret_versions: loop {}, secrets: loop {}, serve: loop {}, steps: loop {}, stop_grace: loop {}, submitted_by: loop {}, submitter_env: loop {}, terminal: loop {}, token_id: loop {}, unknown: loop {} }; } // the shape of flockwork::model::spec::Spec
-fn _2661() { let _: Stdin = Stdin(loop {}); } // the shape of flockwork::model::spec::Stdin
-fn _2662(it: TextOrBytes) { match it { TextOrBytes::Text(_) | TextOrBytes::Bytes(_) => {} } } // the shape of flockwork::model::spec::TextOrBytes
-fn _2663() { let _: Now = Now { moment: loop {}, wall: loop {} }; } // the shape of flockwork::model::time::Now
-fn _2664() { let _: Timestamp = Timestamp(loop {}); } // the shape of flockwork::model::time::Timestamp
-fn _2665() { let _: Span = Span { trace: loop {}, id: loop {} }; } // the shape of flockwork::model::trace::Span
-fn _2666(it: BlobPart) { match it { BlobPart::Bytes(_) | BlobPart::Absent | BlobPart::Busy => {} } } // the shape of flockwork::model::wire::BlobPart
-fn _2667() { let _: CallTicket = CallTicket(loop {}); } // the shape of flockwork::model::wire::CallTicket
-fn _2668() { let _: Credential = Credential { cluster: loop {}, proof: loop {}, refusal: loop {} }; } // the shape of flockwork::model::wire::Credential
-fn _2669(it: Frame) { match it { Frame::Message(_) | Frame::Gossip(_) | Frame::Probe(_) | Frame::Roster { version: _, statements: _, wants_answer: _ } | Frame::LogRequest { call: _, request: _ } | Frame::LogResponse { call: _, response: _ } | Frame::BlobRequest { call: _, blob: _, part: _ } | Frame::BlobResponse { call: _, part: _ } | Frame::Relay(_) | Frame::ActivityRequest { call: _, job: _ } | Frame::ActivityResponse { call: _, activity: _ } => {} } } // the shape of flockwork::model::wire::Frame
-fn _2670() { let _: Hello = Hello { cluster: loop {}, wire_version: loop {}, node: loop {}, generation: loop {}, cluster_addr: loop {} }; } // the shape of flockwork::model::wire::Hello
-fn _2671() { let _: LogChunk = LogChunk { offset: loop {}, bytes: loop {}, end: loop {}, pieces: loop {} }; } // the shape of flockwork::model::wire::LogChunk
-fn _2672() { let _: LogPiece = LogPiece { stream: loop {}, offset: loop {}, size: loop {}, missing: loop {}, written_at: loop {} }; } // the shape of flockwork::model::wire::LogPiece
-fn _2673() { let _: LogRequest = LogRequest { job: loop {}, claim: loop {}, stream: loop {}, offset: loop {}, limit: loop {}, wait_ms: loop {}, in_pieces: loop {}, other_offset: loop {} }; } // the shape of flockwork::model::wire::LogRequest
-fn _2674(it: Message) { match it { Message::Push { seq: _, records: _, blobs: _, lacking: _, known_for: _ } | Message::Stored { seq: _, versions: _ } | Message::RequestPush { jobs: _ } | Message::AbsentMembers { members: _ } | Message::Compare { round: _, takeover: _, horizon: _, digests: _ } | Message::Differences { round: _, horizon: _, partitions: _, unsaved: _ } | Message::Fetch { round: _, jobs: _ } | Message::Fetched { round: _, records: _, known_for: _, last: _ } | Message::Check { round: _, versions: _ } | Message::Checked { round: _, same: _ } | Message::KeepFiles { files: _, until: _, are_parts: _ } | Message::KeepJobs { jobs: _, with_files: _ } | Message::Offer { job: _, need: _, grow: _, ticket: _ } | Message::OfferAnswer { job: _, accepted: _, load: _ } | Message::CancelOffer { job: _ } | Message::Start { record: _, claim: _ } | Message::RequestWork { free: _ } | Message::RequestTurn { free: _, until: _, jobs: _ } | Message::Heads { has_offered: _, revision: _, heads: _ } | Message::KeepCapacity { job: _, need: _, ticket: _ } | Message::Preempt { job: _, need: _ } | Message::CannotPreempt { job: _ } | Message::Request { call: _, request: _ } | Message::Response { call: _, response: _ } => {} } } // the shape of flockwork::model::wire::Message
-fn _2675() { let _: Probe = Probe { cluster: loop {}, from: loop {}, generation: loop {}, to: loop {}, body: loop {} }; } // the shape of flockwork::model::wire::Probe
-fn _2676(it: ProbeBody) { match it { ProbeBody::Ping { seq: _, suspected: _ } | ProbeBody::Ack { seq: _, generation: _, incarnation: _ } | ProbeBody::PingReq { seq: _, target: _, target_addr: _ } | ProbeBody::IndirectAck { seq: _, target: _, generation: _, incarnation: _ } | ProbeBody::Nack { seq: _ } => {} } } // the shape of flockwork::model::wire::ProbeBody
-fn _2677(it: RelayMessage) { match it { RelayMessage::Keep | RelayMessage::Connect { ticket: _, to: _, join_at: _ } | RelayMessage::Answer { ticket: _, refusal: _ } | RelayMessage::Come { ticket: _, join_at: _ } => {} } } // the shape of flockwork::model::wire::RelayMessage
-fn _2678(it: Stream) { match it { Stream::Stdout | Stream::Stderr => {} } } // the shape of flockwork::model::wire::Stream
-fn _2679(it: UnknownFrame) { match it { UnknownFrame::Request(_) | UnknownFrame::Response(_) | UnknownFrame::LogRequest(_) | UnknownFrame::LogResponse(_) | UnknownFrame::Other => {} } } // the shape of flockwork::model::wire::UnknownFrame
-fn _2680() { let _: UnreadableFrame = UnreadableFrame { reason: loop {}, kind: loop {} }; } // the shape of flockwork::model::wire::UnreadableFrame
-fn _2681(it: StartError) { match it { StartError::Options(_) | StartError::Store(_) | StartError::Listen { addr: _, error: _ } | StartError::Duplicate { node: _, addr: _ } | StartError::Credentials(_) | StartError::NotAdmitted(_) | StartError::NoMember(_) | StartError::Advertise { host: _, error: _ } | StartError::Executor(_) | StartError::Gossip(_) => {} } } // the shape of flockwork::node::StartError
-fn _2682(it: Stopped) { match it { Stopped::Left | Stopped::Refused(_) | Stopped::Failed(_) => {} } } // the shape of flockwork::node::Stopped
-fn _2683(it: WaitError) { match it { WaitError::Failed { job: _, last_error_line: _ } | WaitError::Cancelled(_) | WaitError::Request(_) | _ => {} } } // the shape of flockwork::node::WaitError
-fn _2684(it: flockwork::node::handle::Command) { match it { flockwork::node::handle::Command::Submit(_, _) | flockwork::node::handle::Command::StoreFile(_, _, _) | flockwork::node::handle::Command::Ask(_, _, _) | flockwork::node::handle::Command::ReadLog(_, _, _) | flockwork::node::handle::Command::ReadActivity(_, _, _) | flockwork::node::handle::Command::ReadBlob(_, _, _) | flockwork::node::handle::Command::Drain(_, _) | flockwork::node::handle::Command::DrainNow(_) | flockwork::node::handle::Command::SetOpen(_, _) | flockwork::node::handle::Command::Forget(_, _) | flockwork::node::handle::Command::Invite(_, _) | flockwork::node::handle::Command::Revoke(_, _) | flockwork::node::handle::Command::CreateToken(_, _, _) | flockwork::node::handle::Command::RevokeToken(_, _, _) | flockwork::node::handle::Command::SetSecret(_, _, _) | flockwork::node::handle::Command::Snapshot(_) | flockwork::node::handle::Command::Members(_) => {} } } // the shape of flockwork::node::handle::Command
-fn _2685() { let _: NodeOptions = NodeOptions { name: loop {}, data_dir: loop {}, listen: loop {}, http_addr: loop {}, advertise: loop {}, seeds: loop {}, invite: loop {}, config: loop {}, insecure: loop {}, log_limit_bytes: loop {}, cache_limit_bytes: loop {}, docker: loop {}, faults: loop {}, starts_open: loop {} }; } // the shape of flockwork::node::options::NodeOptions
-fn _2686() { let _: flockwork::protocol::arrays::ArrayContext = flockwork::protocol::arrays::ArrayContext { slots: loop {}, has_majority: loop {}, hold_for: loop {} }; } // the shape of flockwork::protocol::arrays::ArrayContext
-fn _2687() { let _: flockwork::protocol::arrays::ArraySteps = flockwork::protocol::arrays::ArraySteps { create: loop {}, stop: loop {}, count: loop {}, again_at: loop {} }; } // the shape of flockwork::protocol::arrays::ArraySteps
-fn _2688() { let _: flockwork::protocol::arrays::TasksToStop = flockwork::protocol::arrays::TasksToStop { kind: loop {}, reason: loop {}, running: loop {} }; } // the shape of flockwork::protocol::arrays::TasksToStop
-fn _2689() { let _: flockwork::protocol::autoscale::ScalingPlan = flockwork::protocol::autoscale::ScalingPlan { nodes: loop {}, joining: loop {}, needed: loop {}, has_majority: loop {}, reason: loop {}, removable: loop {} }; } // the shape of flockwork::protocol::autoscale::ScalingPlan
-fn _2690<'a>() { let _: flockwork::protocol::autoscale::WaitingJobs<'a> = flockwork::protocol::autoscale::WaitingJobs { shape: loop {}, queue: loop {}, jobs: loop {}, since: loop {} }; } // the shape of flockwork::protocol::autoscale::WaitingJobs
-fn _2691(it: flockwork::protocol::blobs::BlobWrite) { match it { flockwork::protocol::blobs::BlobWrite::Put(_) | flockwork::protocol::blobs::BlobWrite::Drop | flockwork::protocol::blobs::BlobWrite::Nothing => {} } } // the shape of flockwork::protocol::blobs::BlobWrite
-fn _2692() { let _: flockwork::protocol::client_requests::RequestId = flockwork::protocol::client_requests::RequestId(loop {}); } // the shape of flockwork::protocol::client_requests::RequestId
-fn _2693(it: flockwork::protocol::client_requests::Requester) { match it { flockwork::protocol::client_requests::Requester::Client(_) | flockwork::protocol::client_requests::Requester::EventFollower(_) | flockwork::protocol::client_requests::Requester::Dependency(_) | flockwork::protocol::client_requests::Requester::Flow(_, _) | flockwork::protocol::client_requests::Requester::Cache(_) | flockwork::protocol::client_requests::Requester::Hook(_) => {} } } // the shape of flockwork::protocol::client_requests::Requester
-fn _2694<'a>() { let _: flockwork::protocol::client_requests::Routing<'a> = flockwork::protocol::client_requests::Routing { me: loop {}, view: loop {}, placement: loop {} }; } // the shape of flockwork::protocol::client_requests::Routing
-fn _2695(it: flockwork::protocol::comparison::ComparisonAction) { match it { flockwork::protocol::comparison::ComparisonAction::Ask(_, _) | flockwork::protocol::comparison::ComparisonAction::Done(_) => {} } } // the shape of flockwork::protocol::comparison::ComparisonAction
-fn _2696() { let _: flockwork::protocol::comparison::ComparisonAnswer = flockwork::protocol::comparison::ComparisonAnswer { round: loop {}, horizon: loop {}, partitions: loop {}, unsaved: loop {} }; } // the shape of flockwork::protocol::comparison::ComparisonAnswer
-fn _2697() { let _: flockwork::protocol::comparison::ComparisonResult = flockwork::protocol::comparison::ComparisonResult { peer: loop {}, purpose: loop {}, asked_at: loop {}, horizon: loop {}, same: loop {}, differed: loop {}, unsaved: loop {} }; } // the shape of flockwork::protocol::comparison::ComparisonResult
-fn _2698() { let _: flockwork::protocol::comparison::Difference = flockwork::protocol::comparison::Difference { same: loop {}, has_blobs_of: loop {} }; } // the shape of flockwork::protocol::comparison::Difference
-fn _2699(it: flockwork::protocol::comparison::Purpose) { match it { flockwork::protocol::comparison::Purpose::Routine | flockwork::protocol::comparison::Purpose::Takeover => {} } } // the shape of flockwork::protocol::comparison::Purpose
-fn _2700(it: flockwork::protocol::dependencies::DependencyStep) { match it { flockwork::protocol::dependencies::DependencyStep::Start | flockwork::protocol::dependencies::DependencyStep::Skip(_) | flockwork::protocol::dependencies::DependencyStep::CancelWithFlow(_) | flockwork::protocol::dependencies::DependencyStep::Ask(_, _) | flockwork::protocol::dependencies::DependencyStep::Wait => {} } } // the shape of flockwork::protocol::dependencies::DependencyStep
-fn _2701(it: flockwork::protocol::dependencies::QuestionOutcome) { match it { flockwork::protocol::dependencies::QuestionOutcome::AskAgain(_) | flockwork::protocol::dependencies::QuestionOutcome::Ended(_) | flockwork::protocol::dependencies::QuestionOutcome::Unknown(_) => {} } } // the shape of flockwork::protocol::dependencies::QuestionOutcome
-fn _2702(it: flockwork::protocol::effect::BlobFetchResult) { match it { flockwork::protocol::effect::BlobFetchResult::Found(_) | flockwork::protocol::effect::BlobFetchResult::Absent | flockwork::protocol::effect::BlobFetchResult::Failed => {} } } // the shape of flockwork::protocol::effect::BlobFetchResult
-fn _2703() { let _: flockwork::protocol::effect::Commit = flockwork::protocol::effect::Commit { number: loop {}, put: loop {}, known_at: loop {}, delete: loop {}, put_blobs: loop {}, drop_blobs: loop {}, members: loop {} }; } // the shape of flockwork::protocol::effect::Commit
-fn _2704(it: flockwork::protocol::effect::Effect) { match it { flockwork::protocol::effect::Effect::Commit(_) | flockwork::protocol::effect::Effect::Send { to: _, message: _ } | flockwork::protocol::effect::Effect::Probe { to: _, addr: _, probe: _, by_link: _ } | flockwork::protocol::effect::Effect::Gossip { node_info: _, urgent: _ } | flockwork::protocol::effect::Effect::ExchangeGossip { addr: _ } | flockwork::protocol::effect::Effect::StartPod(_) | flockwork::protocol::effect::Effect::StartSequence(_) | flockwork::protocol::effect::Effect::StopPod(_) | flockwork::protocol::effect::Effect::KeepRankFiles(_) | flockwork::protocol::effect::Effect::ReleaseRank { key: _, files: _ } | flockwork::protocol::effect::Effect::SetPodTimeout { key: _, timeout: _ } | flockwork::protocol::effect::Effect::RevokePodAccess(_) | flockwork::protocol::effect::Effect::AnswerPod { answer: _, result: _ } | flockwork::protocol::effect::Effect::FetchBlob { from: _, blob: _ } | flockwork::protocol::effect::Effect::Reply { request: _, response: _ } | flockwork::protocol::effect::Effect::PublishEvent { node: _, event: _ } | flockwork::protocol::effect::Effect::LogEvent(_) | flockwork::protocol::effect::Effect::DeleteJobFiles(_) | flockwork::protocol::effect::Effect::ReleaseLog { key: _, has_tails: _ } => {} } } // the shape of flockwork::protocol::effect::Effect
-fn _2705() { let _: flockwork::protocol::effect::OutputTails = flockwork::protocol::effect::OutputTails { stdout: loop {}, stderr: loop {}, order: loop {} }; } // the shape of flockwork::protocol::effect::OutputTails
-fn _2706() { let _: flockwork::protocol::effect::PodArtifacts = flockwork::protocol::effect::PodArtifacts { progress: loop {}, result: loop {}, tails: loop {}, usage: loop {}, files: loop {}, remark: loop {} }; } // the shape of flockwork::protocol::effect::PodArtifacts
-fn _2707(it: flockwork::protocol::effect::PodEnd) { match it { flockwork::protocol::effect::PodEnd::Exited(_) | flockwork::protocol::effect::PodEnd::ResultLost | flockwork::protocol::effect::PodEnd::Silent(_) | flockwork::protocol::effect::PodEnd::Stopped(_) | flockwork::protocol::effect::PodEnd::KilledByGuard | flockwork::protocol::effect::PodEnd::CouldNotStart { code: _, reason: _ } | flockwork::protocol::effect::PodEnd::NodeCannotStart { reason: _ } => {} } } // the shape of flockwork::protocol::effect::PodEnd
-fn _2708(it: flockwork::protocol::effect::PodEvent) { match it { flockwork::protocol::effect::PodEvent::Started { key: _, at: _ } | flockwork::protocol::effect::PodEvent::Postponed { key: _ } | flockwork::protocol::effect::PodEvent::Reported { key: _, report: _ } | flockwork::protocol::effect::PodEvent::Ended { key: _, at: _, end: _, left: _ } => {} } } // the shape of flockwork::protocol::effect::PodEvent
-fn _2709(it: flockwork::protocol::effect::PodReport) { match it { flockwork::protocol::effect::PodReport::Progress(_) | flockwork::protocol::effect::PodReport::Checkpoint { answer: _, serial: _, at: _, blob: _ } | flockwork::protocol::effect::PodReport::StoredCheckpoint { answer: _, serial: _, at: _, stored: _ } | flockwork::protocol::effect::PodReport::Result { answer: _, serial: _, blob: _ } | flockwork::protocol::effect::PodReport::Requeue | flockwork::protocol::effect::PodReport::Exited(_) | flockwork::protocol::effect::PodReport::Services(_) | flockwork::protocol::effect::PodReport::Output { at: _, tails: _ } => {} } } // the shape of flockwork::protocol::effect::PodReport
-fn _2710() { let _: flockwork::protocol::effect::PodStart = flockwork::protocol::effect::PodStart { key: loop {}, number: loop {}, fence: loop {}, submission: loop {}, checkpoint: loop {}, stored_checkpoint: loop {}, gpus: loop {}, rank: loop {} }; } // the shape of flockwork::protocol::effect::PodStart
-fn _2711(it: flockwork::protocol::effect::Rejected) { match it { flockwork::protocol::effect::Rejected::Stale | flockwork::protocol::effect::Rejected::Overtaken | flockwork::protocol::effect::Rejected::NotStored | flockwork::protocol::effect::Rejected::NoSpace | flockwork::protocol::effect::Rejected::OtherRank => {} } } // the shape of flockwork::protocol::effect::Rejected
-fn _2712(it: flockwork::protocol::failure_detector::Protocol) { match it { flockwork::protocol::failure_detector::Protocol::Udp | flockwork::protocol::failure_detector::Protocol::Tcp => {} } } // the shape of flockwork::protocol::failure_detector::Protocol
-fn _2713() { let _: flockwork::protocol::handoff::TooFewCopies = flockwork::protocol::handoff::TooFewCopies { partitions: loop {}, jobs: loop {}, revision: loop {} }; } // the shape of flockwork::protocol::handoff::TooFewCopies
-fn _2714() { let _: flockwork::protocol::job_statistics::JobStatistics = flockwork::protocol::job_statistics::JobStatistics { ended: loop {}, waiting_times: loop {}, run_times: loop {} }; } // the shape of flockwork::protocol::job_statistics::JobStatistics
-fn _2715(it: flockwork::protocol::lifecycle::ExecutorAction) { match it { flockwork::protocol::lifecycle::ExecutorAction::Wait | flockwork::protocol::lifecycle::ExecutorAction::EndPod(_) | flockwork::protocol::lifecycle::ExecutorAction::ReturnAttempt(_) | flockwork::protocol::lifecycle::ExecutorAction::ReportLostInRestart | flockwork::protocol::lifecycle::ExecutorAction::Revive | flockwork::protocol::lifecycle::ExecutorAction::ReportNotStarted => {} } } // the shape of flockwork::protocol::lifecycle::ExecutorAction
-fn _2716(it: flockwork::protocol::lifecycle::OwnerAction) { match it { flockwork::protocol::lifecycle::OwnerAction::Nothing | flockwork::protocol::lifecycle::OwnerAction::Wait(_) | flockwork::protocol::lifecycle::OwnerAction::MarkLost(_) | flockwork::protocol::lifecycle::OwnerAction::MarkLostProvisionally(_) | flockwork::protocol::lifecycle::OwnerAction::TimeOut(_) | flockwork::protocol::lifecycle::OwnerAction::CancelForToken | flockwork::protocol::lifecycle::OwnerAction::Confirm(_) | flockwork::protocol::lifecycle::OwnerAction::AwaitJobs(_) | flockwork::protocol::lifecycle::OwnerAction::Place | flockwork::protocol::lifecycle::OwnerAction::RunTasks(_) => {} } } // the shape of flockwork::protocol::lifecycle::OwnerAction
-fn _2717<'a>() { let _: flockwork::protocol::lifecycle::OwnerContext<'a> = flockwork::protocol::lifecycle::OwnerContext { view: loop {}, revoked_tokens: loop {}, known_since: loop {}, idle_since: loop {}, unknown_nodes_until: loop {}, undisputed_since: loop {}, exclusive_start_delay: loop {}, absences: loop {}, is_from_before_cut: loop {}, hold_back: loop {}, refutation_timeout: loop {} }; } // the shape of flockwork::protocol::lifecycle::OwnerContext
-fn _2718(it: flockwork::protocol::lifecycle::PodState) { match it { flockwork::protocol::lifecycle::PodState::None | flockwork::protocol::lifecycle::PodState::Running | flockwork::protocol::lifecycle::PodState::Ending => {} } } // the shape of flockwork::protocol::lifecycle::PodState
-fn _2719(it: flockwork::protocol::long_polls::Topic) { match it { flockwork::protocol::long_polls::Topic::Job(_) | flockwork::protocol::long_polls::Topic::Events => {} } } // the shape of flockwork::protocol::long_polls::Topic
-fn _2720(it: flockwork::protocol::membership::CannotForget) { match it { flockwork::protocol::membership::CannotForget::Unknown(_) | flockwork::protocol::membership::CannotForget::IsLive { name: _, state: _ } => {} } } // the shape of flockwork::protocol::membership::CannotForget
-fn _2721() { let _: flockwork::protocol::membership::MemberReport = flockwork::protocol::membership::MemberReport { node: loop {}, name: loop {}, generation: loop {}, incarnation: loop {}, status: loop {}, state: loop {}, since: loop {}, round_trip_ms: loop {}, suspicion: loop {} }; } // the shape of flockwork::protocol::membership::MemberReport
-fn _2722(it: flockwork::protocol::membership::MembershipOutput) { match it { flockwork::protocol::membership::MembershipOutput::Probe { to: _, addr: _, probe: _, by_link: _ } | flockwork::protocol::membership::MembershipOutput::OwnInfoChanged { urgent: _ } | flockwork::protocol::membership::MembershipOutput::MemberChanged { node: _, was: _, reason: _ } | flockwork::protocol::membership::MembershipOutput::Forgotten { node: _, name: _ } | flockwork::protocol::membership::MembershipOutput::Call { addr: _ } | flockwork::protocol::membership::MembershipOutput::SendAbsentMembers { to: _, members: _ } | flockwork::protocol::membership::MembershipOutput::LateTick { by: _ } => {} } } // the shape of flockwork::protocol::membership::MembershipOutput
-fn _2723() { let _: flockwork::protocol::membership::MembershipReport = flockwork::protocol::membership::MembershipReport { local_health: loop {}, withheld_until: loop {}, conflict: loop {}, complaints: loop {}, members: loop {}, history: loop {} }; } // the shape of flockwork::protocol::membership::MembershipReport
-fn _2724(it: flockwork::protocol::membership::Protocol) { match it { flockwork::protocol::membership::Protocol::Udp | flockwork::protocol::membership::Protocol::Tcp => {} } } // the shape of flockwork::protocol::membership::Protocol
-fn _2725() { let _: flockwork::protocol::membership::Rules = flockwork::protocol::membership::Rules { refutation: loop {}, lifeguard: loop {}, own_probe: loop {} }; } // the shape of flockwork::protocol::membership::Rules
-fn _2726() { let _: flockwork::protocol::membership::SuspicionReport = flockwork::protocol::membership::SuspicionReport { since: loop {}, until: loop {}, voters: loop {}, silent: loop {}, refused: loop {}, remembered: loop {} }; } // the shape of flockwork::protocol::membership::SuspicionReport
-fn _2727() { let _: flockwork::protocol::membership::Verdict = flockwork::protocol::membership::Verdict { at: loop {}, node: loop {}, was: loop {}, is: loop {}, reason: loop {} }; } // the shape of flockwork::protocol::membership::Verdict
-fn _2728() { let _: flockwork::protocol::peer::PeerStart = flockwork::protocol::peer::PeerStart { config: loop {}, node_info: loop {}, has_seeds: loop {}, records: loop {}, known_at: loop {}, blobs: loop {}, members: loop {}, previous_run: loop {}, seed: loop {} }; } // the shape of flockwork::protocol::peer::PeerStart
-fn _2729() { let _: flockwork::protocol::pending_reason::PendingReason = flockwork::protocol::pending_reason::PendingReason { waiting_for: loop {}, sentence: loop {} }; } // the shape of flockwork::protocol::pending_reason::PendingReason
-fn _2730(it: flockwork::protocol::pending_reason::WaitingFor) { match it { flockwork::protocol::pending_reason::WaitingFor::Time | flockwork::protocol::pending_reason::WaitingFor::Resources | flockwork::protocol::pending_reason::WaitingFor::FittingNode | flockwork::protocol::pending_reason::WaitingFor::Jobs | flockwork::protocol::pending_reason::WaitingFor::Queue | flockwork::protocol::pending_reason::WaitingFor::Majority | flockwork::protocol::pending_reason::WaitingFor::Resume => {} } } // the shape of flockwork::protocol::pending_reason::WaitingFor
-fn _2731(it: flockwork::protocol::previous_run::PreviousRunEnd) { match it { flockwork::protocol::previous_run::PreviousRunEnd::KilledAt(_) | flockwork::protocol::previous_run::PreviousRunEnd::EndedBefore(_) => {} } } // the shape of flockwork::protocol::previous_run::PreviousRunEnd
-fn _2732() { let _: flockwork::protocol::previous_run::PreviousRunOutcomes = flockwork::protocol::previous_run::PreviousRunOutcomes { starts: loop {}, pods: loop {}, booted_at: loop {} }; } // the shape of flockwork::protocol::previous_run::PreviousRunOutcomes
-fn _2733(it: flockwork::protocol::quotas::Exceeded) { match it { flockwork::protocol::quotas::Exceeded::Memory | flockwork::protocol::quotas::Exceeded::Disk | flockwork::protocol::quotas::Exceeded::Unfinished => {} } } // the shape of flockwork::protocol::quotas::Exceeded
-fn _2734(it: flockwork::protocol::quotas::QuotaHolder) { match it { flockwork::protocol::quotas::QuotaHolder::Person(_) | flockwork::protocol::quotas::QuotaHolder::Files => {} } } // the shape of flockwork::protocol::quotas::QuotaHolder
-fn _2735() { let _: flockwork::protocol::quotas::QuotaUsage = flockwork::protocol::quotas::QuotaUsage { bytes: loop {}, large_bytes: loop {}, disk_bytes: loop {}, unfinished: loop {} }; } // the shape of flockwork::protocol::quotas::QuotaUsage
-fn _2736<W>() { let _: flockwork::protocol::replication::CopyWaitResult<W> = flockwork::protocol::replication::CopyWaitResult { job: loop {}, replicas: loop {}, wanted: loop {}, token: loop {} }; } // the shape of flockwork::protocol::replication::CopyWaitResult
-fn _2737() { let _: flockwork::protocol::ring::ViewChange = flockwork::protocol::ring::ViewChange { has_majority_changed: loop {}, former: loop {} }; } // the shape of flockwork::protocol::ring::ViewChange
-fn _2738(it: flockwork::protocol::sabotage::Bug) { match it { flockwork::protocol::sabotage::Bug::AcknowledgeBeforeSync | flockwork::protocol::sabotage::Bug::AcknowledgeWithTooFew | flockwork::protocol::sabotage::Bug::SkipAntiEntropy | flockwork::protocol::sabotage::Bug::LastWriterWins | flockwork::protocol::sabotage::Bug::ActBeforeComparing | flockwork::protocol::sabotage::Bug::TrustViewAfterPause | flockwork::protocol::sabotage::Bug::KeepMisplacedCopies | flockwork::protocol::sabotage::Bug::DropCopyTooEarly | flockwork::protocol::sabotage::Bug::StartBeforeReplicated | flockwork::protocol::sabotage::Bug::DropBeforeSealed | flockwork::protocol::sabotage::Bug::SealWithoutAsking | flockwork::protocol::sabotage::Bug::ExpireTooEarly | flockwork::protocol::sabotage::Bug::ReuseCounters | flockwork::protocol::sabotage::Bug::IgnoreStop | flockwork::protocol::sabotage::Bug::MiscountFailures | flockwork::protocol::sabotage::Bug::MiscountLosses | flockwork::protocol::sabotage::Bug::IgnoreDownExecutors | flockwork::protocol::sabotage::Bug::ForgetKeys | flockwork::protocol::sabotage::Bug::ExceedCapacity | flockwork::protocol::sabotage::Bug::IgnoreLateReports | flockwork::protocol::sabotage::Bug::StartTwice | flockwork::protocol::sabotage::Bug::LeaveWithoutHandoff | flockwork::protocol::sabotage::Bug::AcceptOlderCheckpoint | flockwork::protocol::sabotage::Bug::IgnoreCheckpoint | flockwork::protocol::sabotage::Bug::StartExclusiveTooEarly | flockwork::protocol::sabotage::Bug::StopAtFirstMisfit | flockwork::protocol::sabotage::Bug::ForgetHalt | flockwork::protocol::sabotage::Bug::StopWatchingAtEnd | flockwork::protocol::sabotage::Bug::MarkHandledTooEarly | flockwork::protocol::sabotage::Bug::StartRankAlone | flockwork::protocol::sabotage::Bug::OutliveRound | flockwork::protocol::sabotage::Bug::ForgetNeededFiles | flockwork::protocol::sabotage::Bug::DropFilesAtStart | flockwork::protocol::sabotage::Bug::TrustMinority | flockwork::protocol::sabotage::Bug::DropCopiesAtStop | flockwork::protocol::sabotage::Bug::IgnoreOtherOwners | flockwork::protocol::sabotage::Bug::IgnoreShares | flockwork::protocol::sabotage::Bug::PreemptAtOnce | flockwork::protocol::sabotage::Bug::ForgetHooksAtTakeover => {} } } // the shape of flockwork::protocol::sabotage::Bug
-fn _2739() { let _: flockwork::protocol::sabotage::Sabotage = flockwork::protocol::sabotage::Sabotage {  }; } // the shape of flockwork::protocol::sabotage::Sabotage
-fn _2740() { let _: flockwork::protocol::schedules::DueRuns = flockwork::protocol::schedules::DueRuns { begin: loop {}, last: loop {} }; } // the shape of flockwork::protocol::schedules::DueRuns
-fn _2741() { let _: Convergence = Convergence { converged: loop {}, since: loop {}, since_moment: loop {}, fingerprints: loop {}, replicated_partitions: loop {}, in_sync: loop {}, behind: loop {}, misplaced_copies: loop {}, missing_copies: loop {}, moving: loop {} }; } // the shape of flockwork::protocol::snapshot::Convergence
-fn _2742() { let _: JobCounts = JobCounts { held: loop {}, open: loop {}, owned: loop {}, waiting: loop {}, impossible: loop {}, pods: loop {} }; } // the shape of flockwork::protocol::snapshot::JobCounts
-fn _2743() { let _: MissingCopies = MissingCopies { objects: loop {}, copied_from: loop {} }; } // the shape of flockwork::protocol::snapshot::MissingCopies
-fn _2744() { let _: Moving = Moving { since: loop {}, since_moment: loop {}, records: loop {}, handed_off: loop {}, partitions: loop {}, waiting_to_be_sent: loop {} }; } // the shape of flockwork::protocol::snapshot::Moving
-fn _2745() { let _: QuarantinedRecord = QuarantinedRecord { job: loop {}, reason: loop {} }; } // the shape of flockwork::protocol::snapshot::QuarantinedRecord
-fn _2746() { let _: Snapshot = Snapshot { now: loop {}, node: loop {}, generation: loop {}, node_info: loop {}, not_ready: loop {}, complaints: loop {}, seeds_unanswered: loop {}, local_health: loop {}, view: loop {}, absences: loop {}, hold_back: loop {}, placement: loop {}, convergence: loop {}, quarantined: loop {}, jobs: loop {}, statistics: loop {}, round_trips: loop {}, commit_times: loop {}, counters: loop {}, clock_skews_ms: loop {}, paths: loop {}, free_disk_bytes: loop {} }; } // the shape of flockwork::protocol::snapshot::Snapshot
-fn _2747() { let _: flockwork::protocol::storage_queue::Durable = flockwork::protocol::storage_queue::Durable { records: loop {}, blobs: loop {} }; } // the shape of flockwork::protocol::storage_queue::Durable
-fn _2748(it: flockwork::protocol::storage_queue::Outgoing) { match it { flockwork::protocol::storage_queue::Outgoing::Effect(_) | flockwork::protocol::storage_queue::Outgoing::Answer { call: _, response: _ } | flockwork::protocol::storage_queue::Outgoing::Stored { to: _, seq: _, copies: _ } => {} } } // the shape of flockwork::protocol::storage_queue::Outgoing
-fn _2749() { let _: flockwork::protocol::storage_queue::StoredHere = flockwork::protocol::storage_queue::StoredHere { version: loop {}, job: loop {} }; } // the shape of flockwork::protocol::storage_queue::StoredHere
-fn _2750() where Config: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::Config
-fn _2751() where Driver: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::Driver
-fn _2752() where ErrorCode: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::ErrorCode
-fn _2753() where GuardProgram: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::GuardProgram
-fn _2754() where Handle: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::Handle
-fn _2755() where HandlerContext: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::HandlerContext
-fn _2756() where Handlers: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::Handlers
-fn _2757() where Invite: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::Invite
-fn _2758() where Job: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::Job
-fn _2759() where JobDraft: Clone + Send + Sync + std::cmp::PartialEq + std::convert::From<Spec> + std::fmt::Debug {} // the traits of flockwork::JobDraft
-fn _2760() where flockwork::model::job::JobState: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::JobState
-fn _2761() where Machine: Send + Sync + std::fmt::Debug {} // the traits of flockwork::Machine
-fn _2762() where Node: Send + Sync + std::fmt::Debug {} // the traits of flockwork::Node
-fn _2763() where NodeOptions: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::NodeOptions
-fn _2764() where JobIdPrefix: std::convert::From<ObjectId>, ObjectId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::ObjectId
-fn _2765() where OnPartition: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::OnPartition
-fn _2766() where Profile: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::Profile
-fn _2767() where RequestError: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display, WaitError: std::convert::From<RequestError> {} // the traits of flockwork::RequestError
-fn _2768() where JobDraft: std::convert::From<Spec>, Spec: Clone + Default + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::Spec
-fn _2769() where StartError: Send + Sync + std::convert::From<CredentialsError> + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::StartError
-fn _2770() where WaitError: Clone + Send + Sync + std::convert::From<RequestError> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::WaitError
-fn _2771() where ApiConfig: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::api::ApiConfig
-fn _2772() where flockwork::io::clock::Clock: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::clock::Clock
-fn _2773() where Credentials: Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::credentials::Credentials
-fn _2774() where CredentialsError: Send + Sync + std::convert::From<KeyError> + std::error::Error + std::fmt::Debug + std::fmt::Display, StartError: std::convert::From<CredentialsError> {} // the traits of flockwork::io::credentials::CredentialsError
-fn _2775() where Executor: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::Executor
-fn _2776() where ExecutorConfig: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::ExecutorConfig
-fn _2777() where GuardProgram: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::io::executor::GuardProgram
-fn _2778() where HandlerContext: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::HandlerContext
-fn _2779() where Handlers: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::Handlers
-fn _2780() where JobInputs: Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::JobInputs
-fn _2781() where LogWriter: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::LogWriter
-fn _2782() where Reporter: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::Reporter
-fn _2783() where Found: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::io::gpus::Found
-fn _2784() where GpuList: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::TryFrom<String> + std::fmt::Debug + std::fmt::Display + std::iter::FromIterator<Gpu> + std::str::FromStr, String: std::convert::From<GpuList> {} // the traits of flockwork::io::gpus::GpuList
-fn _2785() where Https: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::https::Https
-fn _2786() where Key: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::keys::Key
-fn _2787() where CredentialsError: std::convert::From<KeyError>, KeyError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::io::keys::KeyError
-fn _2788() where DiskSpace: Clone + Default + Send + Sync + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::machine::DiskSpace
-fn _2789() where Machine: Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::machine::Machine
-fn _2790() where MachineLoad: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::machine::MachineLoad
-fn _2791() where MemoryKills: Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::machine::MemoryKills
-fn _2792() where OwnGroups: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::io::machine::OwnGroups
-fn _2793() where ProcessUsage: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::machine::ProcessUsage
-fn _2794() where LogFormat: Clone + Default + Send + Sync + clap::ValueEnum + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::telemetry::LogFormat
-fn _2795() where TelemetryError: Send + Sync + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::io::telemetry::TelemetryError
-fn _2796() where Array: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::array::Array
-fn _2797() where ArrayJobs: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::array::ArrayJobs
-fn _2798() where ArrayProgress: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::array::ArrayProgress
-fn _2799() where Halt: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::array::Halt
-fn _2800() where Row: Clone + Default + Send + Sync + serde::de::DeserializeOwned + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::array::Row
-fn _2801() where TaskCounts: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::array::TaskCounts
-fn _2802() where TaskMemory: Clone + Default + Send + Sync + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::array::TaskMemory
-fn _2803() where TaskOf: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::array::TaskOf
-fn _2804() where Attempt: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::attempt::Attempt
-fn _2805() where AttemptOutcome: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::attempt::AttemptOutcome
-fn _2806() where Claim: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::attempt::Claim
-fn _2807() where Exit: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::attempt::Exit
-fn _2808() where LostMark: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::attempt::LostMark
-fn _2809() where flockwork::model::attempt::Overlap: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::attempt::Overlap
-fn _2810() where Phase: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::attempt::Phase
-fn _2811() where Usage: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::attempt::Usage
-fn _2812() where Blob: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::blob::Blob
-fn _2813() where BlobId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::blob::BlobId
-fn _2814() where BlobRef: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::blob::BlobRef
-fn _2815() where ParseBlobIdError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::blob::ParseBlobIdError
-fn _2816() where Config: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::config::Config
-fn _2817() where Profile: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::config::Profile
-fn _2818() where Timing: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::config::Timing
-fn _2819() where Condition: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::dependency::Condition
-fn _2820() where Dependency: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::dependency::Dependency
-fn _2821() where Entry: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::export::Entry
-fn _2822() where ReadError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::export::ReadError
-fn _2823() where Reader: Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::export::Reader
-fn _2824() where Writer: Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::export::Writer
-fn _2825() where ExportedJob: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::export::records::ExportedJob
-fn _2826() where Attributes: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::file::Attributes
-fn _2827() where FileContent: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::file::FileContent
-fn _2828() where FileRef: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::file::FileRef
-fn _2829() where Tree: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::file::Tree
-fn _2830() where Step: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::flow::Step
-fn _2831() where Gpu: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug, GpuList: std::iter::FromIterator<Gpu> {} // the traits of flockwork::model::gpu::Gpu
-fn _2832() where GpuShares: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash {} // the traits of flockwork::model::gpu::GpuShares
-fn _2833() where HookOf: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::hook::HookOf
-fn _2834() where Reported: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::hook::Reported
-fn _2835() where Trigger: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::hook::Trigger
-fn _2836() where Actor: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Actor
-fn _2837() where AttemptKey: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::AttemptKey
-fn _2838() where Dot: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy, crdts::Dot<Actor>: std::convert::From<Dot> {} // the traits of flockwork::model::id::Dot
-fn _2839() where Fence: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Fence
-fn _2840() where Generation: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Generation
-fn _2841() where Incarnation: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Incarnation
-fn _2842() where JobIdPrefix: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<ObjectId> + std::fmt::Debug + std::fmt::Display + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::JobIdPrefix
-fn _2843() where KeyId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::KeyId
-fn _2844() where NodeId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::NodeId
-fn _2845() where JobIdPrefix: std::convert::From<ObjectId>, ObjectId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::ObjectId
-fn _2846() where ParseIdError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::id::ParseIdError
-fn _2847() where Partition: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy, PartitionSet: std::iter::FromIterator<Partition> {} // the traits of flockwork::model::id::Partition
-fn _2848() where Invite: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::model::invite::Invite
-fn _2849() where ParseInviteError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::invite::ParseInviteError
-fn _2850() where ParseTokenError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::invite::ParseTokenError
-fn _2851() where Secret: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::invite::Secret
-fn _2852() where Token: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::model::invite::Token
-fn _2853() where CacheKey: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::CacheKey
-fn _2854() where Changes: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Changes
-fn _2855() where EqualJob: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::job::EqualJob
-fn _2856() where Job: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::job::Job
-fn _2857() where flockwork::model::job::JobState: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::job::JobState
-fn _2858() where Reuse: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Reuse
-fn _2859() where flockwork::model::job::Seal: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Seal
-fn _2860() where flockwork::model::job::StopKind: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::job::StopKind
-fn _2861() where StopRequest: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::job::StopRequest
-fn _2862() where flockwork::model::job::Submission: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::job::Submission
-fn _2863() where Update: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Update
-fn _2864() where flockwork::model::job::Version: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::job::Version
-fn _2865() where Kind: Clone + Send + Sync + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::kind::Kind
-fn _2866() where AbsentMember: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::AbsentMember
-fn _2867() where AbsentMembers: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::AbsentMembers
-fn _2868() where ClusterSettings: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::ClusterSettings
-fn _2869() where DrainOrder: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::member::DrainOrder
-fn _2870() where DrainProgress: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::member::DrainProgress
-fn _2871() where Fingerprint: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::member::Fingerprint
-fn _2872() where Load: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::Load
-fn _2873() where Member: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::Member
-fn _2874() where MemberState: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::member::MemberState
-fn _2875() where NodeInfo: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::NodeInfo
-fn _2876() where PartitionSet: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::iter::FromIterator<Partition> {} // the traits of flockwork::model::member::PartitionSet
-fn _2877() where Status: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::member::Status
-fn _2878() where WaitingDemand: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::WaitingDemand
-fn _2879() where Ports: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::convert::From<Vec<(u16, i16)>> + std::fmt::Debug + std::hash::Hash, Vec<(u16, i16)>: std::convert::From<Ports> {} // the traits of flockwork::model::ports::Ports
-fn _2880() where Excess: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::queue::Excess
-fn _2881() where Queue: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::str::FromStr + utoipa::ToSchema {} // the traits of flockwork::model::queue::Queue
-fn _2882() where QueueStatus: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::queue::QueueStatus
-fn _2883() where Rate: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::queue::Rate
-fn _2884() where Checkpoint: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::report::Checkpoint
-fn _2885() where LogTail: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::LogTail
-fn _2886() where LogTails: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::LogTails
-fn _2887() where Progress: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::report::Progress
-fn _2888() where ResultRef: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::ResultRef
-fn _2889() where StoredCheckpoint: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::StoredCheckpoint
-fn _2890() where TailOrder: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::TailOrder
-fn _2891() where EncodedJob: Clone + Listed + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::EncodedJob
-fn _2892() where ErrorCode: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::request::ErrorCode
-fn _2893() where Event: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Event
-fn _2894() where EventKind: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::EventKind
-fn _2895() where Explanation: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Explanation
-fn _2896() where JobDraft: Clone + Send + Sync + std::cmp::PartialEq + std::convert::From<Spec> + std::fmt::Debug {} // the traits of flockwork::model::request::JobDraft
-fn _2897() where JobFilter: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::JobFilter
-fn _2898() where JobSnapshot: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::JobSnapshot
-fn _2899() where JobToCreate: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::JobToCreate
-fn _2900() where ListCursor: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::request::ListCursor
-fn _2901() where NamePattern: Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::request::NamePattern
-fn _2902() where NodeImpact: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::NodeImpact
-fn _2903() where Receipt: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Receipt
-fn _2904() where Request: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Request
-fn _2905() where RequestError: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display, WaitError: std::convert::From<RequestError> {} // the traits of flockwork::model::request::RequestError
-fn _2906() where Response: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Response
-fn _2907() where SubmitOutcome: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::SubmitOutcome
-fn _2908() where Submitted: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Submitted
-fn _2909() where Cpus: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::resources::Cpus
-fn _2910() where Gpus: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::resources::Gpus
-fn _2911() where Memory: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::resources::Memory
-fn _2912() where Resources: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash {} // the traits of flockwork::model::resources::Resources
-fn _2913() where Placement: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::ring::Placement
-fn _2914() where Content: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::roster::Content
-fn _2915() where NotAdmitted: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::roster::NotAdmitted
-fn _2916() where Permission: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::roster::Permission
-fn _2917() where Role: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr + utoipa::ToSchema {} // the traits of flockwork::model::roster::Role
-fn _2918() where Roster: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::roster::Roster
-fn _2919() where Statement: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::roster::Statement
-fn _2920() where Rank: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::round::Rank
-fn _2921() where RankEnd: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::round::RankEnd
-fn _2922() where RankPhase: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::round::RankPhase
-fn _2923() where Ready: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::round::Ready
-fn _2924() where Round: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::round::Round
-fn _2925() where Scale: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::scale::Scale
-fn _2926() where Missed: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::schedule::Missed
-fn _2927() where flockwork::model::schedule::Overlap: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::schedule::Overlap
-fn _2928() where Schedule: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::schedule::Schedule
-fn _2929() where ScheduleAction: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::schedule::ScheduleAction
-fn _2930() where Times: Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::schedule::Times
-fn _2931() where Check: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::model::service::Check
-fn _2932() where Service: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::service::Service
-fn _2933() where ServiceInstance: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::service::ServiceInstance
-fn _2934() where Obstacle: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::shape::Obstacle
-fn _2935() where Shape: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::shape::Shape
-fn _2936() where Backoff: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Backoff
-fn _2937() where Base64Bytes: Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::spec::Base64Bytes
-fn _2938() where Driver: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Driver
-fn _2939() where Durability: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Durability
-fn _2940() where InvalidField: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display, RequestError: std::convert::From<InvalidField>, StartError: std::convert::From<InvalidField> {} // the traits of flockwork::model::spec::InvalidField
-fn _2941() where Limit: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Limit
-fn _2942() where OnPartition: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::OnPartition
-fn _2943() where Pull: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Pull
-fn _2944() where JobDraft: std::convert::From<Spec>, Spec: Clone + Default + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::spec::Spec
-fn _2945() where Stdin: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash {} // the traits of flockwork::model::spec::Stdin
-fn _2946() where TextOrBytes: Send + Sync + serde::de::DeserializeOwned + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::spec::TextOrBytes
-fn _2947() where CoarseMoment: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::time::CoarseMoment
-fn _2948() where Moment: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + std::ops::Add<std::time::Duration> + std::ops::Sub<std::time::Duration> {} // the traits of flockwork::model::time::Moment
-fn _2949() where Now: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::time::Now
-fn _2950() where Timestamp: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::ops::Add<std::time::Duration> + std::ops::Sub<std::time::Duration> {} // the traits of flockwork::model::time::Timestamp
-fn _2951() where Span: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::trace::Span
-fn _2952() where UnknownFields: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::unknown::UnknownFields
-fn _2953() where BlobPart: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::BlobPart
-fn _2954() where CallTicket: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::wire::CallTicket
-fn _2955() where Credential: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Credential
-fn _2956() where Frame: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Frame
-fn _2957() where Hello: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Hello
-fn _2958() where LogChunk: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::LogChunk
-fn _2959() where LogPiece: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::LogPiece
-fn _2960() where LogRequest: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::LogRequest
-fn _2961() where Message: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Message
-fn _2962() where Probe: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Probe
-fn _2963() where ProbeBody: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::ProbeBody
-fn _2964() where RelayMessage: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::RelayMessage
-fn _2965() where Stream: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::wire::Stream
-fn _2966() where UnknownFrame: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::wire::UnknownFrame
-fn _2967() where UnreadableFrame: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::wire::UnreadableFrame
-fn _2968() where Node: Send + Sync + std::fmt::Debug {} // the traits of flockwork::node::Node
-fn _2969() where StartError: Send + Sync + std::convert::From<CredentialsError> + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::StartError
-fn _2970() where Stopped: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::Stopped
-fn _2971() where Unreached: Clone + Send + Sync + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::Unreached
-fn _2972() where WaitError: Clone + Send + Sync + std::convert::From<RequestError> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::WaitError
-fn _2973() where ClusterFiles: Clone + FileStore + Send + Sync + std::fmt::Debug {} // the traits of flockwork::node::files::ClusterFiles
-fn _2974() where Handle: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::node::handle::Handle
-fn _2975() where NodeOptions: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::node::options::NodeOptions
-fn _2976() where Convergence: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::protocol::snapshot::Convergence
-fn _2977() where JobCounts: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::protocol::snapshot::JobCounts
-fn _2978() where MissingCopies: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::protocol::snapshot::MissingCopies
-fn _2979() where Moving: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::protocol::snapshot::Moving
-fn _2980() where QuarantinedRecord: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::protocol::snapshot::QuarantinedRecord
-fn _2981() where Snapshot: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::protocol::snapshot::Snapshot
+fn _2458(it: &Snapshot) { let _: &_ = &it.absences; } // flockwork::protocol::snapshot::Snapshot.absences
+fn _2459(it: &Snapshot) { let _: &Vec<(NodeId, i64)> = &it.clock_skews_ms; } // flockwork::protocol::snapshot::Snapshot.clock_skews_ms
+fn _2460(it: &Snapshot) { let _: &_ = &it.commit_times; } // flockwork::protocol::snapshot::Snapshot.commit_times
+fn _2461(it: &Snapshot) { let _: &Vec<String> = &it.complaints; } // flockwork::protocol::snapshot::Snapshot.complaints
+fn _2462(it: &Snapshot) { let _: &Convergence = &it.convergence; } // flockwork::protocol::snapshot::Snapshot.convergence
+fn _2463(it: &Snapshot) { let _: &Vec<(&'static str, u64)> = &it.counters; } // flockwork::protocol::snapshot::Snapshot.counters
+fn _2464(it: &Snapshot) { let _: &u64 = &it.free_disk_bytes; } // flockwork::protocol::snapshot::Snapshot.free_disk_bytes
+fn _2465(it: &Snapshot) { let _: &Generation = &it.generation; } // flockwork::protocol::snapshot::Snapshot.generation
+fn _2466(it: &Snapshot) { let _: &_ = &it.hold_back; } // flockwork::protocol::snapshot::Snapshot.hold_back
+fn _2467(it: &Snapshot) { let _: &JobCounts = &it.jobs; } // flockwork::protocol::snapshot::Snapshot.jobs
+fn _2468(it: &Snapshot) { let _: &u32 = &it.local_health; } // flockwork::protocol::snapshot::Snapshot.local_health
+fn _2469(it: &Snapshot) { let _: &NodeId = &it.node; } // flockwork::protocol::snapshot::Snapshot.node
+fn _2470(it: &Snapshot) { let _: &NodeInfo = &it.node_info; } // flockwork::protocol::snapshot::Snapshot.node_info
+fn _2471(it: &Snapshot) { let _: &Option<String> = &it.not_ready; } // flockwork::protocol::snapshot::Snapshot.not_ready
+fn _2472(it: &Snapshot) { let _: &Now = &it.now; } // flockwork::protocol::snapshot::Snapshot.now
+fn _2473(it: &Snapshot) { let _: &_ = &it.paths; } // flockwork::protocol::snapshot::Snapshot.paths
+fn _2474(it: &Snapshot) { let _: &std::sync::Arc<Placement> = &it.placement; } // flockwork::protocol::snapshot::Snapshot.placement
+fn _2475(it: &Snapshot) { let _: &Vec<QuarantinedRecord> = &it.quarantined; } // flockwork::protocol::snapshot::Snapshot.quarantined
+fn _2476(it: &Snapshot) { let _: &_ = &it.round_trips; } // flockwork::protocol::snapshot::Snapshot.round_trips
+fn _2477(it: &Snapshot) { let _: &usize = &it.seeds_unanswered; } // flockwork::protocol::snapshot::Snapshot.seeds_unanswered
+fn _2478(it: &Snapshot) { let _: &_ = &it.statistics; } // flockwork::protocol::snapshot::Snapshot.statistics
+fn _2479(it: &Snapshot) { let _: &ClusterView = &it.view; } // flockwork::protocol::snapshot::Snapshot.view
+fn _2480(a0: &Snapshot) { let _: DrainProgress = <Snapshot>::drain_progress(a0); } // flockwork::protocol::snapshot::Snapshot::drain_progress
+fn _2481(a0: &Snapshot) { let _: bool = <Snapshot>::has_drained(a0); } // flockwork::protocol::snapshot::Snapshot::has_drained
+fn _2482(a0: &Snapshot, a1: std::time::Duration, a2: bool) { let _: _ = <Snapshot>::plan_scaling(a0, a1, a2); } // flockwork::protocol::snapshot::Snapshot::plan_scaling
+fn _2483(a0: &Snapshot, a1: ObjectId) { let _: std::collections::BTreeSet<NodeId> = <Snapshot>::possible_holders(a0, a1); } // flockwork::protocol::snapshot::Snapshot::possible_holders
+fn _2484() { let _: Config = Config { cluster: loop {}, timing: loop {}, capacity: loop {}, gpus: loop {}, weight: loop {}, labels: loop {}, drivers: loop {}, retention: loop {}, file_retention: loop {}, leaves_when_idle: loop {} }; } // the shape of flockwork::Config
+fn _2485(it: Driver) { match it { Driver::Process | Driver::Container | Driver::Handler => {} } } // the shape of flockwork::Driver
+fn _2486(it: ErrorCode) { match it { ErrorCode::Malformed | ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::TooLarge | ErrorCode::Invalid | ErrorCode::SlowDown | ErrorCode::Unavailable | ErrorCode::Full | ErrorCode::Internal => {} } } // the shape of flockwork::ErrorCode
+fn _2487(it: GuardProgram) { match it { GuardProgram::ThisProgram | GuardProgram::Program(_, _) | GuardProgram::Awk => {} } } // the shape of flockwork::GuardProgram
+fn _2488() { let _: Invite = Invite { cluster: loop {}, secret: loop {}, addresses: loop {} }; } // the shape of flockwork::Invite
+fn _2489() { let _: Job = Job { id: loop {}, submission: loop {}, clock: loop {}, stop: loop {}, attempts: loop {}, checkpoint: loop {}, seal: loop {}, changes: loop {}, handled_until: loop {}, inputs_hash: loop {}, kept_until: loop {}, pauses: loop {}, released_at: loop {}, reported: loop {}, reused: loop {}, tasks: loop {}, unknown: loop {} }; } // the shape of flockwork::Job
+fn _2490() { let _: JobDraft = JobDraft { spec: loop {}, retry_of: loop {} }; } // the shape of flockwork::JobDraft
+fn _2491(it: flockwork::model::job::JobState) { match it { flockwork::model::job::JobState::Pending | flockwork::model::job::JobState::Running | flockwork::model::job::JobState::Succeeded | flockwork::model::job::JobState::Failed | flockwork::model::job::JobState::Cancelled => {} } } // the shape of flockwork::JobState
+fn _2492() { let _: NodeOptions = NodeOptions { name: loop {}, data_dir: loop {}, listen: loop {}, http_addr: loop {}, advertise: loop {}, seeds: loop {}, invite: loop {}, config: loop {}, insecure: loop {}, log_limit_bytes: loop {}, cache_limit_bytes: loop {}, docker: loop {}, faults: loop {}, starts_open: loop {} }; } // the shape of flockwork::NodeOptions
+fn _2493() { let _: ObjectId = ObjectId(loop {}); } // the shape of flockwork::ObjectId
+fn _2494(it: OnPartition) { match it { OnPartition::Run | OnPartition::Pause => {} } } // the shape of flockwork::OnPartition
+fn _2495(it: Profile) { match it { Profile::Local | Profile::Lan | Profile::Wan => {} } } // the shape of flockwork::Profile
+fn _2496() { let _: RequestError = RequestError { code: loop {}, message: loop {}, hint: loop {}, field: loop {} }; } // the shape of flockwork::RequestError
+fn _2497() { let _: Spec = Spec { command: loop {}, name: loop {}, env: loop {}, cwd: loop {}, user: loop {}, umask: loop {}, limits: loop {}, stdin: loop {}, cpus: loop {}, memory: loop {}, slots: loop {}, require: loop {}, timeout: loop {}, heartbeat_timeout: loop {}, queue_timeout: loop {}, total_timeout: loop {}, retries: loop {}, backoff: loop {}, no_retry_on: loop {}, lost_limit: loop {}, key: loop {}, delay: loop {}, ttl: loop {}, priority: loop {}, durability: loop {}, on_partition: loop {}, driver: loop {}, image: loop {}, pull: loop {}, handler: loop {}, payload: loop {}, after: loop {}, api: loop {}, array: loop {}, cache: loop {}, cwd_optional: loop {}, data: loop {}, files_from: loop {}, files_in: loop {}, files_out: loop {}, gpus: loop {}, halt: loop {}, hold: loop {}, keep_output: loop {}, launcher: loop {}, lost_after: loop {}, nodes: loop {}, on_end: loop {}, on_failure: loop {}, parallel: loop {}, preemptible: loop {}, queue: loop {}, resources: loop {}, schedule: loop {}, secret_versions: loop {}, secrets: loop {}, serve: loop {}, steps: loop {}, stop_grace: loop {}, submitted_by: loop {}, submitter_env: loop {}, terminal: loop {}, token_id: loop {}, unknown: loop {} }; } // the shape of flockwork::Spec
+fn _2498(it: StartError) { match it { StartError::Options(_) | StartError::Store(_) | StartError::Listen { addr: _, error: _ } | StartError::Duplicate { node: _, addr: _ } | StartError::Credentials(_) | StartError::NotAdmitted(_) | StartError::NoMember(_) | StartError::Advertise { host: _, error: _ } | StartError::Executor(_) | StartError::Gossip(_) => {} } } // the shape of flockwork::StartError
+fn _2499(it: WaitError) { match it { WaitError::Failed { job: _, last_error_line: _ } | WaitError::Cancelled(_) | WaitError::Request(_) | _ => {} } } // the shape of flockwork::WaitError
+fn _2500() { let _: ApiConfig = ApiConfig { allowed_hosts: loop {}, allows_localhost: loop {}, header_timeout: loop {}, body_timeout: loop {}, answer_timeout: loop {}, insecure: loop {}, credentials: loop {}, max_connections: loop {}, max_connections_per_address: loop {}, max_requests: loop {}, max_long_requests: loop {}, max_body_bytes_in_all: loop {}, max_body_bytes_per_address: loop {}, shutdown_grace: loop {}, faults: loop {} }; } // the shape of flockwork::api::ApiConfig
+fn _2501(it: flockwork::io::crash_points::CrashPoint) { match it { flockwork::io::crash_points::CrashPoint::Claim | flockwork::io::crash_points::CrashPoint::Start | flockwork::io::crash_points::CrashPoint::Launch | flockwork::io::crash_points::CrashPoint::Spawn | flockwork::io::crash_points::CrashPoint::Running | flockwork::io::crash_points::CrashPoint::Exit | flockwork::io::crash_points::CrashPoint::Report | flockwork::io::crash_points::CrashPoint::Save => {} } } // the shape of flockwork::io::crash_points::CrashPoint
+fn _2502(it: CredentialsError) { match it { CredentialsError::File { path: _, error: _ } | CredentialsError::Damaged { path: _ } | CredentialsError::OtherCluster { own: _, invited: _, path: _ } | CredentialsError::Key(_) => {} } } // the shape of flockwork::io::credentials::CredentialsError
+fn _2503() { let _: flockwork::io::datagram::DatagramStatus = flockwork::io::datagram::DatagramStatus { received: loop {}, garbage: loop {}, overrun: loop {}, sent: loop {}, sent_bytes: loop {}, received_bytes: loop {}, unsent: loop {} }; } // the shape of flockwork::io::datagram::DatagramStatus
+fn _2504() { let _: ExecutorConfig = ExecutorConfig { dir: loop {}, node_name: loop {}, client_addr: loop {}, generation: loop {}, log_limit_bytes: loop {}, cache_limit_bytes: loop {}, stop_grace: loop {}, slots: loop {}, handlers: loop {}, guard: loop {}, blobs: loop {}, address: loop {}, credentials: loop {}, docker: loop {} }; } // the shape of flockwork::io::executor::ExecutorConfig
+fn _2505(it: GuardProgram) { match it { GuardProgram::ThisProgram | GuardProgram::Program(_, _) | GuardProgram::Awk => {} } } // the shape of flockwork::io::executor::GuardProgram
+fn _2506(it: ReportError) { match it { ReportError::Stale | ReportError::TooLarge { what: _, limit_bytes: _ } | ReportError::Invalid { field: _, message: _ } | ReportError::Busy | ReportError::Overtaken | ReportError::NotStored | ReportError::NoSpace | ReportError::Unavailable => {} } } // the shape of flockwork::io::executor::ReportError
+fn _2507(it: flockwork::io::faults::DiskFault) { match it { flockwork::io::faults::DiskFault::Real | flockwork::io::faults::DiskFault::Full | flockwork::io::faults::DiskFault::FailsToSync => {} } } // the shape of flockwork::io::faults::DiskFault
+fn _2508() { let _: flockwork::io::faults::FaultPlan = flockwork::io::faults::FaultPlan { drop_to: loop {}, drop_from: loop {}, block_udp: loop {}, block_tcp: loop {}, disk: loop {}, clock_offset_ms: loop {} }; } // the shape of flockwork::io::faults::FaultPlan
+fn _2509(it: flockwork::io::gossip::EncodeNodeInfoError) { match it { flockwork::io::gossip::EncodeNodeInfoError::TooLarge { key: _, bytes: _ } | flockwork::io::gossip::EncodeNodeInfoError::Unencodable { key: _, reason: _ } => {} } } // the shape of flockwork::io::gossip::EncodeNodeInfoError
+fn _2510() { let _: flockwork::io::gossip::GossipConfig = flockwork::io::gossip::GossipConfig { interval: loop {}, seeds: loop {} }; } // the shape of flockwork::io::gossip::GossipConfig
+fn _2511(it: flockwork::io::gossip::GossipError) { match it { flockwork::io::gossip::GossipError::NodeInfo(_) | flockwork::io::gossip::GossipError::Generation(_) | flockwork::io::gossip::GossipError::Library(_) => {} } } // the shape of flockwork::io::gossip::GossipError
+fn _2512() { let _: flockwork::io::gossip::GossipStatus = flockwork::io::gossip::GossipStatus { running: loop {}, restarts: loop {}, last_failure: loop {}, known_starts: loop {}, digest_bytes: loop {}, digest_limit_bytes: loop {}, crowded: loop {}, refused_messages: loop {}, kept_out_starts: loop {}, datagrams_from_strangers: loop {}, dropped_messages: loop {}, digest_entries: loop {}, sent_as_datagrams: loop {}, sent_over_links: loop {}, received_as_datagrams: loop {}, received_over_links: loop {}, outdone_by: loop {} }; } // the shape of flockwork::io::gossip::GossipStatus
+fn _2513() { let _: flockwork::io::gossip::Traffic = flockwork::io::gossip::Traffic { messages: loop {}, bytes: loop {} }; } // the shape of flockwork::io::gossip::Traffic
+fn _2514() { let _: Found = Found { gpus: loop {}, warnings: loop {} }; } // the shape of flockwork::io::gpus::Found
+fn _2515() { let _: KeyError = KeyError; } // the shape of flockwork::io::keys::KeyError
+fn _2516() { let _: MachineLoad = MachineLoad { cpu_permille: loop {}, memory_available_bytes: loop {} }; } // the shape of flockwork::io::machine::MachineLoad
+fn _2517() { let _: OwnGroups = OwnGroups { unified: loop {}, memory: loop {}, cpu: loop {}, pids: loop {} }; } // the shape of flockwork::io::machine::OwnGroups
+fn _2518() { let _: ProcessUsage = ProcessUsage { cpu_seconds: loop {}, resident_bytes: loop {}, open_files: loop {}, started_at: loop {} }; } // the shape of flockwork::io::machine::ProcessUsage
+fn _2519(it: flockwork::io::pod_api::ReportError) { match it { flockwork::io::pod_api::ReportError::Stale | flockwork::io::pod_api::ReportError::TooLarge { what: _, limit_bytes: _ } | flockwork::io::pod_api::ReportError::Invalid { field: _, message: _ } | flockwork::io::pod_api::ReportError::Busy | flockwork::io::pod_api::ReportError::Overtaken | flockwork::io::pod_api::ReportError::NotStored | flockwork::io::pod_api::ReportError::NoSpace | flockwork::io::pod_api::ReportError::Unavailable => {} } } // the shape of flockwork::io::pod_api::ReportError
+fn _2520(it: flockwork::io::private::Access) { match it { flockwork::io::private::Access::Owner | flockwork::io::private::Access::Passage => {} } } // the shape of flockwork::io::private::Access
+fn _2521(it: flockwork::io::store::BlobError) { match it { flockwork::io::store::BlobError::Absent | flockwork::io::store::BlobError::Damaged | flockwork::io::store::BlobError::Closed => {} } } // the shape of flockwork::io::store::BlobError
+fn _2522(it: flockwork::io::store::BlobRead) { match it { flockwork::io::store::BlobRead::Part(_) | flockwork::io::store::BlobRead::Absent | flockwork::io::store::BlobRead::Damaged => {} } } // the shape of flockwork::io::store::BlobRead
+fn _2523() { let _: flockwork::io::store::CommitDone = flockwork::io::store::CommitDone { number: loop {}, result: loop {} }; } // the shape of flockwork::io::store::CommitDone
+fn _2524(it: flockwork::io::store::CommitError) { match it { flockwork::io::store::CommitError::Full(_) | flockwork::io::store::CommitError::Fatal(_) => {} } } // the shape of flockwork::io::store::CommitError
+fn _2525() { let _: flockwork::io::store::DamagedRecord = flockwork::io::store::DamagedRecord { id: loop {}, reason: loop {} }; } // the shape of flockwork::io::store::DamagedRecord
+fn _2526() { let _: flockwork::io::store::Identity = flockwork::io::store::Identity { node: loop {}, name: loop {}, generation: loop {}, last_cluster_addr: loop {} }; } // the shape of flockwork::io::store::Identity
+fn _2527() { let _: flockwork::io::store::Loaded = flockwork::io::store::Loaded { identity: loop {}, records: loop {}, known_at: loop {}, blobs: loop {}, members: loop {}, damaged: loop {}, was_running: loop {} }; } // the shape of flockwork::io::store::Loaded
+fn _2528(it: flockwork::io::store::StoreError) { match it { flockwork::io::store::StoreError::InUse { dir: _, holder: _ } | flockwork::io::store::StoreError::Newer { path: _, found: _, known: _ } | flockwork::io::store::StoreError::Damaged { dir: _, path: _, reason: _ } | flockwork::io::store::StoreError::Full { dir: _ } | flockwork::io::store::StoreError::Refused { doing: _, path: _, reason: _ } => {} } } // the shape of flockwork::io::store::StoreError
+fn _2529(it: LogFormat) { match it { LogFormat::Text | LogFormat::Json => {} } } // the shape of flockwork::io::telemetry::LogFormat
+fn _2530(it: TelemetryError) { match it { TelemetryError::Filter { text: _, reason: _ } | TelemetryError::AlreadySet => {} } } // the shape of flockwork::io::telemetry::TelemetryError
+fn _2531() { let _: flockwork::io::transport::Count = flockwork::io::transport::Count { frames: loop {}, bytes: loop {} }; } // the shape of flockwork::io::transport::Count
+fn _2532(it: flockwork::io::transport::Incoming) { match it { flockwork::io::transport::Incoming::Frame { from: _, frame: _, memory: _ } | flockwork::io::transport::Incoming::Unknown { from: _, frame: _ } | flockwork::io::transport::Incoming::Link { node: _, addr: _, event: _ } => {} } } // the shape of flockwork::io::transport::Incoming
+fn _2533(it: flockwork::io::transport::LinkEvent) { match it { flockwork::io::transport::LinkEvent::Up | flockwork::io::transport::LinkEvent::Refused | flockwork::io::transport::LinkEvent::NoConnection(_) | flockwork::io::transport::LinkEvent::Unreachable(_) | flockwork::io::transport::LinkEvent::Closed(_) => {} } } // the shape of flockwork::io::transport::LinkEvent
+fn _2534(it: flockwork::io::transport::LinkState) { match it { flockwork::io::transport::LinkState::Closed | flockwork::io::transport::LinkState::Connecting | flockwork::io::transport::LinkState::Open | flockwork::io::transport::LinkState::HalfOpen | flockwork::io::transport::LinkState::Backoff => {} } } // the shape of flockwork::io::transport::LinkState
+fn _2535() { let _: flockwork::io::transport::LinkStatus = flockwork::io::transport::LinkStatus { node: loop {}, addr: loop {}, state: loop {}, retry_in_ms: loop {}, queued_frames: loop {}, queued_bytes: loop {}, sent_frames: loop {}, received_frames: loop {}, dropped_frames: loop {}, last_error: loop {} }; } // the shape of flockwork::io::transport::LinkStatus
+fn _2536(it: flockwork::io::transport::Listener) { match it { flockwork::io::transport::Listener::Node(_) | flockwork::io::transport::Listener::Itself | flockwork::io::transport::Listener::Duplicate | flockwork::io::transport::Listener::NotAdmitted(_) | flockwork::io::transport::Listener::NoPeer(_) => {} } } // the shape of flockwork::io::transport::Listener
+fn _2537(it: flockwork::io::transport::RosterError) { match it { flockwork::io::transport::RosterError::Insecure | flockwork::io::transport::RosterError::UnknownNode | flockwork::io::transport::RosterError::UnknownToken(_) | flockwork::io::transport::RosterError::UnknownSecret(_) | flockwork::io::transport::RosterError::TooManySecrets | flockwork::io::transport::RosterError::NotStored | flockwork::io::transport::RosterError::Key(_) => {} } } // the shape of flockwork::io::transport::RosterError
+fn _2538() { let _: flockwork::io::transport::Traffic = flockwork::io::transport::Traffic { sent: loop {}, received: loop {}, comparison_sent: loop {}, comparison_received: loop {} }; } // the shape of flockwork::io::transport::Traffic
+fn _2539() { let _: flockwork::io::transport::TransportConfig = flockwork::io::transport::TransportConfig { hello: loop {}, max_frame_bytes: loop {}, queue_bytes: loop {}, connect_within: loop {}, hello_within: loop {}, write_within: loop {}, max_unknown: loop {}, max_unknown_per_address: loop {}, max_peers: loop {}, backoff_min: loop {}, backoff_max: loop {}, dismantle_after: loop {}, close_unused_after: loop {}, faults: loop {}, credentials: loop {} }; } // the shape of flockwork::io::transport::TransportConfig
+fn _2540() { let _: Array = Array { range: loop {}, lines: loop {}, tasks_per_job: loop {} }; } // the shape of flockwork::model::array::Array
+fn _2541() { let _: ArrayProgress = ArrayProgress { revision: loop {}, at: loop {}, started_at: loop {}, is_halted: loop {}, tasks: loop {} }; } // the shape of flockwork::model::array::ArrayProgress
+fn _2542() { let _: Row = Row(loop {}); } // the shape of flockwork::model::array::Row
+fn _2543() { let _: TaskCounts = TaskCounts { pending: loop {}, running: loop {}, succeeded: loop {}, failed: loop {}, cancelled: loop {} }; } // the shape of flockwork::model::array::TaskCounts
+fn _2544() { let _: TaskMemory = TaskMemory { largest: loop {}, total: loop {} }; } // the shape of flockwork::model::array::TaskMemory
+fn _2545() { let _: TaskOf = TaskOf { array: loop {}, number: loop {} }; } // the shape of flockwork::model::array::TaskOf
+fn _2546() { let _: Attempt = Attempt { claim: loop {}, started_at: loop {}, outcome: loop {}, progress: loop {}, result: loop {}, tails: loop {}, usage: loop {}, cut_off: loop {}, failed_cut_off: loop {}, files: loop {}, mark: loop {}, round: loop {}, unknown: loop {} }; } // the shape of flockwork::model::attempt::Attempt
+fn _2547() { let _: AttemptOutcome = AttemptOutcome { phase: loop {}, reported_by_executor: loop {}, dot: loop {}, at: loop {}, exit: loop {}, reason: loop {} }; } // the shape of flockwork::model::attempt::AttemptOutcome
+fn _2548() { let _: Claim = Claim { number: loop {}, executor: loop {}, at: loop {}, known_writes: loop {}, resumed_from: loop {}, majority: loop {}, queue_fence: loop {} }; } // the shape of flockwork::model::attempt::Claim
+fn _2549(it: Exit) { match it { Exit::Code(_) | Exit::Signal(_) | Exit::TimedOut => {} } } // the shape of flockwork::model::attempt::Exit
+fn _2550(it: LostMark) { match it { LostMark::Provisional | LostMark::Firm => {} } } // the shape of flockwork::model::attempt::LostMark
+fn _2551() { let _: flockwork::model::attempt::Overlap = flockwork::model::attempt::Overlap { first: loop {}, second: loop {}, certain: loop {} }; } // the shape of flockwork::model::attempt::Overlap
+fn _2552(it: Phase) { match it { Phase::Claimed | Phase::Running | Phase::Lost | Phase::Returned | Phase::Failed | Phase::Stopped | Phase::Succeeded => {} } } // the shape of flockwork::model::attempt::Phase
+fn _2553() { let _: Usage = Usage { cpu_ms: loop {}, peak_memory_bytes: loop {} }; } // the shape of flockwork::model::attempt::Usage
+fn _2554() { let _: BlobId = BlobId(loop {}); } // the shape of flockwork::model::blob::BlobId
+fn _2555() { let _: BlobRef = BlobRef { id: loop {}, size: loop {} }; } // the shape of flockwork::model::blob::BlobRef
+fn _2556() { let _: ParseBlobIdError = ParseBlobIdError; } // the shape of flockwork::model::blob::ParseBlobIdError
+fn _2557() { let _: Config = Config { cluster: loop {}, timing: loop {}, capacity: loop {}, gpus: loop {}, weight: loop {}, labels: loop {}, drivers: loop {}, retention: loop {}, file_retention: loop {}, leaves_when_idle: loop {} }; } // the shape of flockwork::model::config::Config
+fn _2558(it: Profile) { match it { Profile::Local | Profile::Lan | Profile::Wan => {} } } // the shape of flockwork::model::config::Profile
+fn _2559() { let _: Timing = Timing { gossip_interval: loop {}, probe_interval: loop {}, probe_timeout: loop {}, suspicion_min: loop {}, suspicion_max: loop {}, suspicion_refused: loop {}, join_grace: loop {}, repair_after: loop {}, compare_interval: loop {}, resend_after: loop {}, acknowledge_within: loop {} }; } // the shape of flockwork::model::config::Timing
+fn _2560(it: Condition) { match it { Condition::Succeeded | Condition::Failed | Condition::Ended => {} } } // the shape of flockwork::model::dependency::Condition
+fn _2561() { let _: Dependency = Dependency { job: loop {}, condition: loop {} }; } // the shape of flockwork::model::dependency::Dependency
+fn _2562(it: Entry) { match it { Entry::Start(_) | Entry::Job(_) | Entry::Piece(_) | Entry::Parts(_) | Entry::Gap(_) | Entry::Warning(_) | Entry::End(_) => {} } } // the shape of flockwork::model::export::Entry
+fn _2563(it: ReadError) { match it { ReadError::Foreign | ReadError::LaterFormat(_) | ReadError::Truncated | ReadError::Damaged(_) => {} } } // the shape of flockwork::model::export::ReadError
+fn _2564() { let _: ExportedJob = ExportedJob { record: loop {}, blobs: loop {} }; } // the shape of flockwork::model::export::records::ExportedJob
+fn _2565() { let _: Attributes = Attributes { directories: loop {}, links: loop {}, modes: loop {} }; } // the shape of flockwork::model::file::Attributes
+fn _2566(it: FileContent) { match it { FileContent::Piece(_) | FileContent::Pieces(_) | FileContent::Directory(_) => {} } } // the shape of flockwork::model::file::FileContent
+fn _2567() { let _: FileRef = FileRef { id: loop {}, size: loop {}, executable: loop {} }; } // the shape of flockwork::model::file::FileRef
+fn _2568() { let _: Tree = Tree { files: loop {}, attributes: loop {} }; } // the shape of flockwork::model::file::Tree
+fn _2569() { let _: Step = Step { name: loop {}, spec: loop {}, after: loop {}, files_from: loop {}, retry_of: loop {} }; } // the shape of flockwork::model::flow::Step
+fn _2570() { let _: Gpu = Gpu { index: loop {}, model: loop {}, memory: loop {} }; } // the shape of flockwork::model::gpu::Gpu
+fn _2571() { let _: HookOf = HookOf { job: loop {}, source: loop {}, tails: loop {} }; } // the shape of flockwork::model::hook::HookOf
+fn _2572(it: Trigger) { match it { Trigger::Failure | Trigger::End => {} } } // the shape of flockwork::model::hook::Trigger
+fn _2573() { let _: Actor = Actor { node: loop {}, generation: loop {} }; } // the shape of flockwork::model::id::Actor
+fn _2574() { let _: AttemptKey = AttemptKey { job: loop {}, claim: loop {} }; } // the shape of flockwork::model::id::AttemptKey
+fn _2575() { let _: Dot = Dot { actor: loop {}, counter: loop {} }; } // the shape of flockwork::model::id::Dot
+fn _2576() { let _: Generation = Generation(loop {}); } // the shape of flockwork::model::id::Generation
+fn _2577() { let _: Incarnation = Incarnation(loop {}); } // the shape of flockwork::model::id::Incarnation
+fn _2578() { let _: JobIdPrefix = JobIdPrefix { low: loop {}, high: loop {}, task: loop {} }; } // the shape of flockwork::model::id::JobIdPrefix
+fn _2579() { let _: KeyId = KeyId(loop {}); } // the shape of flockwork::model::id::KeyId
+fn _2580() { let _: NodeId = NodeId(loop {}); } // the shape of flockwork::model::id::NodeId
+fn _2581() { let _: ObjectId = ObjectId(loop {}); } // the shape of flockwork::model::id::ObjectId
+fn _2582() { let _: Partition = Partition(loop {}); } // the shape of flockwork::model::id::Partition
+fn _2583() { let _: Invite = Invite { cluster: loop {}, secret: loop {}, addresses: loop {} }; } // the shape of flockwork::model::invite::Invite
+fn _2584(it: ParseInviteError) { match it { ParseInviteError::NoInvite | ParseInviteError::Damaged => {} } } // the shape of flockwork::model::invite::ParseInviteError
+fn _2585(it: ParseTokenError) { match it { ParseTokenError::NoToken | ParseTokenError::Damaged => {} } } // the shape of flockwork::model::invite::ParseTokenError
+fn _2586() { let _: Secret = Secret(loop {}); } // the shape of flockwork::model::invite::Secret
+fn _2587() { let _: Token = Token { cluster: loop {}, secret: loop {}, addresses: loop {} }; } // the shape of flockwork::model::invite::Token
+fn _2588() { let _: EqualJob = EqualJob { key: loop {}, reuse: loop {}, attempt: loop {} }; } // the shape of flockwork::model::job::EqualJob
+fn _2589() { let _: Job = Job { id: loop {}, submission: loop {}, clock: loop {}, stop: loop {}, attempts: loop {}, checkpoint: loop {}, seal: loop {}, changes: loop {}, handled_until: loop {}, inputs_hash: loop {}, kept_until: loop {}, pauses: loop {}, released_at: loop {}, reported: loop {}, reused: loop {}, tasks: loop {}, unknown: loop {} }; } // the shape of flockwork::model::job::Job
+fn _2590(it: flockwork::model::job::JobState) { match it { flockwork::model::job::JobState::Pending | flockwork::model::job::JobState::Running | flockwork::model::job::JobState::Succeeded | flockwork::model::job::JobState::Failed | flockwork::model::job::JobState::Cancelled => {} } } // the shape of flockwork::model::job::JobState
+fn _2591() { let _: Reuse = Reuse { claim: loop {}, origin: loop {}, origin_task: loop {}, source: loop {}, holder: loop {} }; } // the shape of flockwork::model::job::Reuse
+fn _2592() { let _: flockwork::model::job::Seal = flockwork::model::job::Seal { expires_hour: loop {}, dot: loop {}, at: loop {} }; } // the shape of flockwork::model::job::Seal
+fn _2593(it: flockwork::model::job::StopKind) { match it { flockwork::model::job::StopKind::TimedOut | flockwork::model::job::StopKind::Cancelled => {} } } // the shape of flockwork::model::job::StopKind
+fn _2594() { let _: StopRequest = StopRequest { kind: loop {}, dot: loop {}, at: loop {}, reason: loop {}, skipped: loop {} }; } // the shape of flockwork::model::job::StopRequest
+fn _2595() { let _: flockwork::model::job::Submission = flockwork::model::job::Submission { spec: loop {}, submitted_at: loop {}, coordinator: loop {}, preference_list: loop {}, retry_of: loop {}, file: loop {}, flow: loop {}, hook_of: loop {}, task_of: loop {}, unknown: loop {} }; } // the shape of flockwork::model::job::Submission
+fn _2596() { let _: Update = Update { priority: loop {}, by_admin: loop {}, timeout: loop {}, total_timeout: loop {}, parallel: loop {}, hold: loop {} }; } // the shape of flockwork::model::job::Update
+fn _2597() { let _: flockwork::model::job::Version = flockwork::model::job::Version(loop {}); } // the shape of flockwork::model::job::Version
+fn _2598(it: Kind) { match it { Kind::Job | Kind::Array | Kind::Flow | Kind::Schedule | Kind::QueueSetting | Kind::File => {} } } // the shape of flockwork::model::kind::Kind
+fn _2599() { let _: AbsentMember = AbsentMember { info: loop {}, gone_for: loop {} }; } // the shape of flockwork::model::member::AbsentMember
+fn _2600() { let _: AbsentMembers = AbsentMembers { down: loop {}, forgotten: loop {} }; } // the shape of flockwork::model::member::AbsentMembers
+fn _2601() { let _: ClusterSettings = ClusterSettings { name: loop {}, partitions: loop {}, replicas: loop {}, forget_after: loop {} }; } // the shape of flockwork::model::member::ClusterSettings
+fn _2602(it: DrainOrder) { match it { DrainOrder::Begin | DrainOrder::BeginNow | DrainOrder::End => {} } } // the shape of flockwork::model::member::DrainOrder
+fn _2603() { let _: DrainProgress = DrainProgress { status: loop {}, running: loop {}, to_hand_off: loop {}, partitions: loop {} }; } // the shape of flockwork::model::member::DrainProgress
+fn _2604() { let _: Fingerprint = Fingerprint(loop {}); } // the shape of flockwork::model::member::Fingerprint
+fn _2605() { let _: Load = Load { used: loop {}, backlog: loop {}, cpu_permille: loop {}, memory_available_bytes: loop {}, sharing: loop {} }; } // the shape of flockwork::model::member::Load
+fn _2606() { let _: Member = Member { info: loop {}, state: loop {}, since: loop {} }; } // the shape of flockwork::model::member::Member
+fn _2607(it: MemberState) { match it { MemberState::Alive | MemberState::Suspect | MemberState::Down | MemberState::Left => {} } } // the shape of flockwork::model::member::MemberState
+fn _2608() { let _: NodeInfo = NodeInfo { node: loop {}, name: loop {}, generation: loop {}, incarnation: loop {}, cluster_addr: loop {}, http_addr: loop {}, status: loop {}, revision: loop {}, capacity: loop {}, gpus: loop {}, weight: loop {}, load: loop {}, idle_since: loop {}, leaves_when_idle: loop {}, waiting: loop {}, services: loop {}, labels: loop {}, drivers: loop {}, held_partitions: loop {}, ring: loop {}, cluster: loop {}, wire_version: loop {}, version: loop {}, feature_level: loop {}, suspicions: loop {}, departed: loop {}, dismissed: loop {}, awaited: loop {}, hides_alias: loop {} }; } // the shape of flockwork::model::member::NodeInfo
+fn _2609(it: Status) { match it { Status::Joining | Status::Restarting | Status::Serving | Status::Draining | Status::ReadOnly | Status::Left => {} } } // the shape of flockwork::model::member::Status
+fn _2610() { let _: WaitingDemand = WaitingDemand { need: loop {}, jobs: loop {}, oldest: loop {} }; } // the shape of flockwork::model::member::WaitingDemand
+fn _2611() { let _: flockwork::model::output_order::Run = flockwork::model::output_order::Run { stream: loop {}, from: loop {}, until: loop {}, written_at: loop {} }; } // the shape of flockwork::model::output_order::Run
+fn _2612() { let _: flockwork::model::packed::PackedRecord = flockwork::model::packed::PackedRecord { id: loop {}, submitted_at: loop {}, version: loop {}, summary: loop {}, body: loop {} }; } // the shape of flockwork::model::packed::PackedRecord
+fn _2613() { let _: flockwork::model::packed::Submitter = flockwork::model::packed::Submitter { name_hash: loop {}, jobs: loop {}, blob_bytes: loop {} }; } // the shape of flockwork::model::packed::Submitter
+fn _2614() { let _: Excess = Excess { running: loop {}, limit: loop {}, from: loop {}, until: loop {} }; } // the shape of flockwork::model::queue::Excess
+fn _2615() { let _: Queue = Queue { name: loop {}, limit: loop {}, for_all: loop {}, rate: loop {} }; } // the shape of flockwork::model::queue::Queue
+fn _2616() { let _: QueueStatus = QueueStatus { name: loop {}, limit: loop {}, set_by: loop {}, rate: loop {}, running: loop {}, waiting: loop {}, oldest_waiting: loop {}, excess: loop {} }; } // the shape of flockwork::model::queue::QueueStatus
+fn _2617() { let _: Rate = Rate { starts: loop {}, window: loop {} }; } // the shape of flockwork::model::queue::Rate
+fn _2618() { let _: Checkpoint = Checkpoint { chain: loop {}, number: loop {}, node: loop {}, serial: loop {}, claim: loop {}, blob: loop {}, saved_at: loop {}, stored: loop {} }; } // the shape of flockwork::model::report::Checkpoint
+fn _2619() { let _: LogTail = LogTail { offset: loop {}, blob: loop {}, as_of: loop {} }; } // the shape of flockwork::model::report::LogTail
+fn _2620() { let _: LogTails = LogTails { stdout: loop {}, stderr: loop {}, order: loop {} }; } // the shape of flockwork::model::report::LogTails
+fn _2621() { let _: Progress = Progress { serial: loop {}, permille: loop {}, message: loop {} }; } // the shape of flockwork::model::report::Progress
+fn _2622() { let _: ResultRef = ResultRef { serial: loop {}, id: loop {}, size: loop {} }; } // the shape of flockwork::model::report::ResultRef
+fn _2623() { let _: StoredCheckpoint = StoredCheckpoint { content: loop {}, is_directory: loop {} }; } // the shape of flockwork::model::report::StoredCheckpoint
+fn _2624() { let _: TailOrder = TailOrder { written: loop {}, blob: loop {} }; } // the shape of flockwork::model::report::TailOrder
+fn _2625(it: ErrorCode) { match it { ErrorCode::Malformed | ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::TooLarge | ErrorCode::Invalid | ErrorCode::SlowDown | ErrorCode::Unavailable | ErrorCode::Full | ErrorCode::Internal => {} } } // the shape of flockwork::model::request::ErrorCode
+fn _2626() { let _: Event = Event { seq: loop {}, at: loop {}, kind: loop {} }; } // the shape of flockwork::model::request::Event
+fn _2627(it: EventKind) { match it { EventKind::Member { node: _, name: _, state: _, status: _, was: _, reason: _ } | EventKind::Forgotten { node: _, name: _ } | EventKind::Job { job: _, task_of: _, title: _, state: _, attempt: _, node: _, reason: _ } | EventKind::Overlap { job: _, task_of: _, title: _, attempts: _, certain: _ } | EventKind::Rejected { job: _, from: _, reason: _ } => {} } } // the shape of flockwork::model::request::EventKind
+fn _2628() { let _: Explanation = Explanation { id: loop {}, state: loop {}, reason: loop {}, owner: loop {}, due_at: loop {}, ahead: loop {}, nodes: loop {} }; } // the shape of flockwork::model::request::Explanation
+fn _2629() { let _: JobDraft = JobDraft { spec: loop {}, retry_of: loop {} }; } // the shape of flockwork::model::request::JobDraft
+fn _2630() { let _: JobFilter = JobFilter { state: loop {}, name: loop {}, node: loop {}, overlapped: loop {}, array: loop {}, queue: loop {}, dependent: loop {}, unfinished: loop {}, person: loop {} }; } // the shape of flockwork::model::request::JobFilter
+fn _2631<R>() { let _: JobPage<R> = JobPage { records: loop {}, more: loop {}, complete_until: loop {}, is_large: loop {}, missing: loop {} }; } // the shape of flockwork::model::request::JobPage
+fn _2632() { let _: JobSnapshot = JobSnapshot { record: loop {}, version: loop {}, by: loop {}, by_owner: loop {}, as_of: loop {}, replicas: loop {} }; } // the shape of flockwork::model::request::JobSnapshot
+fn _2633() { let _: JobToCreate = JobToCreate { id: loop {}, submission: loop {}, blob: loop {}, imported: loop {} }; } // the shape of flockwork::model::request::JobToCreate
+fn _2634() { let _: ListCursor = ListCursor { submitted_at: loop {}, job: loop {} }; } // the shape of flockwork::model::request::ListCursor
+fn _2635() { let _: NodeImpact = NodeImpact { partitions: loop {}, running: loop {}, stuck: loop {}, stuck_jobs: loop {}, held: loop {}, thin: loop {}, only_here: loop {} }; } // the shape of flockwork::model::request::NodeImpact
+fn _2636() { let _: Receipt = Receipt { stored: loop {}, wanted: loop {}, replicas: loop {} }; } // the shape of flockwork::model::request::Receipt
+fn _2637(it: Request) { match it { Request::Submit { jobs: _, accept_without_ownership: _ } | Request::Job(_) | Request::Watch { job: _, known: _, patience: _ } | Request::Cancel { job: _, reason: _ } | Request::Pause { job: _, is_paused: _ } | Request::Schedule { job: _, action: _ } | Request::Update { job: _, update: _ } | Request::Explain(_) | Request::List { filter: _, after: _, limit: _, partitions: _, accepts_encoded: _ } | Request::NodeImpact(_) | Request::Drain(_) | Request::Queues { partitions: _ } | Request::EqualJobs { keys: _ } | Request::Copy(_) | Request::Events { after: _, patience: _ } => {} } } // the shape of flockwork::model::request::Request
+fn _2638() { let _: RequestError = RequestError { code: loop {}, message: loop {}, hint: loop {}, field: loop {} }; } // the shape of flockwork::model::request::RequestError
+fn _2639(it: Response) { match it { Response::Submitted(_) | Response::Job(_) | Response::Jobs(_) | Response::EncodedJobs(_) | Response::Explanation(_) | Response::NodeImpact(_) | Response::Drain(_) | Response::Queues(_) | Response::EqualJobs(_) | Response::Copy(_) | Response::Events { newest: _, events: _ } | Response::NotOwner | Response::Refused(_) => {} } } // the shape of flockwork::model::request::Response
+fn _2640(it: SubmitOutcome) { match it { SubmitOutcome::Written(_) | SubmitOutcome::Refused(_) | SubmitOutcome::NotOwner => {} } } // the shape of flockwork::model::request::SubmitOutcome
+fn _2641() { let _: Submitted = Submitted { id: loop {}, state: loop {}, existed: loop {}, receipt: loop {} }; } // the shape of flockwork::model::request::Submitted
+fn _2642() { let _: Cpus = Cpus { millis: loop {} }; } // the shape of flockwork::model::resources::Cpus
+fn _2643() { let _: Gpus = Gpus { millis: loop {} }; } // the shape of flockwork::model::resources::Gpus
+fn _2644() { let _: Memory = Memory { bytes: loop {} }; } // the shape of flockwork::model::resources::Memory
+fn _2645() { let _: Resources = Resources { cpus: loop {}, memory: loop {}, slots: loop {}, gpus: loop {}, named: loop {}, ports: loop {} }; } // the shape of flockwork::model::resources::Resources
+fn _2646(it: Content) { match it { Content::Node { key: _, node: _ } | Content::Invite { key: _, ends_at: _ } | Content::Token { key: _, permission: _ } | Content::Secret { name: _, value: _, set_at: _ } | Content::Revoke { key: _, keep: _, cancels_jobs: _ } => {} } } // the shape of flockwork::model::roster::Content
+fn _2647(it: NotAdmitted) { match it { NotAdmitted::OtherCluster { ours: _, theirs: _ } | NotAdmitted::Revoked | NotAdmitted::InviteRevoked | NotAdmitted::InviteEnded { ended_at: _, now: _ } | NotAdmitted::UnknownInvite { cluster: _ } => {} } } // the shape of flockwork::model::roster::NotAdmitted
+fn _2648() { let _: Permission = Permission { name: loop {}, role: loop {}, ends_at: loop {}, os_user: loop {}, token_id: loop {} }; } // the shape of flockwork::model::roster::Permission
+fn _2649(it: Role) { match it { Role::Read | Role::Submit | Role::Admin => {} } } // the shape of flockwork::model::roster::Role
+fn _2650() { let _: Statement = Statement { signer: loop {}, content: loop {}, signature: loop {} }; } // the shape of flockwork::model::roster::Statement
+fn _2651() { let _: Rank = Rank { executor: loop {}, address: loop {}, ready: loop {}, is_stopping: loop {}, end: loop {}, reported: loop {}, files: loop {}, usage: loop {} }; } // the shape of flockwork::model::round::Rank
+fn _2652() { let _: RankEnd = RankEnd { phase: loop {}, at: loop {}, exit: loop {}, reason: loop {} }; } // the shape of flockwork::model::round::RankEnd
+fn _2653(it: RankPhase) { match it { RankPhase::Succeeded | RankPhase::Stopped | RankPhase::Failed | RankPhase::Returned | RankPhase::Lost => {} } } // the shape of flockwork::model::round::RankPhase
+fn _2654() { let _: Round = Round { ranks: loop {} }; } // the shape of flockwork::model::round::Round
+fn _2655() { let _: Scale = Scale(loop {}); } // the shape of flockwork::model::scale::Scale
+fn _2656(it: Missed) { match it { Missed::Last | Missed::All | Missed::None => {} } } // the shape of flockwork::model::schedule::Missed
+fn _2657(it: flockwork::model::schedule::Overlap) { match it { flockwork::model::schedule::Overlap::Skip | flockwork::model::schedule::Overlap::Replace | flockwork::model::schedule::Overlap::Allow => {} } } // the shape of flockwork::model::schedule::Overlap
+fn _2658() { let _: Schedule = Schedule { cron: loop {}, time_zone: loop {}, every: loop {}, overlap: loop {}, missed: loop {} }; } // the shape of flockwork::model::schedule::Schedule
+fn _2659(it: ScheduleAction) { match it { ScheduleAction::Trigger { at: _ } | ScheduleAction::Retire { reason: _ } => {} } } // the shape of flockwork::model::schedule::ScheduleAction
+fn _2660(it: Times) { match it { Times::Cron(_, _) | Times::Every(_, _) => {} } } // the shape of flockwork::model::schedule::Times
+fn _2661(it: Check) { match it { Check::Tcp | Check::Http(_) => {} } } // the shape of flockwork::model::service::Check
+fn _2662() { let _: Service = Service { name: loop {}, port: loop {}, check: loop {} }; } // the shape of flockwork::model::service::Service
+fn _2663() { let _: ServiceInstance = ServiceInstance { name: loop {}, port: loop {}, job: loop {}, is_healthy: loop {} }; } // the shape of flockwork::model::service::ServiceInstance
+fn _2664(it: Obstacle) { match it { Obstacle::Unavailable(_) | Obstacle::Version(_) | Obstacle::Driver(_) | Obstacle::Label(_) | Obstacle::Capacity(_, _) => {} } } // the shape of flockwork::model::shape::Obstacle
+fn _2665() { let _: Shape = Shape { driver: loop {}, require: loop {}, need: loop {}, feature_level: loop {} }; } // the shape of flockwork::model::shape::Shape
+fn _2666() { let _: Backoff = Backoff { initial: loop {}, factor: loop {}, max: loop {} }; } // the shape of flockwork::model::spec::Backoff
+fn _2667(it: Driver) { match it { Driver::Process | Driver::Container | Driver::Handler => {} } } // the shape of flockwork::model::spec::Driver
+fn _2668(it: Durability) { match it { Durability::One | Durability::Majority | Durability::All => {} } } // the shape of flockwork::model::spec::Durability
+fn _2669() { let _: InvalidField = InvalidField { field: loop {}, message: loop {} }; } // the shape of flockwork::model::spec::InvalidField
+fn _2670(it: Limit) { match it { Limit::AddressSpace | Limit::CoreSize | Limit::CpuTime | Limit::FileSize | Limit::OpenFiles | Limit::Processes => {} } } // the shape of flockwork::model::spec::Limit
+fn _2671(it: OnPartition) { match it { OnPartition::Run | OnPartition::Pause => {} } } // the shape of flockwork::model::spec::OnPartition
+fn _2672(it: Pull) { match it { Pull::Missing | Pull::Always | Pull::Never => {} } } // the shape of flockwork::model::spec::Pull
+fn _2673() { let _: Spec = Spec { command: loop {}, name: loop {}, env: loop {}, cwd: loop {}, user: loop {}, umask: loop {}, limits: loop {}, stdin: loop {}, cpus: loop {}, memory: loop {}, slots: loop {}, require: loop {}, timeout: loop {}, heartbeat_timeout: loop {}, queue_timeout: loop {}, total_timeout: loop {}, retries: loop {}, backoff: loop {}, no_retry_on: loop {}, lost_limit: loop {}, key: loop {}, delay: loop {}, ttl: loop {}, priority: loop {}, durability: loop {}, on_partition: loop {}, driver: loop {}, image: loop {}, pull: loop {}, handler: loop {}, payload: loop {}, after: loop {}, api: loop {}, array: loop {}, cache: loop {}, cwd_optional: loop {}, data: loop {}, files_from: loop {}, files_in: loop {}, files_out: loop {}, gpus: loop {}, halt: loop {}, hold: loop {}, keep_output: loop {}, launcher: loop {}, lost_after: loop {}, nodes: loop {}, on_end: loop {}, on_failure: loop {}, parallel: loop {}, preemptible: loop {}, queue: loop {}, resources: loop {}, schedule: loop {}, secret_versions: loop {}, secrets: loop {}, serve: loop {}, steps: loop {}, stop_grace: loop {}, submitted_by: loop {}, submitter_env: loop {}, terminal: loop {}, token_id: loop {}, unknown: loop {} }; } // the shape of flockwork::model::spec::Spec
+fn _2674() { let _: Stdin = Stdin(loop {}); } // the shape of flockwork::model::spec::Stdin
+fn _2675(it: TextOrBytes) { match it { TextOrBytes::Text(_) | TextOrBytes::Bytes(_) => {} } } // the shape of flockwork::model::spec::TextOrBytes
+fn _2676() { let _: Now = Now { moment: loop {}, wall: loop {} }; } // the shape of flockwork::model::time::Now
+fn _2677() { let _: Timestamp = Timestamp(loop {}); } // the shape of flockwork::model::time::Timestamp
+fn _2678() { let _: Span = Span { trace: loop {}, id: loop {} }; } // the shape of flockwork::model::trace::Span
+fn _2679(it: BlobPart) { match it { BlobPart::Bytes(_) | BlobPart::Absent | BlobPart::Busy => {} } } // the shape of flockwork::model::wire::BlobPart
+fn _2680() { let _: CallTicket = CallTicket(loop {}); } // the shape of flockwork::model::wire::CallTicket
+fn _2681() { let _: Credential = Credential { cluster: loop {}, proof: loop {}, refusal: loop {} }; } // the shape of flockwork::model::wire::Credential
+fn _2682(it: Frame) { match it { Frame::Message(_) | Frame::Gossip(_) | Frame::Probe(_) | Frame::Roster { version: _, statements: _, wants_answer: _ } | Frame::LogRequest { call: _, request: _ } | Frame::LogResponse { call: _, response: _ } | Frame::BlobRequest { call: _, blob: _, part: _ } | Frame::BlobResponse { call: _, part: _ } | Frame::Relay(_) | Frame::ActivityRequest { call: _, job: _ } | Frame::ActivityResponse { call: _, activity: _ } => {} } } // the shape of flockwork::model::wire::Frame
+fn _2683() { let _: Hello = Hello { cluster: loop {}, wire_version: loop {}, node: loop {}, generation: loop {}, cluster_addr: loop {} }; } // the shape of flockwork::model::wire::Hello
+fn _2684() { let _: LogChunk = LogChunk { offset: loop {}, bytes: loop {}, end: loop {}, pieces: loop {} }; } // the shape of flockwork::model::wire::LogChunk
+fn _2685() { let _: LogPiece = LogPiece { stream: loop {}, offset: loop {}, size: loop {}, missing: loop {}, written_at: loop {} }; } // the shape of flockwork::model::wire::LogPiece
+fn _2686() { let _: LogRequest = LogRequest { job: loop {}, claim: loop {}, stream: loop {}, offset: loop {}, limit: loop {}, wait_ms: loop {}, in_pieces: loop {}, other_offset: loop {} }; } // the shape of flockwork::model::wire::LogRequest
+fn _2687(it: Message) { match it { Message::Push { seq: _, records: _, blobs: _, lacking: _, known_for: _ } | Message::Stored { seq: _, versions: _ } | Message::RequestPush { jobs: _ } | Message::AbsentMembers { members: _ } | Message::Compare { round: _, takeover: _, horizon: _, digests: _ } | Message::Differences { round: _, horizon: _, partitions: _, unsaved: _ } | Message::Fetch { round: _, jobs: _ } | Message::Fetched { round: _, records: _, known_for: _, last: _ } | Message::Check { round: _, versions: _ } | Message::Checked { round: _, same: _ } | Message::KeepFiles { files: _, until: _, are_parts: _ } | Message::KeepJobs { jobs: _, with_files: _ } | Message::Offer { job: _, need: _, grow: _, ticket: _ } | Message::OfferAnswer { job: _, accepted: _, load: _ } | Message::CancelOffer { job: _ } | Message::Start { record: _, claim: _ } | Message::RequestWork { free: _ } | Message::RequestTurn { free: _, until: _, jobs: _ } | Message::Heads { has_offered: _, revision: _, heads: _ } | Message::KeepCapacity { job: _, need: _, ticket: _ } | Message::Preempt { job: _, need: _ } | Message::CannotPreempt { job: _ } | Message::Request { call: _, request: _ } | Message::Response { call: _, response: _ } => {} } } // the shape of flockwork::model::wire::Message
+fn _2688() { let _: Probe = Probe { cluster: loop {}, from: loop {}, generation: loop {}, to: loop {}, body: loop {} }; } // the shape of flockwork::model::wire::Probe
+fn _2689(it: ProbeBody) { match it { ProbeBody::Ping { seq: _, suspected: _ } | ProbeBody::Ack { seq: _, generation: _, incarnation: _ } | ProbeBody::PingReq { seq: _, target: _, target_addr: _ } | ProbeBody::IndirectAck { seq: _, target: _, generation: _, incarnation: _ } | ProbeBody::Nack { seq: _ } => {} } } // the shape of flockwork::model::wire::ProbeBody
+fn _2690(it: RelayMessage) { match it { RelayMessage::Keep | RelayMessage::Connect { ticket: _, to: _, join_at: _ } | RelayMessage::Answer { ticket: _, refusal: _ } | RelayMessage::Come { ticket: _, join_at: _ } => {} } } // the shape of flockwork::model::wire::RelayMessage
+fn _2691(it: Stream) { match it { Stream::Stdout | Stream::Stderr => {} } } // the shape of flockwork::model::wire::Stream
+fn _2692(it: UnknownFrame) { match it { UnknownFrame::Request(_) | UnknownFrame::Response(_) | UnknownFrame::LogRequest(_) | UnknownFrame::LogResponse(_) | UnknownFrame::Other => {} } } // the shape of flockwork::model::wire::UnknownFrame
+fn _2693() { let _: UnreadableFrame = UnreadableFrame { reason: loop {}, kind: loop {} }; } // the shape of flockwork::model::wire::UnreadableFrame
+fn _2694(it: StartError) { match it { StartError::Options(_) | StartError::Store(_) | StartError::Listen { addr: _, error: _ } | StartError::Duplicate { node: _, addr: _ } | StartError::Credentials(_) | StartError::NotAdmitted(_) | StartError::NoMember(_) | StartError::Advertise { host: _, error: _ } | StartError::Executor(_) | StartError::Gossip(_) => {} } } // the shape of flockwork::node::StartError
+fn _2695(it: Stopped) { match it { Stopped::Left | Stopped::Refused(_) | Stopped::Failed(_) => {} } } // the shape of flockwork::node::Stopped
+fn _2696(it: WaitError) { match it { WaitError::Failed { job: _, last_error_line: _ } | WaitError::Cancelled(_) | WaitError::Request(_) | _ => {} } } // the shape of flockwork::node::WaitError
+fn _2697(it: flockwork::node::handle::Command) { match it { flockwork::node::handle::Command::Submit(_, _) | flockwork::node::handle::Command::StoreFile(_, _, _) | flockwork::node::handle::Command::Ask(_, _, _) | flockwork::node::handle::Command::ReadLog(_, _, _) | flockwork::node::handle::Command::ReadActivity(_, _, _) | flockwork::node::handle::Command::ReadBlob(_, _, _) | flockwork::node::handle::Command::Drain(_, _) | flockwork::node::handle::Command::DrainNow(_) | flockwork::node::handle::Command::SetOpen(_, _) | flockwork::node::handle::Command::Forget(_, _) | flockwork::node::handle::Command::Invite(_, _) | flockwork::node::handle::Command::Revoke(_, _) | flockwork::node::handle::Command::CreateToken(_, _, _) | flockwork::node::handle::Command::RevokeToken(_, _, _) | flockwork::node::handle::Command::SetSecret(_, _, _) | flockwork::node::handle::Command::Snapshot(_) | flockwork::node::handle::Command::Members(_) => {} } } // the shape of flockwork::node::handle::Command
+fn _2698() { let _: NodeOptions = NodeOptions { name: loop {}, data_dir: loop {}, listen: loop {}, http_addr: loop {}, advertise: loop {}, seeds: loop {}, invite: loop {}, config: loop {}, insecure: loop {}, log_limit_bytes: loop {}, cache_limit_bytes: loop {}, docker: loop {}, faults: loop {}, starts_open: loop {} }; } // the shape of flockwork::node::options::NodeOptions
+fn _2699() { let _: flockwork::protocol::arrays::ArrayContext = flockwork::protocol::arrays::ArrayContext { slots: loop {}, has_majority: loop {}, hold_for: loop {} }; } // the shape of flockwork::protocol::arrays::ArrayContext
+fn _2700() { let _: flockwork::protocol::arrays::ArraySteps = flockwork::protocol::arrays::ArraySteps { create: loop {}, stop: loop {}, count: loop {}, again_at: loop {} }; } // the shape of flockwork::protocol::arrays::ArraySteps
+fn _2701() { let _: flockwork::protocol::arrays::TasksToStop = flockwork::protocol::arrays::TasksToStop { kind: loop {}, reason: loop {}, running: loop {} }; } // the shape of flockwork::protocol::arrays::TasksToStop
+fn _2702() { let _: flockwork::protocol::autoscale::ScalingPlan = flockwork::protocol::autoscale::ScalingPlan { nodes: loop {}, joining: loop {}, needed: loop {}, has_majority: loop {}, reason: loop {}, removable: loop {} }; } // the shape of flockwork::protocol::autoscale::ScalingPlan
+fn _2703<'a>() { let _: flockwork::protocol::autoscale::WaitingJobs<'a> = flockwork::protocol::autoscale::WaitingJobs { shape: loop {}, queue: loop {}, jobs: loop {}, since: loop {} }; } // the shape of flockwork::protocol::autoscale::WaitingJobs
+fn _2704(it: flockwork::protocol::blobs::BlobWrite) { match it { flockwork::protocol::blobs::BlobWrite::Put(_) | flockwork::protocol::blobs::BlobWrite::Drop | flockwork::protocol::blobs::BlobWrite::Nothing => {} } } // the shape of flockwork::protocol::blobs::BlobWrite
+fn _2705() { let _: flockwork::protocol::client_requests::RequestId = flockwork::protocol::client_requests::RequestId(loop {}); } // the shape of flockwork::protocol::client_requests::RequestId
+fn _2706(it: flockwork::protocol::client_requests::Requester) { match it { flockwork::protocol::client_requests::Requester::Client(_) | flockwork::protocol::client_requests::Requester::EventFollower(_) | flockwork::protocol::client_requests::Requester::Dependency(_) | flockwork::protocol::client_requests::Requester::Flow(_, _) | flockwork::protocol::client_requests::Requester::Cache(_) | flockwork::protocol::client_requests::Requester::Hook(_) => {} } } // the shape of flockwork::protocol::client_requests::Requester
+fn _2707<'a>() { let _: flockwork::protocol::client_requests::Routing<'a> = flockwork::protocol::client_requests::Routing { me: loop {}, view: loop {}, placement: loop {} }; } // the shape of flockwork::protocol::client_requests::Routing
+fn _2708(it: flockwork::protocol::comparison::ComparisonAction) { match it { flockwork::protocol::comparison::ComparisonAction::Ask(_, _) | flockwork::protocol::comparison::ComparisonAction::Done(_) => {} } } // the shape of flockwork::protocol::comparison::ComparisonAction
+fn _2709() { let _: flockwork::protocol::comparison::ComparisonAnswer = flockwork::protocol::comparison::ComparisonAnswer { round: loop {}, horizon: loop {}, partitions: loop {}, unsaved: loop {} }; } // the shape of flockwork::protocol::comparison::ComparisonAnswer
+fn _2710() { let _: flockwork::protocol::comparison::ComparisonResult = flockwork::protocol::comparison::ComparisonResult { peer: loop {}, purpose: loop {}, asked_at: loop {}, horizon: loop {}, same: loop {}, differed: loop {}, unsaved: loop {} }; } // the shape of flockwork::protocol::comparison::ComparisonResult
+fn _2711() { let _: flockwork::protocol::comparison::Difference = flockwork::protocol::comparison::Difference { same: loop {}, has_blobs_of: loop {} }; } // the shape of flockwork::protocol::comparison::Difference
+fn _2712(it: flockwork::protocol::comparison::Purpose) { match it { flockwork::protocol::comparison::Purpose::Routine | flockwork::protocol::comparison::Purpose::Takeover => {} } } // the shape of flockwork::protocol::comparison::Purpose
+fn _2713(it: flockwork::protocol::dependencies::DependencyStep) { match it { flockwork::protocol::dependencies::DependencyStep::Start | flockwork::protocol::dependencies::DependencyStep::Skip(_) | flockwork::protocol::dependencies::DependencyStep::CancelWithFlow(_) | flockwork::protocol::dependencies::DependencyStep::Ask(_, _) | flockwork::protocol::dependencies::DependencyStep::Wait => {} } } // the shape of flockwork::protocol::dependencies::DependencyStep
+fn _2714(it: flockwork::protocol::dependencies::QuestionOutcome) { match it { flockwork::protocol::dependencies::QuestionOutcome::AskAgain(_) | flockwork::protocol::dependencies::QuestionOutcome::Ended(_) | flockwork::protocol::dependencies::QuestionOutcome::Unknown(_) => {} } } // the shape of flockwork::protocol::dependencies::QuestionOutcome
+fn _2715(it: flockwork::protocol::effect::BlobFetchResult) { match it { flockwork::protocol::effect::BlobFetchResult::Found(_) | flockwork::protocol::effect::BlobFetchResult::Absent | flockwork::protocol::effect::BlobFetchResult::Failed => {} } } // the shape of flockwork::protocol::effect::BlobFetchResult
+fn _2716() { let _: flockwork::protocol::effect::Commit = flockwork::protocol::effect::Commit { number: loop {}, put: loop {}, known_at: loop {}, delete: loop {}, put_blobs: loop {}, drop_blobs: loop {}, members: loop {} }; } // the shape of flockwork::protocol::effect::Commit
+fn _2717(it: flockwork::protocol::effect::Effect) { match it { flockwork::protocol::effect::Effect::Commit(_) | flockwork::protocol::effect::Effect::Send { to: _, message: _ } | flockwork::protocol::effect::Effect::Probe { to: _, addr: _, probe: _, by_link: _ } | flockwork::protocol::effect::Effect::Gossip { node_info: _, urgent: _ } | flockwork::protocol::effect::Effect::ExchangeGossip { addr: _ } | flockwork::protocol::effect::Effect::StartPod(_) | flockwork::protocol::effect::Effect::StartSequence(_) | flockwork::protocol::effect::Effect::StopPod(_) | flockwork::protocol::effect::Effect::KeepRankFiles(_) | flockwork::protocol::effect::Effect::ReleaseRank { key: _, files: _ } | flockwork::protocol::effect::Effect::SetPodTimeout { key: _, timeout: _ } | flockwork::protocol::effect::Effect::RevokePodAccess(_) | flockwork::protocol::effect::Effect::AnswerPod { answer: _, result: _ } | flockwork::protocol::effect::Effect::FetchBlob { from: _, blob: _ } | flockwork::protocol::effect::Effect::Reply { request: _, response: _ } | flockwork::protocol::effect::Effect::PublishEvent { node: _, event: _ } | flockwork::protocol::effect::Effect::LogEvent(_) | flockwork::protocol::effect::Effect::DeleteJobFiles(_) | flockwork::protocol::effect::Effect::ReleaseLog { key: _, has_tails: _ } => {} } } // the shape of flockwork::protocol::effect::Effect
+fn _2718() { let _: flockwork::protocol::effect::OutputTails = flockwork::protocol::effect::OutputTails { stdout: loop {}, stderr: loop {}, order: loop {} }; } // the shape of flockwork::protocol::effect::OutputTails
+fn _2719() { let _: flockwork::protocol::effect::PodArtifacts = flockwork::protocol::effect::PodArtifacts { progress: loop {}, result: loop {}, tails: loop {}, usage: loop {}, files: loop {}, remark: loop {} }; } // the shape of flockwork::protocol::effect::PodArtifacts
+fn _2720(it: flockwork::protocol::effect::PodEnd) { match it { flockwork::protocol::effect::PodEnd::Exited(_) | flockwork::protocol::effect::PodEnd::ResultLost | flockwork::protocol::effect::PodEnd::Silent(_) | flockwork::protocol::effect::PodEnd::Stopped(_) | flockwork::protocol::effect::PodEnd::KilledByGuard | flockwork::protocol::effect::PodEnd::CouldNotStart { code: _, reason: _ } | flockwork::protocol::effect::PodEnd::NodeCannotStart { reason: _ } => {} } } // the shape of flockwork::protocol::effect::PodEnd
+fn _2721(it: flockwork::protocol::effect::PodEvent) { match it { flockwork::protocol::effect::PodEvent::Started { key: _, at: _ } | flockwork::protocol::effect::PodEvent::Postponed { key: _ } | flockwork::protocol::effect::PodEvent::Reported { key: _, report: _ } | flockwork::protocol::effect::PodEvent::Ended { key: _, at: _, end: _, left: _ } => {} } } // the shape of flockwork::protocol::effect::PodEvent
+fn _2722(it: flockwork::protocol::effect::PodReport) { match it { flockwork::protocol::effect::PodReport::Progress(_) | flockwork::protocol::effect::PodReport::Checkpoint { answer: _, serial: _, at: _, blob: _ } | flockwork::protocol::effect::PodReport::StoredCheckpoint { answer: _, serial: _, at: _, stored: _ } | flockwork::protocol::effect::PodReport::Result { answer: _, serial: _, blob: _ } | flockwork::protocol::effect::PodReport::Requeue | flockwork::protocol::effect::PodReport::Exited(_) | flockwork::protocol::effect::PodReport::Services(_) | flockwork::protocol::effect::PodReport::Output { at: _, tails: _ } => {} } } // the shape of flockwork::protocol::effect::PodReport
+fn _2723() { let _: flockwork::protocol::effect::PodStart = flockwork::protocol::effect::PodStart { key: loop {}, number: loop {}, fence: loop {}, submission: loop {}, checkpoint: loop {}, stored_checkpoint: loop {}, gpus: loop {}, rank: loop {} }; } // the shape of flockwork::protocol::effect::PodStart
+fn _2724(it: flockwork::protocol::effect::Rejected) { match it { flockwork::protocol::effect::Rejected::Stale | flockwork::protocol::effect::Rejected::Overtaken | flockwork::protocol::effect::Rejected::NotStored | flockwork::protocol::effect::Rejected::NoSpace | flockwork::protocol::effect::Rejected::OtherRank => {} } } // the shape of flockwork::protocol::effect::Rejected
+fn _2725(it: flockwork::protocol::failure_detector::Protocol) { match it { flockwork::protocol::failure_detector::Protocol::Udp | flockwork::protocol::failure_detector::Protocol::Tcp => {} } } // the shape of flockwork::protocol::failure_detector::Protocol
+fn _2726() { let _: flockwork::protocol::handoff::TooFewCopies = flockwork::protocol::handoff::TooFewCopies { partitions: loop {}, jobs: loop {}, revision: loop {} }; } // the shape of flockwork::protocol::handoff::TooFewCopies
+fn _2727() { let _: flockwork::protocol::job_statistics::JobStatistics = flockwork::protocol::job_statistics::JobStatistics { ended: loop {}, waiting_times: loop {}, run_times: loop {} }; } // the shape of flockwork::protocol::job_statistics::JobStatistics
+fn _2728(it: flockwork::protocol::lifecycle::ExecutorAction) { match it { flockwork::protocol::lifecycle::ExecutorAction::Wait | flockwork::protocol::lifecycle::ExecutorAction::EndPod(_) | flockwork::protocol::lifecycle::ExecutorAction::ReturnAttempt(_) | flockwork::protocol::lifecycle::ExecutorAction::ReportLostInRestart | flockwork::protocol::lifecycle::ExecutorAction::Revive | flockwork::protocol::lifecycle::ExecutorAction::ReportNotStarted => {} } } // the shape of flockwork::protocol::lifecycle::ExecutorAction
+fn _2729(it: flockwork::protocol::lifecycle::OwnerAction) { match it { flockwork::protocol::lifecycle::OwnerAction::Nothing | flockwork::protocol::lifecycle::OwnerAction::Wait(_) | flockwork::protocol::lifecycle::OwnerAction::MarkLost(_) | flockwork::protocol::lifecycle::OwnerAction::MarkLostProvisionally(_) | flockwork::protocol::lifecycle::OwnerAction::TimeOut(_) | flockwork::protocol::lifecycle::OwnerAction::CancelForToken | flockwork::protocol::lifecycle::OwnerAction::Confirm(_) | flockwork::protocol::lifecycle::OwnerAction::AwaitJobs(_) | flockwork::protocol::lifecycle::OwnerAction::Place | flockwork::protocol::lifecycle::OwnerAction::RunTasks(_) => {} } } // the shape of flockwork::protocol::lifecycle::OwnerAction
+fn _2730<'a>() { let _: flockwork::protocol::lifecycle::OwnerContext<'a> = flockwork::protocol::lifecycle::OwnerContext { view: loop {}, revoked_tokens: loop {}, known_since: loop {}, idle_since: loop {}, unknown_nodes_until: loop {}, undisputed_since: loop {}, exclusive_start_delay: loop {}, absences: loop {}, is_from_before_cut: loop {}, hold_back: loop {}, refutation_timeout: loop {} }; } // the shape of flockwork::protocol::lifecycle::OwnerContext
+fn _2731(it: flockwork::protocol::lifecycle::PodState) { match it { flockwork::protocol::lifecycle::PodState::None | flockwork::protocol::lifecycle::PodState::Running | flockwork::protocol::lifecycle::PodState::Ending => {} } } // the shape of flockwork::protocol::lifecycle::PodState
+fn _2732(it: flockwork::protocol::long_polls::Topic) { match it { flockwork::protocol::long_polls::Topic::Job(_) | flockwork::protocol::long_polls::Topic::Events => {} } } // the shape of flockwork::protocol::long_polls::Topic
+fn _2733(it: flockwork::protocol::membership::CannotForget) { match it { flockwork::protocol::membership::CannotForget::Unknown(_) | flockwork::protocol::membership::CannotForget::IsLive { name: _, state: _ } => {} } } // the shape of flockwork::protocol::membership::CannotForget
+fn _2734() { let _: flockwork::protocol::membership::MemberReport = flockwork::protocol::membership::MemberReport { node: loop {}, name: loop {}, generation: loop {}, incarnation: loop {}, status: loop {}, state: loop {}, since: loop {}, round_trip_ms: loop {}, suspicion: loop {} }; } // the shape of flockwork::protocol::membership::MemberReport
+fn _2735(it: flockwork::protocol::membership::MembershipOutput) { match it { flockwork::protocol::membership::MembershipOutput::Probe { to: _, addr: _, probe: _, by_link: _ } | flockwork::protocol::membership::MembershipOutput::OwnInfoChanged { urgent: _ } | flockwork::protocol::membership::MembershipOutput::MemberChanged { node: _, was: _, reason: _ } | flockwork::protocol::membership::MembershipOutput::Forgotten { node: _, name: _ } | flockwork::protocol::membership::MembershipOutput::Call { addr: _ } | flockwork::protocol::membership::MembershipOutput::SendAbsentMembers { to: _, members: _ } | flockwork::protocol::membership::MembershipOutput::LateTick { by: _ } => {} } } // the shape of flockwork::protocol::membership::MembershipOutput
+fn _2736() { let _: flockwork::protocol::membership::MembershipReport = flockwork::protocol::membership::MembershipReport { local_health: loop {}, withheld_until: loop {}, conflict: loop {}, complaints: loop {}, members: loop {}, history: loop {} }; } // the shape of flockwork::protocol::membership::MembershipReport
+fn _2737(it: flockwork::protocol::membership::Protocol) { match it { flockwork::protocol::membership::Protocol::Udp | flockwork::protocol::membership::Protocol::Tcp => {} } } // the shape of flockwork::protocol::membership::Protocol
+fn _2738() { let _: flockwork::protocol::membership::Rules = flockwork::protocol::membership::Rules { refutation: loop {}, lifeguard: loop {}, own_probe: loop {} }; } // the shape of flockwork::protocol::membership::Rules
+fn _2739() { let _: flockwork::protocol::membership::SuspicionReport = flockwork::protocol::membership::SuspicionReport { since: loop {}, until: loop {}, voters: loop {}, silent: loop {}, refused: loop {}, remembered: loop {} }; } // the shape of flockwork::protocol::membership::SuspicionReport
+fn _2740() { let _: flockwork::protocol::membership::Verdict = flockwork::protocol::membership::Verdict { at: loop {}, node: loop {}, was: loop {}, is: loop {}, reason: loop {} }; } // the shape of flockwork::protocol::membership::Verdict
+fn _2741() { let _: flockwork::protocol::peer::PeerStart = flockwork::protocol::peer::PeerStart { config: loop {}, node_info: loop {}, has_seeds: loop {}, records: loop {}, known_at: loop {}, blobs: loop {}, members: loop {}, previous_run: loop {}, seed: loop {} }; } // the shape of flockwork::protocol::peer::PeerStart
+fn _2742() { let _: flockwork::protocol::pending_reason::PendingReason = flockwork::protocol::pending_reason::PendingReason { waiting_for: loop {}, sentence: loop {} }; } // the shape of flockwork::protocol::pending_reason::PendingReason
+fn _2743(it: flockwork::protocol::pending_reason::WaitingFor) { match it { flockwork::protocol::pending_reason::WaitingFor::Time | flockwork::protocol::pending_reason::WaitingFor::Resources | flockwork::protocol::pending_reason::WaitingFor::FittingNode | flockwork::protocol::pending_reason::WaitingFor::Jobs | flockwork::protocol::pending_reason::WaitingFor::Queue | flockwork::protocol::pending_reason::WaitingFor::Majority | flockwork::protocol::pending_reason::WaitingFor::Resume => {} } } // the shape of flockwork::protocol::pending_reason::WaitingFor
+fn _2744(it: flockwork::protocol::previous_run::PreviousRunEnd) { match it { flockwork::protocol::previous_run::PreviousRunEnd::KilledAt(_) | flockwork::protocol::previous_run::PreviousRunEnd::EndedBefore(_) => {} } } // the shape of flockwork::protocol::previous_run::PreviousRunEnd
+fn _2745() { let _: flockwork::protocol::previous_run::PreviousRunOutcomes = flockwork::protocol::previous_run::PreviousRunOutcomes { starts: loop {}, pods: loop {}, booted_at: loop {} }; } // the shape of flockwork::protocol::previous_run::PreviousRunOutcomes
+fn _2746(it: flockwork::protocol::quotas::Exceeded) { match it { flockwork::protocol::quotas::Exceeded::Memory | flockwork::protocol::quotas::Exceeded::Disk | flockwork::protocol::quotas::Exceeded::Unfinished => {} } } // the shape of flockwork::protocol::quotas::Exceeded
+fn _2747(it: flockwork::protocol::quotas::QuotaHolder) { match it { flockwork::protocol::quotas::QuotaHolder::Person(_) | flockwork::protocol::quotas::QuotaHolder::Files => {} } } // the shape of flockwork::protocol::quotas::QuotaHolder
+fn _2748() { let _: flockwork::protocol::quotas::QuotaUsage = flockwork::protocol::quotas::QuotaUsage { bytes: loop {}, large_bytes: loop {}, disk_bytes: loop {}, unfinished: loop {} }; } // the shape of flockwork::protocol::quotas::QuotaUsage
+fn _2749<W>() { let _: flockwork::protocol::replication::CopyWaitResult<W> = flockwork::protocol::replication::CopyWaitResult { job: loop {}, replicas: loop {}, wanted: loop {}, token: loop {} }; } // the shape of flockwork::protocol::replication::CopyWaitResult
+fn _2750() { let _: flockwork::protocol::ring::ViewChange = flockwork::protocol::ring::ViewChange { has_majority_changed: loop {}, former: loop {} }; } // the shape of flockwork::protocol::ring::ViewChange
+fn _2751(it: flockwork::protocol::sabotage::Bug) { match it { flockwork::protocol::sabotage::Bug::AcknowledgeBeforeSync | flockwork::protocol::sabotage::Bug::AcknowledgeWithTooFew | flockwork::protocol::sabotage::Bug::SkipAntiEntropy | flockwork::protocol::sabotage::Bug::LastWriterWins | flockwork::protocol::sabotage::Bug::ActBeforeComparing | flockwork::protocol::sabotage::Bug::TrustViewAfterPause | flockwork::protocol::sabotage::Bug::KeepMisplacedCopies | flockwork::protocol::sabotage::Bug::DropCopyTooEarly | flockwork::protocol::sabotage::Bug::StartBeforeReplicated | flockwork::protocol::sabotage::Bug::DropBeforeSealed | flockwork::protocol::sabotage::Bug::SealWithoutAsking | flockwork::protocol::sabotage::Bug::ExpireTooEarly | flockwork::protocol::sabotage::Bug::ReuseCounters | flockwork::protocol::sabotage::Bug::IgnoreStop | flockwork::protocol::sabotage::Bug::MiscountFailures | flockwork::protocol::sabotage::Bug::MiscountLosses | flockwork::protocol::sabotage::Bug::IgnoreDownExecutors | flockwork::protocol::sabotage::Bug::ForgetKeys | flockwork::protocol::sabotage::Bug::ExceedCapacity | flockwork::protocol::sabotage::Bug::IgnoreLateReports | flockwork::protocol::sabotage::Bug::StartTwice | flockwork::protocol::sabotage::Bug::LeaveWithoutHandoff | flockwork::protocol::sabotage::Bug::AcceptOlderCheckpoint | flockwork::protocol::sabotage::Bug::IgnoreCheckpoint | flockwork::protocol::sabotage::Bug::StartExclusiveTooEarly | flockwork::protocol::sabotage::Bug::StopAtFirstMisfit | flockwork::protocol::sabotage::Bug::ForgetHalt | flockwork::protocol::sabotage::Bug::StopWatchingAtEnd | flockwork::protocol::sabotage::Bug::MarkHandledTooEarly | flockwork::protocol::sabotage::Bug::StartRankAlone | flockwork::protocol::sabotage::Bug::OutliveRound | flockwork::protocol::sabotage::Bug::ForgetNeededFiles | flockwork::protocol::sabotage::Bug::DropFilesAtStart | flockwork::protocol::sabotage::Bug::TrustMinority | flockwork::protocol::sabotage::Bug::DropCopiesAtStop | flockwork::protocol::sabotage::Bug::IgnoreOtherOwners | flockwork::protocol::sabotage::Bug::IgnoreShares | flockwork::protocol::sabotage::Bug::PreemptAtOnce | flockwork::protocol::sabotage::Bug::ForgetHooksAtTakeover => {} } } // the shape of flockwork::protocol::sabotage::Bug
+fn _2752() { let _: flockwork::protocol::sabotage::Sabotage = flockwork::protocol::sabotage::Sabotage {  }; } // the shape of flockwork::protocol::sabotage::Sabotage
+fn _2753() { let _: flockwork::protocol::schedules::DueRuns = flockwork::protocol::schedules::DueRuns { begin: loop {}, last: loop {} }; } // the shape of flockwork::protocol::schedules::DueRuns
+fn _2754() { let _: Convergence = Convergence { converged: loop {}, since: loop {}, since_moment: loop {}, fingerprints: loop {}, replicated_partitions: loop {}, in_sync: loop {}, behind: loop {}, misplaced_copies: loop {}, missing_copies: loop {}, moving: loop {} }; } // the shape of flockwork::protocol::snapshot::Convergence
+fn _2755() { let _: JobCounts = JobCounts { held: loop {}, open: loop {}, owned: loop {}, waiting: loop {}, impossible: loop {}, pods: loop {} }; } // the shape of flockwork::protocol::snapshot::JobCounts
+fn _2756() { let _: MissingCopies = MissingCopies { objects: loop {}, copied_from: loop {} }; } // the shape of flockwork::protocol::snapshot::MissingCopies
+fn _2757() { let _: Moving = Moving { since: loop {}, since_moment: loop {}, records: loop {}, handed_off: loop {}, partitions: loop {}, waiting_to_be_sent: loop {} }; } // the shape of flockwork::protocol::snapshot::Moving
+fn _2758() { let _: QuarantinedRecord = QuarantinedRecord { job: loop {}, reason: loop {} }; } // the shape of flockwork::protocol::snapshot::QuarantinedRecord
+fn _2759() { let _: Snapshot = Snapshot { now: loop {}, node: loop {}, generation: loop {}, node_info: loop {}, not_ready: loop {}, complaints: loop {}, seeds_unanswered: loop {}, local_health: loop {}, view: loop {}, absences: loop {}, hold_back: loop {}, placement: loop {}, convergence: loop {}, quarantined: loop {}, jobs: loop {}, statistics: loop {}, round_trips: loop {}, commit_times: loop {}, counters: loop {}, clock_skews_ms: loop {}, paths: loop {}, free_disk_bytes: loop {} }; } // the shape of flockwork::protocol::snapshot::Snapshot
+fn _2760() { let _: flockwork::protocol::storage_queue::Durable = flockwork::protocol::storage_queue::Durable { records: loop {}, blobs: loop {} }; } // the shape of flockwork::protocol::storage_queue::Durable
+fn _2761(it: flockwork::protocol::storage_queue::Outgoing) { match it { flockwork::protocol::storage_queue::Outgoing::Effect(_) | flockwork::protocol::storage_queue::Outgoing::Answer { call: _, response: _ } | flockwork::protocol::storage_queue::Outgoing::Stored { to: _, seq: _, copies: _ } => {} } } // the shape of flockwork::protocol::storage_queue::Outgoing
+fn _2762() { let _: flockwork::protocol::storage_queue::StoredHere = flockwork::protocol::storage_queue::StoredHere { version: loop {}, job: loop {} }; } // the shape of flockwork::protocol::storage_queue::StoredHere
+fn _2763() where Config: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::Config
+fn _2764() where Driver: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::Driver
+fn _2765() where ErrorCode: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::ErrorCode
+fn _2766() where GuardProgram: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::GuardProgram
+fn _2767() where Handle: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::Handle
+fn _2768() where HandlerContext: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::HandlerContext
+fn _2769() where Handlers: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::Handlers
+fn _2770() where Invite: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::Invite
+fn _2771() where Job: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::Job
+fn _2772() where JobDraft: Clone + Send + Sync + std::cmp::PartialEq + std::convert::From<Spec> + std::fmt::Debug {} // the traits of flockwork::JobDraft
+fn _2773() where flockwork::model::job::JobState: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::JobState
+fn _2774() where Machine: Send + Sync + std::fmt::Debug {} // the traits of flockwork::Machine
+fn _2775() where Node: Send + Sync + std::fmt::Debug {} // the traits of flockwork::Node
+fn _2776() where NodeOptions: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::NodeOptions
+fn _2777() where JobIdPrefix: std::convert::From<ObjectId>, ObjectId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::ObjectId
+fn _2778() where OnPartition: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::OnPartition
+fn _2779() where Profile: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::Profile
+fn _2780() where RequestError: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display, WaitError: std::convert::From<RequestError> {} // the traits of flockwork::RequestError
+fn _2781() where JobDraft: std::convert::From<Spec>, Spec: Clone + Default + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::Spec
+fn _2782() where StartError: Send + Sync + std::convert::From<CredentialsError> + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::StartError
+fn _2783() where WaitError: Clone + Send + Sync + std::convert::From<RequestError> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::WaitError
+fn _2784() where ApiConfig: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::api::ApiConfig
+fn _2785() where flockwork::io::clock::Clock: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::clock::Clock
+fn _2786() where Credentials: Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::credentials::Credentials
+fn _2787() where CredentialsError: Send + Sync + std::convert::From<KeyError> + std::error::Error + std::fmt::Debug + std::fmt::Display, StartError: std::convert::From<CredentialsError> {} // the traits of flockwork::io::credentials::CredentialsError
+fn _2788() where Executor: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::Executor
+fn _2789() where ExecutorConfig: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::ExecutorConfig
+fn _2790() where GuardProgram: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::io::executor::GuardProgram
+fn _2791() where HandlerContext: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::HandlerContext
+fn _2792() where Handlers: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::Handlers
+fn _2793() where JobInputs: Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::JobInputs
+fn _2794() where LogWriter: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::LogWriter
+fn _2795() where ReportError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::io::executor::ReportError
+fn _2796() where Reporter: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::executor::Reporter
+fn _2797() where Found: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::io::gpus::Found
+fn _2798() where GpuList: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::TryFrom<String> + std::fmt::Debug + std::fmt::Display + std::iter::FromIterator<Gpu> + std::str::FromStr, String: std::convert::From<GpuList> {} // the traits of flockwork::io::gpus::GpuList
+fn _2799() where Https: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::https::Https
+fn _2800() where Key: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::keys::Key
+fn _2801() where CredentialsError: std::convert::From<KeyError>, KeyError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::io::keys::KeyError
+fn _2802() where DiskSpace: Clone + Default + Send + Sync + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::machine::DiskSpace
+fn _2803() where Machine: Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::machine::Machine
+fn _2804() where MachineLoad: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::machine::MachineLoad
+fn _2805() where MemoryKills: Send + Sync + std::fmt::Debug {} // the traits of flockwork::io::machine::MemoryKills
+fn _2806() where OwnGroups: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::io::machine::OwnGroups
+fn _2807() where ProcessUsage: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::machine::ProcessUsage
+fn _2808() where LogFormat: Clone + Default + Send + Sync + clap::ValueEnum + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::io::telemetry::LogFormat
+fn _2809() where TelemetryError: Send + Sync + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::io::telemetry::TelemetryError
+fn _2810() where Array: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::array::Array
+fn _2811() where ArrayJobs: Clone + Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::array::ArrayJobs
+fn _2812() where ArrayProgress: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::array::ArrayProgress
+fn _2813() where Halt: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::array::Halt
+fn _2814() where Row: Clone + Default + Send + Sync + serde::de::DeserializeOwned + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::array::Row
+fn _2815() where TaskCounts: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::array::TaskCounts
+fn _2816() where TaskMemory: Clone + Default + Send + Sync + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::array::TaskMemory
+fn _2817() where TaskOf: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::array::TaskOf
+fn _2818() where Attempt: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::attempt::Attempt
+fn _2819() where AttemptOutcome: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::attempt::AttemptOutcome
+fn _2820() where Claim: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::attempt::Claim
+fn _2821() where Exit: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::attempt::Exit
+fn _2822() where LostMark: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::attempt::LostMark
+fn _2823() where flockwork::model::attempt::Overlap: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::attempt::Overlap
+fn _2824() where Phase: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::attempt::Phase
+fn _2825() where Usage: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::attempt::Usage
+fn _2826() where Blob: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::blob::Blob
+fn _2827() where BlobId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::blob::BlobId
+fn _2828() where BlobRef: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::blob::BlobRef
+fn _2829() where ParseBlobIdError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::blob::ParseBlobIdError
+fn _2830() where Config: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::config::Config
+fn _2831() where Profile: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::config::Profile
+fn _2832() where Timing: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::config::Timing
+fn _2833() where Condition: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::dependency::Condition
+fn _2834() where Dependency: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::dependency::Dependency
+fn _2835() where Entry: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::export::Entry
+fn _2836() where ReadError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::export::ReadError
+fn _2837() where Reader: Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::export::Reader
+fn _2838() where Writer: Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::export::Writer
+fn _2839() where ExportedJob: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::export::records::ExportedJob
+fn _2840() where Attributes: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::file::Attributes
+fn _2841() where FileContent: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::file::FileContent
+fn _2842() where FileRef: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::file::FileRef
+fn _2843() where Tree: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::file::Tree
+fn _2844() where Step: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::flow::Step
+fn _2845() where Gpu: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug, GpuList: std::iter::FromIterator<Gpu> {} // the traits of flockwork::model::gpu::Gpu
+fn _2846() where GpuShares: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash {} // the traits of flockwork::model::gpu::GpuShares
+fn _2847() where HookOf: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::hook::HookOf
+fn _2848() where Reported: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::hook::Reported
+fn _2849() where Trigger: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::hook::Trigger
+fn _2850() where Actor: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Actor
+fn _2851() where AttemptKey: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::AttemptKey
+fn _2852() where Dot: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy, crdts::Dot<Actor>: std::convert::From<Dot> {} // the traits of flockwork::model::id::Dot
+fn _2853() where Fence: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Fence
+fn _2854() where Generation: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Generation
+fn _2855() where Incarnation: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::id::Incarnation
+fn _2856() where JobIdPrefix: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<ObjectId> + std::fmt::Debug + std::fmt::Display + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::JobIdPrefix
+fn _2857() where KeyId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::KeyId
+fn _2858() where NodeId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::NodeId
+fn _2859() where JobIdPrefix: std::convert::From<ObjectId>, ObjectId: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::id::ObjectId
+fn _2860() where ParseIdError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::id::ParseIdError
+fn _2861() where Partition: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy, PartitionSet: std::iter::FromIterator<Partition> {} // the traits of flockwork::model::id::Partition
+fn _2862() where Invite: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::model::invite::Invite
+fn _2863() where ParseInviteError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::invite::ParseInviteError
+fn _2864() where ParseTokenError: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::invite::ParseTokenError
+fn _2865() where Secret: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::invite::Secret
+fn _2866() where Token: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::model::invite::Token
+fn _2867() where CacheKey: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::CacheKey
+fn _2868() where Changes: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Changes
+fn _2869() where EqualJob: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::job::EqualJob
+fn _2870() where Job: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::job::Job
+fn _2871() where flockwork::model::job::JobState: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::job::JobState
+fn _2872() where Reuse: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Reuse
+fn _2873() where flockwork::model::job::Seal: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Seal
+fn _2874() where flockwork::model::job::StopKind: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::job::StopKind
+fn _2875() where StopRequest: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::job::StopRequest
+fn _2876() where flockwork::model::job::Submission: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::job::Submission
+fn _2877() where Update: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::job::Update
+fn _2878() where flockwork::model::job::Version: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::job::Version
+fn _2879() where Kind: Clone + Send + Sync + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::kind::Kind
+fn _2880() where AbsentMember: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::AbsentMember
+fn _2881() where AbsentMembers: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::AbsentMembers
+fn _2882() where ClusterSettings: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::ClusterSettings
+fn _2883() where DrainOrder: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::member::DrainOrder
+fn _2884() where DrainProgress: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::member::DrainProgress
+fn _2885() where Fingerprint: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::member::Fingerprint
+fn _2886() where Load: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::Load
+fn _2887() where Member: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::Member
+fn _2888() where MemberState: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::member::MemberState
+fn _2889() where NodeInfo: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::NodeInfo
+fn _2890() where PartitionSet: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::iter::FromIterator<Partition> {} // the traits of flockwork::model::member::PartitionSet
+fn _2891() where Status: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::member::Status
+fn _2892() where WaitingDemand: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::member::WaitingDemand
+fn _2893() where Ports: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::convert::From<Vec<(u16, i16)>> + std::fmt::Debug + std::hash::Hash, Vec<(u16, i16)>: std::convert::From<Ports> {} // the traits of flockwork::model::ports::Ports
+fn _2894() where Excess: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::queue::Excess
+fn _2895() where Queue: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::str::FromStr + utoipa::ToSchema {} // the traits of flockwork::model::queue::Queue
+fn _2896() where QueueStatus: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::queue::QueueStatus
+fn _2897() where Rate: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::queue::Rate
+fn _2898() where Checkpoint: Clone + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::report::Checkpoint
+fn _2899() where LogTail: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::LogTail
+fn _2900() where LogTails: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::LogTails
+fn _2901() where Progress: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::report::Progress
+fn _2902() where ResultRef: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::ResultRef
+fn _2903() where StoredCheckpoint: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::StoredCheckpoint
+fn _2904() where TailOrder: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::report::TailOrder
+fn _2905() where EncodedJob: Clone + Listed + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::EncodedJob
+fn _2906() where ErrorCode: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::request::ErrorCode
+fn _2907() where Event: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Event
+fn _2908() where EventKind: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::EventKind
+fn _2909() where Explanation: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Explanation
+fn _2910() where JobDraft: Clone + Send + Sync + std::cmp::PartialEq + std::convert::From<Spec> + std::fmt::Debug {} // the traits of flockwork::model::request::JobDraft
+fn _2911() where JobFilter: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::JobFilter
+fn _2912() where JobSnapshot: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::JobSnapshot
+fn _2913() where JobToCreate: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::JobToCreate
+fn _2914() where ListCursor: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::request::ListCursor
+fn _2915() where NamePattern: Default + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::request::NamePattern
+fn _2916() where NodeImpact: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::NodeImpact
+fn _2917() where Receipt: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Receipt
+fn _2918() where Request: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Request
+fn _2919() where RequestError: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display, WaitError: std::convert::From<RequestError> {} // the traits of flockwork::model::request::RequestError
+fn _2920() where Response: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Response
+fn _2921() where SubmitOutcome: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::SubmitOutcome
+fn _2922() where Submitted: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::request::Submitted
+fn _2923() where Cpus: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::resources::Cpus
+fn _2924() where Gpus: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::resources::Gpus
+fn _2925() where Memory: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr {} // the traits of flockwork::model::resources::Memory
+fn _2926() where Resources: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash {} // the traits of flockwork::model::resources::Resources
+fn _2927() where Placement: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::ring::Placement
+fn _2928() where Content: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::roster::Content
+fn _2929() where NotAdmitted: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::roster::NotAdmitted
+fn _2930() where Permission: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::roster::Permission
+fn _2931() where Role: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::str::FromStr + utoipa::ToSchema {} // the traits of flockwork::model::roster::Role
+fn _2932() where Roster: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::roster::Roster
+fn _2933() where Statement: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::roster::Statement
+fn _2934() where Rank: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::round::Rank
+fn _2935() where RankEnd: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::round::RankEnd
+fn _2936() where RankPhase: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::round::RankPhase
+fn _2937() where Ready: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::round::Ready
+fn _2938() where Round: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::round::Round
+fn _2939() where Scale: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::scale::Scale
+fn _2940() where Missed: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::schedule::Missed
+fn _2941() where flockwork::model::schedule::Overlap: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::schedule::Overlap
+fn _2942() where Schedule: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::schedule::Schedule
+fn _2943() where ScheduleAction: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::schedule::ScheduleAction
+fn _2944() where Times: Send + Sync + std::fmt::Debug {} // the traits of flockwork::model::schedule::Times
+fn _2945() where Check: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::str::FromStr {} // the traits of flockwork::model::service::Check
+fn _2946() where Service: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::service::Service
+fn _2947() where ServiceInstance: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::service::ServiceInstance
+fn _2948() where Obstacle: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::shape::Obstacle
+fn _2949() where Shape: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::shape::Shape
+fn _2950() where Backoff: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Backoff
+fn _2951() where Base64Bytes: Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::spec::Base64Bytes
+fn _2952() where Driver: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Driver
+fn _2953() where Durability: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Durability
+fn _2954() where InvalidField: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display, RequestError: std::convert::From<InvalidField>, StartError: std::convert::From<InvalidField> {} // the traits of flockwork::model::spec::InvalidField
+fn _2955() where Limit: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Limit
+fn _2956() where OnPartition: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::OnPartition
+fn _2957() where Pull: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::spec::Pull
+fn _2958() where JobDraft: std::convert::From<Spec>, Spec: Clone + Default + Extensible + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::spec::Spec
+fn _2959() where Stdin: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::hash::Hash {} // the traits of flockwork::model::spec::Stdin
+fn _2960() where TextOrBytes: Send + Sync + serde::de::DeserializeOwned + std::fmt::Debug + utoipa::ToSchema {} // the traits of flockwork::model::spec::TextOrBytes
+fn _2961() where CoarseMoment: Clone + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy {} // the traits of flockwork::model::time::CoarseMoment
+fn _2962() where Moment: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + std::ops::Add<std::time::Duration> + std::ops::Sub<std::time::Duration> {} // the traits of flockwork::model::time::Moment
+fn _2963() where Now: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::time::Now
+fn _2964() where Timestamp: Clone + Default + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::fmt::Display + std::hash::Hash + std::marker::Copy + std::ops::Add<std::time::Duration> + std::ops::Sub<std::time::Duration> {} // the traits of flockwork::model::time::Timestamp
+fn _2965() where Span: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display + std::marker::Copy {} // the traits of flockwork::model::trace::Span
+fn _2966() where UnknownFields: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug {} // the traits of flockwork::model::unknown::UnknownFields
+fn _2967() where BlobPart: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::BlobPart
+fn _2968() where CallTicket: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::wire::CallTicket
+fn _2969() where Credential: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Credential
+fn _2970() where Frame: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Frame
+fn _2971() where Hello: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Hello
+fn _2972() where LogChunk: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::LogChunk
+fn _2973() where LogPiece: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::LogPiece
+fn _2974() where LogRequest: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::LogRequest
+fn _2975() where Message: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Message
+fn _2976() where Probe: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::Probe
+fn _2977() where ProbeBody: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::ProbeBody
+fn _2978() where RelayMessage: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::model::wire::RelayMessage
+fn _2979() where Stream: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::Ord + std::cmp::PartialEq + std::cmp::PartialOrd + std::fmt::Debug + std::hash::Hash + std::marker::Copy + utoipa::ToSchema {} // the traits of flockwork::model::wire::Stream
+fn _2980() where UnknownFrame: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::model::wire::UnknownFrame
+fn _2981() where UnreadableFrame: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::wire::UnreadableFrame
+fn _2982() where Node: Send + Sync + std::fmt::Debug {} // the traits of flockwork::node::Node
+fn _2983() where StartError: Send + Sync + std::convert::From<CredentialsError> + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::StartError
+fn _2984() where Stopped: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::Stopped
+fn _2985() where Unreached: Clone + Send + Sync + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::Unreached
+fn _2986() where WaitError: Clone + Send + Sync + std::convert::From<RequestError> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::node::WaitError
+fn _2987() where ClusterFiles: Clone + FileStore + Send + Sync + std::fmt::Debug {} // the traits of flockwork::node::files::ClusterFiles
+fn _2988() where Handle: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::node::handle::Handle
+fn _2989() where NodeOptions: Clone + Send + Sync + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::node::options::NodeOptions
+fn _2990() where Convergence: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::protocol::snapshot::Convergence
+fn _2991() where JobCounts: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::protocol::snapshot::JobCounts
+fn _2992() where MissingCopies: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::protocol::snapshot::MissingCopies
+fn _2993() where Moving: Clone + Default + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug + std::marker::Copy {} // the traits of flockwork::protocol::snapshot::Moving
+fn _2994() where QuarantinedRecord: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug {} // the traits of flockwork::protocol::snapshot::QuarantinedRecord
+fn _2995() where Snapshot: Clone + Send + Sync + std::fmt::Debug {} // the traits of flockwork::protocol::snapshot::Snapshot
