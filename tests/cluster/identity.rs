@@ -26,7 +26,8 @@ async fn node_with_a_copied_data_directory_refuses_to_start() {
 #[tokio::test]
 async fn copied_node_is_refused_after_the_original_changed_its_address() {
     let mut cluster = Cluster::of(3).await;
-    cluster.kill(2).await;
+    // Kill the guard, too: it would write to the data directory while the test copies it.
+    cluster.kill_with_its_guard(2).await;
     let copy = cluster.add("copy", Some(2));
     // The copy searches for the original at its old address.
     cluster.change_cluster_address(2);
@@ -47,7 +48,8 @@ async fn copied_node_is_refused_after_the_original_changed_its_address() {
 #[tokio::test]
 async fn original_node_refuses_to_start_while_its_copy_runs() {
     let mut cluster = Cluster::of(3).await;
-    cluster.kill(2).await;
+    // Kill the guard, too: it would write to the data directory while the test copies it.
+    cluster.kill_with_its_guard(2).await;
     let copy = cluster.add("node-2", Some(2));
     cluster.restart(&[copy]).await;
     cluster.agree().await;
