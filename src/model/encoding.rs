@@ -1,4 +1,7 @@
 //! Helps serde to write MessagePack, and to read values within limits of length, depth and memory.
+//!
+//! An optimized crate compiles its own copy of all generic code that it calls. So other crates read and write jobs and frames
+//! through the plain functions of this file.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -6,6 +9,9 @@ use std::sync::Arc;
 
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::job::{Job, Submission};
+use crate::wire::Frame;
 
 /// Writes `value` as MessagePack with field names.
 ///
@@ -15,6 +21,23 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, rmp_serde::en
     let mut bytes = Vec::with_capacity(128);
     rmp_serde::encode::write_named(&mut bytes, value)?;
     Ok(bytes)
+}
+
+pub fn frame_to_vec(frame: &Frame) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    to_vec(frame)
+}
+
+pub fn submission_to_vec(submission: &Submission) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    to_vec(submission)
+}
+
+pub fn append_job(bytes: &mut Vec<u8>, job: &Job) -> Result<(), rmp_serde::encode::Error> {
+    rmp_serde::encode::write_named(bytes, job)
+}
+
+/// Reads a job that this node has written.
+pub fn read_job(bytes: &[u8]) -> Result<Job, rmp_serde::decode::Error> {
+    rmp_serde::from_slice(bytes)
 }
 
 /// Reads a list, and refuses it if it has more than `MAX` elements.

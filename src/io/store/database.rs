@@ -292,7 +292,7 @@ impl Database {
                     self.next_row += 1;
                     self.next_row - 1
                 });
-                envelope::pack(record.as_ref(), &mut self.buffer);
+                envelope::pack_job(record, &mut self.buffer);
                 let known_at = commit.known_at.get(&record.id).map(envelope::packed);
                 put.execute(params![row, record.id.0.to_be_bytes(), self.buffer, known_at])?;
                 self.bytes_since_log_check += ROW_BYTES + self.buffer.len();

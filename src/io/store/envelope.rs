@@ -9,6 +9,8 @@
 //! MessagePack contains the names of the fields, so older and newer versions can read each other's values. The format
 //! number increases only if older versions must not read a new value.
 
+use flockwork_model::encoding;
+use flockwork_model::job::Job;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -40,9 +42,18 @@ pub(super) enum Unreadable {
 
 /// Encodes `value` and replaces the content of `buffer`.
 pub(super) fn pack<T: Serialize>(value: &T, buffer: &mut Vec<u8>) {
+    pack_with(buffer, |buffer| rmp_serde::encode::write_named(buffer, value));
+}
+
+/// [`pack`] with the code that `model` has compiled.
+pub(super) fn pack_job(job: &Job, buffer: &mut Vec<u8>) {
+    pack_with(buffer, |buffer| encoding::append_job(buffer, job));
+}
+
+fn pack_with(buffer: &mut Vec<u8>, append: impl FnOnce(&mut Vec<u8>) -> Result<(), rmp_serde::encode::Error>) {
     buffer.clear();
     buffer.extend_from_slice(&[FORMAT, 0, 0, 0, 0]);
-    rmp_serde::encode::write_named(buffer, value).expect("MessagePack can represent all stored types");
+    append(buffer).expect("MessagePack can represent all stored types");
     let checksum = checksum(FORMAT, &buffer[HEADER_BYTES..]);
     buffer[1..HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
 }
@@ -65,6 +76,11 @@ pub(super) fn pack_bytes(value: &[u8], buffer: &mut Vec<u8>) {
 /// Decodes a value that [`pack`] has written.
 pub(super) fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
     rmp_serde::from_slice(unpack_bytes(bytes)?).map_err(|error| Unreadable::Undecodable(error.to_string()))
+}
+
+/// [`unpack`] with the code that `model` has compiled.
+pub(super) fn unpack_job(bytes: &[u8]) -> Result<Job, Unreadable> {
+    encoding::read_job(unpack_bytes(bytes)?).map_err(|error| Unreadable::Undecodable(error.to_string()))
 }
 
 /// Returns the bytes that [`pack_bytes`] has written.

@@ -8,7 +8,6 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{ScopedJoinHandle, available_parallelism, scope};
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::Job;
 use flockwork_model::packed::{PackedRecord, Packer};
 
 use super::envelope::{self, Unreadable};
@@ -44,7 +43,7 @@ impl RowBatch {
         let mut begin = 0;
         rows.into_iter().map(move |(row, end)| {
             let value = &values[std::mem::replace(&mut begin, end)..end];
-            let result = envelope::unpack::<Job>(value).and_then(|record| {
+            let result = envelope::unpack_job(value).and_then(|record| {
                 record.validate().map_err(|invalid| Unreadable::Invalid(invalid.to_string()))?;
                 Ok(packer.pack_with_label(&record))
             });

@@ -328,7 +328,7 @@ impl Records {
 
     /// Whether a job with this submission gets such a large record.
     pub fn is_large(submission: &Submission) -> bool {
-        encoding::to_vec(submission).is_ok_and(|encoded| encoded.len() > MAX_UNPACKED_RECORD_BYTES)
+        encoding::submission_to_vec(submission).is_ok_and(|encoded| encoded.len() > MAX_UNPACKED_RECORD_BYTES)
     }
 
     /// Packs the cached records that were not used since the last call, except for `MIN_UNPACKED_RECORDS`.

@@ -192,7 +192,7 @@ pub(super) enum EncodeError {
 
 /// Encodes `frame` without its length field.
 pub(super) fn encode(frame: &Frame, max_bytes: usize) -> Result<Bytes, EncodeError> {
-    let encoded = encoding::to_vec(frame)?;
+    let encoded = encoding::frame_to_vec(frame)?;
     if encoded.len() > max_bytes { Err(EncodeError::TooLong(encoded.len())) } else { Ok(encoded.into()) }
 }
 
