@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use flockwork_model::job::JobState;
+
 use crate::client::answers::Job;
 use crate::client::{Client, Request};
 use crate::output::render::shortened;
@@ -20,9 +22,24 @@ pub(super) async fn last_lines(client: &Client, job: &Job) -> Vec<String> {
     if job.attempts.iter().all(|attempt| attempt.started_at.is_none()) {
         return Vec::new();
     }
+    let request = || Request::get(format!("/v1/jobs/{}/logs", job.id)).query("last_bytes", REQUESTED_BYTES);
+    let output = read_end(client, request()).await;
+    let ranks = job.representative_attempt().into_iter().flat_map(|attempt| attempt.ranks.iter().enumerate());
+    let failed: Vec<usize> = ranks.filter(|(_, rank)| rank.end.as_deref() == Some("failed")).map(|it| it.0).collect();
+    let mut lines = lines_of(&of_ranks(&output, &failed).unwrap_or(output));
+    if job.state == JobState::Failed && failed.is_empty() && lines.len() == MAX_LINES {
+        // Standard output may still wait in a buffer when the error is written, and then follows it.
+        let error = lines_of(&read_end(client, request().query("stream", "stderr")).await).pop();
+        if let Some(error) = error.filter(|error| !lines.contains(error)) {
+            lines[0] = error;
+        }
+    }
+    lines
+}
+
+async fn read_end(client: &Client, request: Request) -> String {
     let mut bytes = Vec::new();
     let reading = async {
-        let request = Request::get(format!("/v1/jobs/{}/logs", job.id)).query("last_bytes", REQUESTED_BYTES);
         let Ok(mut stream) = client.open(&request).await else { return };
         while let Ok(Some(part)) = stream.next().await {
             bytes.extend_from_slice(&part);
@@ -31,10 +48,7 @@ pub(super) async fn last_lines(client: &Client, job: &Job) -> Vec<String> {
     };
     // The bytes that have arrived until then are shown.
     let _ = tokio::time::timeout(READ_TIMEOUT, reading).await;
-    let output = String::from_utf8_lossy(&bytes);
-    let ranks = job.representative_attempt().into_iter().flat_map(|attempt| attempt.ranks.iter().enumerate());
-    let failed: Vec<usize> = ranks.filter(|(_, rank)| rank.end.as_deref() == Some("failed")).map(|it| it.0).collect();
-    lines_of(&of_ranks(&output, &failed).unwrap_or_else(|| output.into_owned()))
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Returns the lines that these ranks have written, or `None` if there are none.
