@@ -44,7 +44,7 @@ impl Run {
             None => ("", String::new()),
         };
         format!(
-            "cargo run --release --no-default-features{feature} --example simulate -- \
+            "cargo run --release{feature} --example simulate -- \
              --seed {seed} --nodes {nodes} --minutes {minutes}{pace}{plant}"
         )
     }

@@ -24,4 +24,5 @@ pub mod running_work;
 pub mod sabotage;
 pub mod saved_work;
 pub mod sharing;
+pub mod story_steps;
 pub mod world;

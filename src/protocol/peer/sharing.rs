@@ -1,6 +1,6 @@
 //! `Peer` gives its free capacity to the best waiting job of the cluster, and gossips what other nodes need for that.
 //!
-//! - [`order`](crate::order) compares the jobs, and [`shares`](crate::shares) the people.
+//! - [`order`] compares the jobs, and [`shares`](crate::shares) the people.
 //! - While all known jobs are in one lane and about equally old, no order is computed and no owner is asked.
 //! - The use of a node is gossiped when its load changes anyway. It causes gossip of its own only while several people
 //!   wait, and once a minute while jobs run.

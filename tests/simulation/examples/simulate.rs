@@ -1,13 +1,12 @@
 //! Replays one random seed of the simulation with a trace, or runs many seeds.
 //!
 //! ```text
-//! cargo run --release --no-default-features --example simulate -- --seed 42 [--nodes 5] [--minutes 5] [--quiet]
-//! cargo run --release --no-default-features --example simulate -- --seeds 200 [--first 0] [--nodes 10] [--minutes 10]
-//! cargo run --release --no-default-features --features sabotage --example simulate -- --sabotage [--minutes 5]
+//! cargo run --release --example simulate -- --seed 42 [--nodes 5] [--minutes 5] [--quiet]
+//! cargo run --release --example simulate -- --seeds 200 [--first 0] [--nodes 10] [--minutes 10]
+//! cargo run --release --features sabotage --example simulate -- --sabotage [--minutes 5]
 //! ```
 //!
-//! The last command plants one bug at a time, and shows that the checkers find each of them. The simulator needs only
-//! the layers `model` and `protocol`; without the default features it is built in half the time.
+//! The last command plants one bug at a time, and shows that the checkers find each of them.
 //! `docs/internals/testing.md` lists the promises and the checkers for each.
 #![allow(clippy::disallowed_methods, reason = "the speed of the simulation is measured in real time")]
 

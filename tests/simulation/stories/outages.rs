@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use flockwork_model::array::Array;
-use flockwork_model::attempt::Phase;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
@@ -20,37 +19,6 @@ fn cluster(seed: u64, nodes: usize, slots: u32) -> World {
 
 fn on(node: usize, spec: Spec) -> Spec {
     Spec { require: [("place".to_owned(), format!("n{node}"))].into(), ..spec }
-}
-
-impl World {
-    /// Starts a job that may run anywhere on each slot of `nodes`.
-    fn fill(&mut self, nodes: &[usize], spec: &Spec) -> Vec<ObjectId> {
-        let idle = self.others(nodes);
-        idle.iter().for_each(|node| self.drain(*node, true));
-        self.run_for(SECOND * 2);
-        let slots = nodes.len() * self.options.slots as usize;
-        let jobs: Vec<ObjectId> = (0..slots).map(|_| self.submit(nodes[0], spec.clone())).collect();
-        jobs.iter().for_each(|job| _ = self.wait_for_pod(*job));
-        idle.iter().for_each(|node| self.drain(*node, false));
-        self.run_for(SECOND * 15);
-        jobs
-    }
-
-    fn cut_off_for(&mut self, nodes: &[usize], time: Duration) {
-        self.partition_network(nodes);
-        self.run_for(time);
-        self.heal();
-    }
-
-    #[track_caller]
-    fn assert_first_attempts_succeed(self, jobs: &[ObjectId]) -> Self {
-        let world = self.assert_recovers();
-        for record in jobs.iter().map(|job| world.merged(*job).unwrap()) {
-            let decisive = record.representative_attempt().map(|attempt| (attempt.claim.number, attempt.phase()));
-            assert_eq!(decisive, Some((1, Phase::Succeeded)), "{record:#?}");
-        }
-        world
-    }
 }
 
 #[test]

@@ -34,25 +34,6 @@ fn exclusive(ms: u64) -> Spec {
     Spec { on_partition: OnPartition::Pause, ..work(ms, 0) }
 }
 
-impl World {
-    /// Submits jobs through n0 until one runs on `node`, and cancels the others.
-    fn run_on(&mut self, node: usize, spec: &Spec) -> ObjectId {
-        let jobs: Vec<ObjectId> = (0..self.nodes.len() * 4).map(|_| self.submit(0, spec.clone())).collect();
-        let places: Vec<usize> = jobs.iter().map(|job| self.wait_for_pod(*job)).collect();
-        let chosen = jobs[places.iter().position(|place| *place == node).expect("all slots are in use")];
-        for job in jobs.into_iter().filter(|job| *job != chosen) {
-            self.cancel(0, job).unwrap();
-        }
-        chosen
-    }
-
-    fn restart_as(&mut self, node: usize, is_part_time: bool) {
-        self.kill(node);
-        self.nodes[node].starts_part_time = is_part_time;
-        self.start(node);
-    }
-}
-
 #[test]
 fn part_time_node_serves_clients_and_runs_jobs_but_keeps_no_record() {
     let mut world = mixed_cluster(2, 1);

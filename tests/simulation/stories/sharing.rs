@@ -1,35 +1,16 @@
 //! Tests the order of the cluster, fair shares, changes of jobs and preemption.
 
 use flockwork_model::array::Array;
-use flockwork_model::id::{KeyId, ObjectId};
+use flockwork_model::id::KeyId;
 use flockwork_model::job::{JobState, Update};
 use flockwork_model::queue::Queue;
-use flockwork_model::request::{ErrorCode, Request, RequestError, Response};
+use flockwork_model::request::ErrorCode;
 use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
 use flockwork_simulation::pods::work;
 use flockwork_simulation::sharing;
 use flockwork_simulation::world::{Options, World};
-
-impl World {
-    fn update(&mut self, node: usize, job: ObjectId, update: Update) -> Result<Response, RequestError> {
-        let request = self.ask(node, Request::Update { job: job.into(), update }).expect("the node is up");
-        self.answer(request)
-    }
-
-    fn explanation(&mut self, job: ObjectId) -> String {
-        let request = self.ask(0, Request::Explain(job.into())).expect("the node is up");
-        let Ok(Response::Explanation(explanation)) = self.answer(request) else { panic!("no explanation") };
-        explanation.reason
-    }
-
-    #[track_caller]
-    fn assert_no_violation(&self) {
-        let violations: Vec<String> = self.findings.violations.iter().map(ToString::to_string).collect();
-        assert!(violations.is_empty(), "\n{}", violations.join("\n"));
-    }
-}
 
 fn small_cluster(nodes: usize, slots: u32) -> World {
     cluster_of(Options { slots, ..Options::new(1, nodes) })

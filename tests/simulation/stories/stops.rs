@@ -9,18 +9,6 @@ use super::{SECOND, cluster, cluster_of};
 use flockwork_simulation::pods::work;
 use flockwork_simulation::world::{Options, World};
 
-impl World {
-    pub(super) fn stop(&mut self, node: usize) {
-        self.leave(node);
-        self.wait_until("the node has left", |world| world.nodes[node].has_left);
-    }
-
-    pub(super) fn awaited_by(&self, node: usize) -> Vec<usize> {
-        let hold_back = self.peer(node).unwrap().snapshot(self.local_now(node)).hold_back;
-        hold_back.into_iter().flat_map(|hold| hold.awaited).filter_map(|id| self.place_of(id)).collect()
-    }
-}
-
 /// Returns a stopped cluster of three nodes, and a job that has ended only on the last of them.
 fn stopped_with_old_copies(on_partition: OnPartition) -> (World, ObjectId) {
     let mut world = cluster_of(Options { repair_after: SECOND * 30, ..Options::new(1, 3) });

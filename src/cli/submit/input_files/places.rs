@@ -161,20 +161,17 @@ fn default_name(base: &Path, path: &str) -> String {
 mod tests {
     use super::*;
 
+    /// Relative paths begin at the root of the repository.
     fn names(values: &[&str], lines: &[&str]) -> Result<Vec<String>, String> {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
         let tasks: Vec<Task> = (1..).zip(lines.iter().map(|line| (*line).to_owned())).collect();
         let names = |place| match place {
             Place::Shared { name, .. } => vec![name],
             Place::PerTask { each, .. } => each.into_keys().collect(),
         };
-        Ok(places_of(Path::new(""), values, &tasks)
-            .map_err(|failure| failure.message)?
-            .into_iter()
-            .flat_map(names)
-            .collect())
+        Ok(places_of(root, values, &tasks).map_err(|failure| failure.message)?.into_iter().flat_map(names).collect())
     }
 
-    // Tests run in the directory of the package.
     #[test]
     fn name_in_the_job_follows_from_the_path() {
         for (value, name) in [
