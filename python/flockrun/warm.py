@@ -1,6 +1,6 @@
 """Lets a worker stay after its job, and take further jobs from its node.
 
-`src/io/executor/drivers/workers/channel.rs` describes the messages. A worker stays only if its job has left nothing
+`src/executor/drivers/workers/channel.rs` describes the messages. A worker stays only if its job has left nothing
 running.
 """
 

@@ -81,6 +81,7 @@ async fn each_host_gets_its_result_over_one_connection() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
     let Some(mut hosts) = Hosts::boot(&[Init::Cron]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;
@@ -129,6 +130,7 @@ async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn systemd_runs_the_nodes_of_root_and_of_a_lingering_user() {
     let Some(mut hosts) = Hosts::boot(&[Init::Systemd, Init::Systemd]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;

@@ -93,6 +93,7 @@ async fn halted_array_stops_its_tasks_and_retry_runs_the_others() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn schedule_begins_each_run_once_while_its_owners_are_killed() {
     let mut cluster = Cluster::of(4).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
@@ -134,7 +135,7 @@ async fn command_runs_once_on_each_node() {
 async fn job_with_several_tasks_continues_after_its_last_checkpoint() {
     let mut cluster = Cluster::of(3).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
-    let script = "echo + $FLOCKWORK_TASK >> $1; sleep 0.05; [ $FLOCKWORK_TASK != 7 ]";
+    let script = "echo + $FLOCKWORK_TASK >> $1; sleep 0.05; [ $FLOCKWORK_TASK != 2 ]";
     let spec = json!({
         "command": ["sh", "-c", script, "sh", ledger.path()],
         "array": {"range": "1-100", "tasks_per_job": 100},
@@ -147,7 +148,7 @@ async fn job_with_several_tasks_continues_after_its_last_checkpoint() {
     cluster.kill(killed).await;
 
     let waited = cluster.flockwork(&[(killed + 1) % 3], &["wait", &id]).await;
-    assert_eq!(waited.code, Some(1), "task 7 has failed: {waited:?}");
+    assert_eq!(waited.code, Some(1), "task 2 has failed: {waited:?}");
     let (begun, _) = read_ledger(ledger.path());
-    assert_eq!((begun.len(), begun[&1], begun[&7]), (100, 1, 1), "tasks in the checkpoint ran once: {begun:?}");
+    assert_eq!((begun.len(), begun[&1], begun[&2]), (100, 1, 1), "tasks in the checkpoint ran once: {begun:?}");
 }

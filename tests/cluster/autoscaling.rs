@@ -19,6 +19,15 @@ async fn flockwork(home: &Path, arguments: &[&str]) -> String {
     Running::start(program(home), arguments).finish().await.success()
 }
 
+/// Waits for the cluster of `up`, and lets commands use only its nodes. By default, a node at port 7070 comes first.
+async fn use_cluster_of(up: &mut Running, home: &Path) -> Value {
+    let cluster: Value = serde_json::from_str(&up.line().await).unwrap();
+    let addresses: Value = cluster["nodes"].as_array().unwrap().iter().map(|node| node["http_addr"].clone()).collect();
+    std::fs::create_dir_all(home.join(".config/flockwork")).unwrap();
+    std::fs::write(home.join(".config/flockwork/config.toml"), format!("addr = {addresses}")).unwrap();
+    cluster
+}
+
 /// Submits a job again until a node accepts it. A busy machine can be too slow for the first time.
 async fn submit(home: &Path, key: &str, arguments: &[&str]) -> String {
     let submit = [&["submit", "--key", key], arguments].concat();
@@ -47,12 +56,13 @@ async fn wait_for_nodes(home: &Path, expected: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn local_cluster_grows_while_jobs_wait_and_shrinks_when_idle() {
     let home = TempDir::new().unwrap();
     let home = home.path();
     let arguments = ["up", "--nodes", "1", "--max", "3", "--slots", "2", "--idle", "3s", "-o", "json"];
     let mut up = Running::start(program(home), arguments);
-    up.line().await;
+    use_cluster_of(&mut up, home).await;
     let array = submit(home, "array", &["--array", "1-60", "--", "sleep", "1"]).await;
     wait_for_nodes(home, &["node-1", "node-2", "node-3"]).await;
 
@@ -80,7 +90,7 @@ async fn local_cluster_starts_a_lost_node_again() {
     let home = TempDir::new().unwrap();
     let home = home.path();
     let mut up = Running::start(program(home), ["up", "--nodes", "2", "--max", "3", "-o", "json"]);
-    let cluster: Value = serde_json::from_str(&up.line().await).unwrap();
+    let cluster = use_cluster_of(&mut up, home).await;
     signal(u32::try_from(cluster["nodes"][0]["pid"].as_u64().unwrap()).unwrap(), Signal::KILL);
     eventually("the other node notices", SCALING_TIMEOUT, async || {
         let names = live_nodes(home).await;
@@ -137,6 +147,7 @@ async fn only_jobs_that_new_nodes_can_run_need_nodes() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn hook_gets_absolute_numbers_although_its_caller_is_killed() {
     let cluster = Cluster::with(3, |_| "--slots 1".to_owned()).await;
     let dir = TempDir::new().unwrap();
@@ -185,6 +196,7 @@ async fn hook_gets_absolute_numbers_although_its_caller_is_killed() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn node_with_idle_exit_leaves_when_its_job_has_ended() {
     let mut cluster = Cluster::of(2).await;
     let job = cluster.submit(0, json!({"command": ["sleep", "12"], "require": {"node": "extra"}})).await;

@@ -40,6 +40,7 @@ async fn client_with_two_addresses_survives_the_death_of_one_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn submits_during_node_deaths_create_each_job_exactly_once() {
     const NODES: usize = 4;
     const CLIENTS: usize = 3;

@@ -42,7 +42,7 @@ pub const JOB_TIMEOUT: Duration = seconds(90);
 const MAX_CONCURRENT: usize = 16;
 
 /// Number of clusters that run at the same time. With more, many machines are too slow for the nodes' timing.
-const MAX_CLUSTERS: u32 = 2;
+const MAX_CLUSTERS: u32 = 3;
 static CLUSTERS: Semaphore = Semaphore::const_new(MAX_CLUSTERS as usize);
 
 /// A cluster of node processes. Dropping it ends all processes and checks the nodes' logs for panics.

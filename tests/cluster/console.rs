@@ -105,6 +105,7 @@ async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn console_fits_on_a_phone_and_keeps_the_focus() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(3).await;

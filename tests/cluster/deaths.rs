@@ -190,6 +190,7 @@ async fn leaving_node_hands_off_its_jobs_and_announces_its_shutdown() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn drain_completes_only_after_jobs_ended_and_objects_are_handed_off() {
     let cluster = Cluster::of(4).await;
     let specs: Vec<Value> = (0..60).map(|n| json!({"command": ["echo", n.to_string()]})).collect();

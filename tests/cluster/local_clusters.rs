@@ -23,8 +23,23 @@ async fn demo_succeeds_within_a_minute() {
     assert_eq!((&report["lost"], report["outputs_right"].as_u64()), (&Value::from(0), Some(acknowledged)), "{report}");
 }
 
+/// Commands without `--addr` prefer a node at the default port, which must get no jobs of a test.
+fn is_default_port_free() -> bool {
+    // The socket does not listen, so it disturbs no other test.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    let is_free = socket.bind(([127, 0, 0, 1], 7070).into()).is_ok();
+    if !is_free {
+        crate::skip::skip("a program listens at 127.0.0.1:7070");
+    }
+    is_free
+}
+
 #[tokio::test]
 async fn up_runs_a_cluster_until_ctrl_c() {
+    if !is_default_port_free() {
+        return;
+    }
     let home = TempDir::new().unwrap();
     let data = home.path().join("data");
     let mut up =
@@ -61,6 +76,9 @@ async fn nodes_stop_when_up_is_killed() {
 
 #[tokio::test]
 async fn cluster_in_the_background_runs_until_down() {
+    if !is_default_port_free() {
+        return;
+    }
     let home = TempDir::new().unwrap();
     let data = home.path().join("data");
     let run = async |arguments: &[&str]| Running::start(program(home.path()), arguments).finish().await;

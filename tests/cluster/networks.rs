@@ -257,6 +257,7 @@ async fn first_node_follows_a_new_address_and_keeps_its_job() {
 }
 
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn node_of_version_0_2_0_works_with_a_machine_that_accepts_no_connection() {
     let Some(mut network) = Network::connect(3) else { return };
     network.filter(2, "input", "iifname eth0 meta l4proto udp drop; iifname eth0 ct state new drop");

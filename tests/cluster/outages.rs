@@ -87,6 +87,7 @@ async fn all_jobs_of_a_busy_cluster_run_on_after_a_loss_of_network() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn exclusive_jobs_of_the_majority_run_on_after_another_machine_lost_its_network() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs_beside_idle_machine(&["--on-partition", "pause"]).await;
@@ -95,6 +96,7 @@ async fn exclusive_jobs_of_the_majority_run_on_after_another_machine_lost_its_ne
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn long_job_outlasts_a_short_outage_of_its_own_machine() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs(1, 72, &[]).await;
@@ -199,6 +201,7 @@ for step in range(20):
 print(sys.argv[1], value.hex())";
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn python_tasks_give_the_output_of_a_local_run_despite_outages_and_a_restart() {
     let python = std::process::Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output();
     let Ok(python) = python else { return skip("python3 is not installed") };

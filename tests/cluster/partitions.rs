@@ -93,6 +93,7 @@ async fn both_sides_of_a_network_partition_run_jobs_and_overlaps_are_reported() 
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn exclusive_job_runs_on_only_one_side_of_a_network_partition() {
     let cluster = cluster_with_fault_injection(3).await;
     let sleep = long_sleep();

@@ -92,6 +92,7 @@ async fn leaving_node_warns_only_about_jobs_with_too_few_other_copies() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn nodes_name_the_protocol_that_a_firewall_blocks() {
     let settings = |place| format!("--slots 8 --enable-fault-injection --label place={place}");
     let cluster = Cluster::with(3, settings).await;

@@ -1,6 +1,7 @@
 //! Tests of clusters in which nodes of an earlier release and of this version run together.
 //!
-//! `tests/releases/build.sh` builds each release from the history when a test needs it first.
+//! `tests/releases/build.sh` builds each release from the history when a test needs it first. `.ci/run` leaves the tests
+//! with `version_0_` in their names to `.ci/long`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -16,8 +17,10 @@ use crate::peer_input::{Peer, assert_quarantined, invalid_record};
 use crate::program::{CommandResult, Running, program_at};
 use crate::{eventually, seconds};
 
-/// The release that users upgrade from.
-const PREVIOUS: &str = "0.2.0";
+/// The release that users upgrade from. `.ci/long` repeats the tests with an older one.
+fn previous() -> String {
+    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.3.0".to_owned())
+}
 
 const SECRET: &str = "set before the upgrade";
 
@@ -50,7 +53,7 @@ struct Submitted {
 impl OldClient {
     fn of(cluster: &Cluster) -> Self {
         let addresses: Vec<&str> = cluster.live().into_iter().map(|node| cluster.node(node).http_addr()).collect();
-        Self { release: release(PREVIOUS), addresses: addresses.join(","), home: TempDir::new().unwrap() }
+        Self { release: release(&previous()), addresses: addresses.join(","), home: TempDir::new().unwrap() }
     }
 
     /// Runs a program of the release. An empty token means none.
@@ -136,9 +139,10 @@ impl OldClient {
 
 /// `UPGRADED_NODES=30` makes the cluster a large one. Two processors carry so many nodes only with `--release`.
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/run runs it"]
 async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
     let nodes = std::env::var("UPGRADED_NODES").map_or(3, |nodes| nodes.parse().unwrap());
-    let mut cluster = Cluster::of_program(nodes, &program_of(PREVIOUS), "--slots 8").await;
+    let mut cluster = Cluster::of_program(nodes, &program_of(&previous()), "--slots 8").await;
     let client = OldClient::of(&cluster);
     let token = client.prepare().await;
     let revoked = client.create_token("bob").await;
@@ -198,6 +202,7 @@ async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/run runs it"]
 async fn command_and_python_package_of_the_previous_release_work_with_new_nodes() {
     const PROGRAM: &str = "
 import flockrun
@@ -216,7 +221,7 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
     job.cancel('enough')
     print(job.wait().state, [job.name for job in client.jobs(name='slow')], len(client.nodes()))
 ";
-    release(PREVIOUS);
+    release(&previous());
     let cluster = Cluster::of(2).await;
     let client = OldClient::of(&cluster);
     let token = client.prepare().await;
@@ -235,6 +240,7 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
 }
 
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/run runs it"]
 async fn command_works_with_nodes_of_the_previous_release() {
     const SCRIPT: &str = r#"
         f() { "$0" "$@"; }
@@ -254,21 +260,22 @@ async fn command_works_with_nodes_of_the_previous_release() {
         f token create ana >/dev/null
         for line in ps nodes status version merges autoscale services 'queue ls' 'token ls' 'secret ls' 'job last' \
             'explain last' 'where last' 'impact node-1' 'drain node-1' 'undrain node-1'; do f $line >&2; done
-        f submit --array 1 --cwd 's{}' true 2>&1 | grep -o 'runs 0.2.0, which does not support'
+        if [ "$1" = 0.2.0 ]; then f submit --array 1 --cwd 's{}' true 2>&1 | grep -q 'runs 0.2.0, which does not support'; fi
     "#;
-    let cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 8").await;
+    let cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
     let home = TempDir::new().unwrap();
     let mut shell = program_at("sh".as_ref(), home.path());
     shell.current_dir(home.path()).env("FLOCKWORK_ADDR", cluster.node(0).http_addr());
-    let arguments = ["-exc", SCRIPT, env!("CARGO_BIN_EXE_flockwork")];
+    let arguments = ["-exc", SCRIPT, env!("CARGO_BIN_EXE_flockwork"), &previous()];
     let printed = Running::start(shell, arguments).finish().await.success();
-    let expected = "run file 1 2 file flow p q cancelled queue secret runs 0.2.0, which does not support ";
+    let expected = "run file 1 2 file flow p q cancelled queue secret ";
     assert_eq!(printed.replace('\n', " "), expected);
 }
 
 #[tokio::test]
-async fn large_checkpoint_is_refused_while_a_node_of_the_previous_release_is_a_member() {
-    let mut cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 8").await;
+#[ignore = "needs an earlier release; .ci/long runs it"]
+async fn large_checkpoint_is_refused_while_a_node_of_version_0_2_0_is_a_member() {
+    let mut cluster = Cluster::of_program(2, &program_of("0.2.0"), "--slots 8").await;
     cluster.leave(0).await;
     cluster.use_program(0, None);
     cluster.add_settings(0, &["--label", "new=yes"]);
@@ -284,8 +291,9 @@ async fn large_checkpoint_is_refused_while_a_node_of_the_previous_release_is_a_m
 }
 
 #[tokio::test]
-async fn mixed_cluster_runs_jobs_in_both_directions_and_refuses_changes() {
-    let mut cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 1").await;
+#[ignore = "needs an earlier release; .ci/run runs it"]
+async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_all_nodes_know() {
+    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 1").await;
     cluster.leave(0).await;
     cluster.use_program(0, None);
     cluster.restart(&[0]).await;
@@ -296,12 +304,16 @@ async fn mixed_cluster_runs_jobs_in_both_directions_and_refuses_changes() {
     let ids = cluster.submit_all(0, &(0..40).map(spec).collect::<Vec<_>>(), true).await;
     assert!(cluster.all_ended(1, &ids).await.iter().all(|job| job["state"] == "succeeded"));
     let id = cluster.submit(0, json!({"command": ["true"], "delay": "1h"})).await;
-    for refused in [&["update", &id, "--priority", "1"][..], &["pause", &id]] {
-        let result = cluster.flockwork(&[0], refused).await;
-        assert!(
-            result.code != Some(0) && result.err.contains("node-1 runs 0.2.0, which does not support"),
-            "{result:?}"
-        );
+    for change in [&["update", &id, "--priority", "1"][..], &["pause", &id]] {
+        let result = cluster.flockwork(&[0], change).await;
+        if previous() == "0.2.0" {
+            assert!(
+                result.code != Some(0) && result.err.contains("node-1 runs 0.2.0, which does not support"),
+                "{result:?}"
+            );
+        } else {
+            result.success();
+        }
     }
 }
 
@@ -309,6 +321,7 @@ async fn mixed_cluster_runs_jobs_in_both_directions_and_refuses_changes() {
 const INSECURE: &str = "--slots 8 --insecure";
 
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/run runs it"]
 async fn key_finds_the_job_that_the_previous_release_created() {
     let cluster = Cluster::of(1).await;
     let old = OldClient::of(&cluster);
@@ -335,6 +348,7 @@ async fn key_finds_the_job_that_the_previous_release_created() {
 }
 
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn record_that_hangs_version_0_1_0_is_quarantined() {
     let old = program_of("0.1.0");
     let mut cluster = Cluster::of_program(1, &old, INSECURE).await;
@@ -350,6 +364,7 @@ async fn record_that_hangs_version_0_1_0_is_quarantined() {
 }
 
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn rolling_upgrade_from_version_0_1_0_under_load_loses_no_job() {
     let old = program_of("0.1.0");
     let mut cluster = Cluster::of_program(3, &old, INSECURE).await;
@@ -368,6 +383,7 @@ async fn rolling_upgrade_from_version_0_1_0_under_load_loses_no_job() {
 }
 
 #[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn rolling_upgrade_from_version_0_1_0() {
     let old = program_of("0.1.0");
     let mut cluster = Cluster::of_program(3, &old, INSECURE).await;

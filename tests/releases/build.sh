@@ -32,7 +32,7 @@ if [[ ! -d $dir/source ]]; then
 fi
 if [[ ${2:-} != --source && ! -e $dir/is-built ]]; then
     # Only the finished program goes to the target directory, so it does not replace the program of this checkout.
-    CARGO_BUILD_BUILD_DIR=$build_dir CARGO_TARGET_DIR=$dir/target CARGO_INCREMENTAL=0 \
+    CARGO_BUILD_BUILD_DIR=$build_dir CARGO_TARGET_DIR=$dir/target CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
         cargo build --locked --profile "$profile" --manifest-path "$dir/source/Cargo.toml" --bin flockwork >&2
     cp "$dir/target/$output/flockwork" "$dir/flockwork"
     if [[ -d $dir/source/python ]]; then
