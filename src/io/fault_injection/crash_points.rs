@@ -52,7 +52,6 @@ impl CrashPoint {
 }
 
 /// Kills or stops this process if an environment variable names `step`.
-#[cfg(debug_assertions)]
 #[expect(clippy::disallowed_methods, reason = "the thread must not continue")]
 pub fn pass(step: CrashPoint) {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,6 +59,9 @@ pub fn pass(step: CrashPoint) {
     use rustix::process::{Signal, getpid, kill_process};
 
     static HAS_STOPPED: AtomicBool = AtomicBool::new(false);
+    if !cfg!(debug_assertions) {
+        return;
+    }
     let is_requested = |variable| std::env::var_os(variable).is_some_and(|requested| requested == step.as_str());
     // If this fails, the node continues to run, and the test that waits for its end reports that.
     if is_requested("FLOCKWORK_DIE_AT") {
@@ -79,7 +81,3 @@ pub fn pass(step: CrashPoint) {
         }
     }
 }
-
-/// Does nothing in a release build.
-#[cfg(not(debug_assertions))]
-pub(crate) fn pass(_step: CrashPoint) {}
