@@ -20,9 +20,10 @@ use super::limits::client_shares::{Remotes, Share};
 use super::limits::turns::{Turn, Work};
 use super::status::job_index::JobIndex;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
-use flockwork_model::job::Version;
+use flockwork_model::job::{Job, JobState, Version};
 use flockwork_model::request::{ErrorCode, JobFilter, JobPage, JobSnapshot, ListCursor, RequestError};
 use flockwork_model::roster::Role;
+use flockwork_model::wire::MAX_LIST_RECORDS;
 use flockwork_node::files::ClusterFiles;
 use flockwork_node::handle::Handle;
 
@@ -100,6 +101,25 @@ impl App {
 
     pub(super) fn config(&self) -> &ApiConfig {
         &self.0.config
+    }
+
+    /// Reads all tasks of an array, or those in one state, and returns what `pick` takes from them.
+    pub(super) async fn tasks<T>(
+        &self,
+        array: ObjectId,
+        state: Option<JobState>,
+        pick: impl Fn(&Job) -> Option<T>,
+    ) -> Result<Vec<T>, ApiError> {
+        let (mut picked, mut after) = (Vec::new(), None);
+        loop {
+            let filter = JobFilter { array: Some(array), state, ..JobFilter::default() };
+            let page = self.list(filter, after, MAX_LIST_RECORDS as u32).await?;
+            picked.extend(page.records.iter().filter_map(|task| pick(task)));
+            after = page.next();
+            if after.is_none() {
+                return Ok(picked);
+            }
+        }
     }
 
     pub(super) fn console_name(&self) -> &ConsoleName {

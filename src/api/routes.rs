@@ -102,6 +102,8 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(backup::import))
         .routes(routes!(files::read))
         .routes(routes!(files::result))
+        .routes(routes!(files::checkpoint))
+        .routes(routes!(files::read_stored))
         .routes(routes!(services::read))
         .routes(routes!(events::of_job))
         .routes(routes!(events::all))

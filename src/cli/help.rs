@@ -176,6 +176,7 @@ pub(crate) const UPDATE: &str = "\
 Examples:
   flockwork update last --timeout 12h      # also for the attempt that runs
   flockwork update last --priority 10 --total-timeout none
+  flockwork update last --ttl 30days       # keep it longer, also after its end
   flockwork update --parallel 2 $(flockwork submit --hold --array 1-9 -- true)
 
 The job keeps its id and its attempts. The change of an array applies to its tasks, and that of a flow to its steps. A time limit that has already passed ends the job.";

@@ -17,10 +17,12 @@ use tokio_util::task::TaskTracker;
 use super::caches::Caches;
 use super::cgroups::node_cgroup::{self, NodeCgroup};
 use super::cgroups::pod_cgroups::PodCgroups;
+use super::cluster_access::ClusterAccess;
 use super::config::ExecutorConfig;
 use super::drivers::docker::Docker;
 use super::drivers::workers::Workers;
 use super::files::FileStore;
+use super::files::live::CheckpointHook;
 use super::files::pools::WorkDirPools;
 use super::launch::environment::inherited_environment;
 use super::launch::name_service::NameService;
@@ -29,7 +31,7 @@ use super::layout::{Layout, directory_id};
 use super::output::log::AttemptLog;
 use super::output::streams::OutputThreads;
 use super::pod::Pod;
-use super::ranks::{OtherRanks, PodRank};
+use super::ranks::PodRank;
 use super::reaping::children::Children;
 use super::reaping::guard::{Guard, GuardConfig, GuardProgram};
 use super::reaping::guard_link::GuardLink;
@@ -41,6 +43,7 @@ use super::sandbox::leftovers::Leftovers;
 use super::sandbox::shares::Shares;
 use super::supervision::oom_kills::MemoryWatch;
 use super::supervision::pod_deadlines::Cause;
+use super::supervision::storing::Storing;
 use crate::pod_api::PodApi;
 use flockwork_io::inherited;
 use flockwork_io::log::{info, warn};
@@ -65,9 +68,10 @@ pub(super) struct Core {
     pub(super) work_dirs: Arc<WorkDirPools>,
     pub(super) caches: Caches,
     pub(super) workers: Workers,
+    pub(super) storing: Storing,
     /// Set when the node can reach others.
     pub(super) files: OnceLock<Arc<dyn FileStore>>,
-    pub(super) other_ranks: OnceLock<Arc<dyn OtherRanks>>,
+    pub(super) cluster: OnceLock<Arc<dyn ClusterAccess>>,
     /// The name of the node, if it has changed since the start.
     pub(super) new_node_name: OnceLock<String>,
     pub(super) launching: Launching,
@@ -202,8 +206,9 @@ impl Core {
             work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),
             caches: Caches::open(&config, &layout, origin.start),
             workers: Workers::new(Machine::new(&layout.dir)),
+            storing: Storing::default(),
             files: OnceLock::new(),
-            other_ranks: OnceLock::new(),
+            cluster: OnceLock::new(),
             new_node_name: OnceLock::new(),
             registry: Registry::new(events),
             tasks: Tasks { tracker, runtime, closing: closing.clone() },
@@ -260,7 +265,13 @@ impl Core {
             let own_log = || log_in(self.layout.attempt(key).with_added_extension("rank-0"));
             Box::new(PodRank::new(Arc::clone(rank), spec, own_log))
         });
-        self.registry.add(key, Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank))
+        let pod = Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank);
+        if !spec.files_out.is_empty() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
+            let (hook, checkpoints) = CheckpointHook::new(self.registry.notices.clone());
+            pod.session.checkpoint_hook.get_or_init(|| hook);
+            *pod.checkpoints.lock() = Some(checkpoints);
+        }
+        self.registry.add(key, pod)
     }
 
     /// Whether the node was frozen since it was told to start the pod, for so long that the guard ends leased pods.

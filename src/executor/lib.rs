@@ -10,7 +10,8 @@
 //!   node shuts down. If [`PodEvent::Started`] is sent, it comes first. A pod of a sequence (`sequence`) can be
 //!   postponed instead.
 //! - When the end is reported, no process of the pod's process group runs, its log is complete, and its work directory
-//!   is empty or removed. If the removal takes more than a few seconds, it continues afterwards.
+//!   is empty or removed. If the removal takes more than a few seconds, it continues afterwards. A directory with
+//!   files that could not be stored stays (`unstored`).
 //! - A worker is the exception: its process and its work directory stay for later attempts (`workers`).
 //! - No process group outlives its node. While the node runs, its tasks end the groups. If the node is killed, its
 //!   guard ends them (`guard`). If both are killed, the next start of the node ends them
@@ -38,6 +39,7 @@
 
 mod caches;
 mod cgroups;
+mod cluster_access;
 mod config;
 mod context;
 mod drivers;
@@ -62,6 +64,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+pub use cluster_access::ClusterAccess;
 pub use config::{DEFAULT_CACHE_LIMIT_BYTES, ExecutorConfig};
 pub use drivers::docker::remove_containers_of;
 pub use drivers::handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};
@@ -70,7 +73,6 @@ pub use files::download::Parts;
 pub use files::placing::InputFile;
 pub use files::{FileReader, FileStore, JobInputs};
 pub use pod_api::ReportError;
-pub use ranks::OtherRanks;
 pub use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use sandbox::shares::MAX_PROCESSES_APART;
@@ -84,7 +86,7 @@ use flockwork_io::gpu_load::GpuLoad;
 use flockwork_io::log::error;
 use flockwork_model::activity::{MAX_ACTIVE_ATTEMPTS, NodeActivity};
 use flockwork_model::id::{AttemptKey, ObjectId};
-use flockwork_model::pod::{PodEvent, PodStart, Rejected};
+use flockwork_model::pod::{PodEvent, PodNotice, PodStart, Rejected};
 use flockwork_model::request::Receipt;
 use flockwork_model::wire::{LogChunk, LogRequest};
 
@@ -155,7 +157,7 @@ impl Executor {
         sequence::start(&self.core, starts);
     }
 
-    /// Ends a pod: sends SIGTERM to its group, and SIGKILL after the grace period. Does nothing if the pod has ended.
+    /// Ends a pod: sends SIGTERM to its processes, and SIGKILL after the grace period. Does nothing if the pod has ended.
     pub fn stop_pod(&self, key: AttemptKey) {
         if let Some(pod) = self.core.registry.get(key) {
             pod.stop.cancel();
@@ -227,6 +229,7 @@ impl Executor {
     /// shutdown waits for them no longer than the grace period and ten seconds, and does not report them.
     pub async fn shut_down(&self) {
         let core = &self.core;
+        core.storing.closed.cancel();
         core.registry.stop_all();
         let patience = core.config.stop_grace.saturating_add(SHUTDOWN_EXTRA_TIMEOUT);
         if tokio::time::timeout(patience, core.registry.wait_until_idle()).await.is_err() {
@@ -252,6 +255,12 @@ impl Executor {
     #[doc(hidden)]
     pub fn rename_node(&self, name: String) {
         let _ = self.core.new_node_name.set(name);
+    }
+
+    /// Returns the notices about pods. Only the first caller gets them.
+    #[doc(hidden)]
+    pub fn notices(&self) -> mpsc::UnboundedReceiver<(AttemptKey, PodNotice)> {
+        self.core.registry.notices.subscribe()
     }
 
     /// Number of pods that were started and are not reported as ended yet.

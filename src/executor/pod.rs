@@ -12,6 +12,8 @@ use super::caches::files::CachedFile;
 use super::caches::people::CacheDir;
 use super::cgroups::node_cgroup::Tick;
 use super::drivers::workers::WorkerLink;
+use super::files::live::Checkpoints;
+use super::files::outputs::PodOutputs;
 use super::files::work_dirs::WorkDir;
 use super::launch::pod_access::ApiToken;
 use super::output::log::AttemptLog;
@@ -23,6 +25,7 @@ use crate::pod_api::PodSession;
 use flockwork_io::clock::BootTime;
 use flockwork_model::attempt::Usage;
 use flockwork_model::pod::PodStart;
+use flockwork_model::spec::Spec;
 use flockwork_model::time::Timestamp;
 
 /// A pod that was started and is not reported as ended yet.
@@ -51,6 +54,13 @@ pub(super) struct Pod {
     pub(super) activity: Activity,
     pub(super) entrance: Entrance,
     pub(super) rank: Option<Box<PodRank>>,
+    pub(super) outputs: PodOutputs,
+    /// Present if the checkpoints of the pod wait for its files, until its task serves them.
+    pub(super) checkpoints: Mutex<Option<Checkpoints>>,
+    /// Whether the pod starts from a checkpoint.
+    pub(super) continues: bool,
+    /// Whether the processes of the pod ran before the restart of the node.
+    pub(super) is_recovered: bool,
     /// The pod's work directory, while it runs.
     work_dir: Mutex<Option<WorkDir>>,
 }
@@ -62,6 +72,10 @@ pub(super) struct PodFacts {
     pub(super) memory_kills: OnceLock<u64>,
     /// Note for people about the pod's end, known before its directories are cleaned up.
     pub(super) remark: OnceLock<String>,
+    /// The note for people, if the kernel has killed processes of the pod for lack of memory.
+    pub(super) out_of_memory: OnceLock<String>,
+    /// The names of the processes that still ran after an ordinary exit.
+    pub(super) killed_processes: OnceLock<String>,
     /// The working directory of the pod's process.
     pub(super) cwd: OnceLock<PathBuf>,
     /// Why the pod does not run in the directory from which its job was submitted.
@@ -101,8 +115,16 @@ impl Pod {
             activity: Activity::new(start),
             entrance: Entrance::new(Arc::clone(&start.submission)),
             rank,
+            outputs: PodOutputs::default(),
+            checkpoints: Mutex::default(),
+            continues: start.checkpoint.is_some() || start.stored_checkpoint.is_some(),
+            is_recovered: false,
             work_dir: Mutex::default(),
         }
+    }
+
+    pub(super) fn spec(&self) -> &Spec {
+        self.entrance.spec()
     }
 
     /// The log to which the pod's own processes write.

@@ -3,8 +3,8 @@
 //! A pod leaves the registry and is reported as ended in one step. So all ends were reported when the registry is empty.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -15,7 +15,7 @@ use super::pod::Pod;
 use flockwork_io::clock;
 use flockwork_io::log::error;
 use flockwork_model::id::{AttemptKey, ObjectId};
-use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent};
+use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodNotice};
 
 #[derive(Debug)]
 pub(super) struct Registry {
@@ -23,6 +23,24 @@ pub(super) struct Registry {
     events: mpsc::UnboundedSender<PodEvent>,
     /// Notified when the last pod has ended.
     idle: Notify,
+    pub(super) notices: Notices,
+}
+
+/// Sends notices to the node, if it has asked for them. Clones share the receiver.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Notices(Arc<OnceLock<mpsc::UnboundedSender<(AttemptKey, PodNotice)>>>);
+
+impl Notices {
+    pub(super) fn subscribe(&self) -> mpsc::UnboundedReceiver<(AttemptKey, PodNotice)> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.0.get_or_init(|| sender);
+        receiver
+    }
+
+    pub(crate) fn send(&self, key: AttemptKey, notice: PodNotice) {
+        // Sending fails if the node loop has ended before its executor.
+        self.0.get().map(|sender| sender.send((key, notice)));
+    }
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +53,7 @@ struct State {
 
 impl Registry {
     pub(super) fn new(events: mpsc::UnboundedSender<PodEvent>) -> Self {
-        Self { state: Mutex::default(), events, idle: Notify::new() }
+        Self { state: Mutex::default(), events, idle: Notify::new(), notices: Notices::default() }
     }
 
     /// Adds a pod. Returns `None` if the pod must not start.

@@ -7,6 +7,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::faults::Faults;
 use flockwork_model::config::Config;
@@ -21,6 +22,9 @@ pub const DEFAULT_HTTP_PORT: u16 = 7070;
 
 /// The default of [`NodeOptions::log_limit_bytes`]: 64 MiB.
 pub const DEFAULT_LOG_LIMIT_BYTES: u64 = 64 << 20;
+
+/// How long a node tries to store the files of an ended attempt, by default.
+pub const DEFAULT_STORE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The default of [`NodeOptions::cache_limit_bytes`]: 20 GiB.
 pub const DEFAULT_CACHE_LIMIT_BYTES: u64 = 20 << 30;

@@ -10,6 +10,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::end_cause::EndCause;
+use crate::file::FileRef;
+use crate::id::Dot;
+use crate::saved_work::{CheckpointFiles, ResumedWork};
+
 #[cfg(doc)]
 use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
 
@@ -17,13 +22,23 @@ use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct LaterSpec {}
+pub struct LaterSpec {
+    /// The work of an earlier job from which this one continues. A retry with `resume` sets it.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub resume: Vec<ResumedWork>,
+}
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct LaterSubmission {}
+pub struct LaterSubmission {
+    /// The submit creates no job. It keeps the job with its id for the `ttl` of the spec, as a repeated submit keeps a file.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub only_keeps: bool,
+}
 
 /// The later fields of a [`Job`]. Each merges by the greater encoded value.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -35,4 +50,20 @@ pub struct LaterJob {}
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct LaterAttempt {}
+pub struct LaterAttempt {
+    /// Why the attempt has ended, unless its exit implies that.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<EndCause>,
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_files: Option<CheckpointFiles>,
+    /// The claim of the attempt from whose checkpoint this one has started. Only jobs with `files_out` record it.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub continues: Option<Dot>,
+    /// In a reused attempt: the directories of the attempts that it continued in its own job.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reused_files: Vec<FileRef>,
+}

@@ -32,6 +32,6 @@ pub use self::jobs::headline;
 pub use self::jobs::{
     array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
 };
-pub use self::jobs::{output_order, packed};
+pub use self::jobs::{end_cause, output_order, packed, saved_work};
 pub use self::messages::{request, wire};
 pub use self::messages::{sequence_numbers, tunnel};

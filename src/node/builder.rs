@@ -3,8 +3,10 @@
 //! Programs may list all fields of [`NodeOptions`] and of its `Config`, so these structs cannot grow. A later option is a
 //! private field of [`NodeBuilder`], with a default and a method that sets it.
 
+use std::time::Duration;
+
 use flockwork_executor::{GuardProgram, Handlers};
-use flockwork_io::node_options::NodeOptions;
+use flockwork_io::node_options::{DEFAULT_STORE_TIMEOUT, NodeOptions};
 
 use crate::{Node, StartError};
 
@@ -15,11 +17,19 @@ pub struct NodeBuilder {
     pub(crate) options: NodeOptions,
     pub(crate) handlers: Handlers,
     pub(crate) guard: GuardProgram,
+    pub(crate) store_timeout: Duration,
+    pub(crate) max_ttl: Duration,
 }
 
 impl NodeBuilder {
     pub(crate) fn new(options: NodeOptions) -> Self {
-        Self { options, handlers: Handlers::new(), guard: GuardProgram::default() }
+        Self {
+            options,
+            handlers: Handlers::new(),
+            guard: GuardProgram::default(),
+            store_timeout: DEFAULT_STORE_TIMEOUT,
+            max_ttl: Duration::ZERO,
+        }
     }
 
     /// Sets the functions for jobs with the driver `handler`. By default there are none.
@@ -32,11 +42,22 @@ impl NodeBuilder {
         Self { guard, ..self }
     }
 
+    /// Sets how long the node tries to store the files of an ended attempt. The default is 30 minutes. The attempt keeps its
+    /// capacity meanwhile. Afterwards it fails, and its files stay on this node.
+    pub fn store_timeout(self, store_timeout: Duration) -> Self {
+        Self { store_timeout, ..self }
+    }
+
+    /// Raises the longest `ttl` of the role `submit`. By default that is the retention, and at least a day.
+    pub fn max_ttl(self, max_ttl: Duration) -> Self {
+        Self { max_ttl, ..self }
+    }
+
     /// Starts the node. Programs that this process starts later do not inherit its open files.
     ///
     /// # Errors
     /// See [`StartError`]. Everything that was already started is stopped again.
     pub async fn start(self) -> Result<Node, StartError> {
-        Node::start_from(self).await
+        Node::start_boxed(self).await
     }
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -54,6 +55,16 @@ const MAX_PARALLEL_LOOKUPS: usize = 32;
 /// The same for the inputs of all jobs of one person with a token. So the lookups of others wait behind few heavy ones.
 const MAX_PARALLEL_LOOKUPS_OF_PERSON: usize = 4;
 
+/// The number of files that the attempts of one job can have together. Their list is in memory.
+const MAX_COMBINED_ENTRIES: usize = 200_000;
+
+/// How often a later piece of a file is stored again after a refusal, and the pause before that.
+const PIECE_RETRIES: usize = 5;
+const PIECE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The files of several attempts, and the paths at which a later attempt has replaced a file.
+type Combined = (Arc<Tree>, Arc<BTreeSet<String>>);
+type LastCombined = Option<(Vec<FileRef>, Combined)>;
 type RecentTrees = VecDeque<(ObjectId, Arc<Tree>)>;
 
 /// Stores and reads files. Cheap to clone. Clones share their limit of parallel requests.
@@ -68,6 +79,8 @@ pub struct ClusterFiles {
     /// The large directories that were read last, newest first. Each file of a directory is requested on its own, so
     /// reading the list each time would take quadratic time. An id is a hash, so no entry gets out of date.
     recent_trees: Arc<Mutex<RecentTrees>>,
+    /// The same for the layers of one job.
+    last_combined: Arc<Mutex<LastCombined>>,
     /// Whether a part-time node that is cut off stores a file when it is back, instead of failing.
     outlasts_absence: bool,
 }
@@ -82,6 +95,7 @@ impl ClusterFiles {
             task_lists_of_people: Arc::default(),
             task_list: Arc::new(Semaphore::new(1)),
             recent_trees: Arc::default(),
+            last_combined: Arc::default(),
             outlasts_absence: false,
         }
     }
@@ -89,7 +103,11 @@ impl ClusterFiles {
     /// Returns a clone that shares only the recently read directories.
     #[doc(hidden)]
     pub fn with_own_limits(&self) -> Self {
-        Self { recent_trees: Arc::clone(&self.recent_trees), ..Self::new(self.handle.clone()) }
+        Self {
+            recent_trees: Arc::clone(&self.recent_trees),
+            last_combined: Arc::clone(&self.last_combined),
+            ..Self::new(self.handle.clone())
+        }
     }
 
     /// Returns a clone that uses the limits of the job's owner.
@@ -116,7 +134,8 @@ impl ClusterFiles {
         // The check of the whole file refuses this number of pieces.
         let storing = pieces
             .take(MAX_PIECES + 1)
-            .map_ok(|piece| self.store_part(FileContent::Piece(piece.reference()), Some(piece)));
+            .enumerate()
+            .map(|(at, piece)| piece.map(|piece| self.store_piece(piece, at > 0)));
         let mut pieces: Vec<FileRef> = storing.try_buffered(MAX_PARALLEL_PIECES).try_collect().await?;
         match pieces.len() {
             0 => {
@@ -126,6 +145,20 @@ impl ClusterFiles {
             1 => Ok(pieces.remove(0)),
             _ => self.store_part(FileContent::Pieces(pieces), None).await,
         }
+    }
+
+    /// After the first piece, a disk that is behind for a moment must not make the whole file begin again.
+    async fn store_piece(&self, piece: Blob, is_patient: bool) -> Result<FileRef, RequestError> {
+        let store = || self.store_part(FileContent::Piece(piece.reference()), Some(piece.clone()));
+        for _ in 0..if is_patient { PIECE_RETRIES } else { 0 } {
+            match store().await {
+                Err(error) if matches!(error.code, ErrorCode::Full | ErrorCode::SlowDown) => {
+                    tokio::time::sleep(PIECE_RETRY_DELAY).await
+                }
+                stored => return stored,
+            }
+        }
+        store().await
     }
 
     /// Stores a directory of stored files.
@@ -209,6 +242,40 @@ impl ClusterFiles {
             recent.truncate(MAX_RECENT_TREES);
         }
         Ok(Some(tree))
+    }
+
+    /// Lays stored directories over each other, the oldest first. Also returns the files that a later one has replaced.
+    ///
+    /// # Errors
+    /// As [`tree`](Self::tree).
+    #[doc(hidden)]
+    pub async fn combined(&self, layers: Vec<FileRef>) -> Result<Combined, RequestError> {
+        let read = async |layer| {
+            self.tree(layer)
+                .await?
+                .ok_or_else(|| RequestError::new(ErrorCode::Conflict, "the files of the job are damaged"))
+        };
+        match layers[..] {
+            [] => return Ok(Combined::default()),
+            [only] => return Ok((read(only).await?, Arc::default())),
+            _ => {}
+        }
+        if let Some((_, known)) = self.last_combined.lock().as_ref().filter(|(of, _)| *of == layers) {
+            return Ok(known.clone());
+        }
+        let (mut all, mut replaced) = (Tree::default(), BTreeSet::new());
+        for layer in &layers {
+            replaced.extend(all.overlay(&*read(*layer).await?));
+            if all.entries() > MAX_COMBINED_ENTRIES {
+                let message =
+                    format!("the attempts of the job have left more than {MAX_COMBINED_ENTRIES} files together");
+                return Err(RequestError::new(ErrorCode::TooLarge, message)
+                    .with_hint("`flockwork fetch ID --attempt N` copies a part"));
+            }
+        }
+        let combined = (Arc::new(all), Arc::new(replaced));
+        *self.last_combined.lock() = Some((layers, combined.clone()));
+        Ok(combined)
     }
 
     /// Searches a file that its owner does not have. An owner with a full disk refuses files, and others store them.
@@ -335,16 +402,16 @@ impl ClusterFiles {
         let (_turn, left) = if found.record.has_tasks() {
             (Some(inputs.uncounted_list.lock().await), self.left_by_array(&found.record).await?)
         } else {
-            (None, left_by(&found.record).into_iter().collect())
+            (None, BTreeSet::from([found.record.file_layers()]))
         };
-        let reading = stream::iter(left).map(|directory| self.tree(directory)).buffered(MAX_PARALLEL_FILES);
+        let reading = stream::iter(left).map(|layers| self.combined(layers)).buffered(MAX_PARALLEL_FILES);
         let mut directories = std::pin::pin!(reading);
         let (mut all, mut contested) = (Tree::default(), BTreeSet::new());
         // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
         while all.entries() + contested.len() <= MAX_INPUT_FILES
-            && let Some(left) = directories.try_next().await?
+            && let Some((left, _)) = directories.try_next().await?
         {
-            left.map(|left| all.merge(&left, &mut contested)).transpose().map_err(|name| {
+            all.merge(&left, &mut contested).map_err(|name| {
                 let message = format!("several tasks of job {job} have left different files `{name}`");
                 RequestError::new(ErrorCode::Conflict, message)
             })?;
@@ -362,7 +429,7 @@ impl ClusterFiles {
     /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
     ///
     /// The retry of an array has only the tasks that did not succeed. The other tasks are those of the arrays before it.
-    async fn left_by_array(&self, array: &Job) -> Result<BTreeSet<FileRef>, RequestError> {
+    async fn left_by_array(&self, array: &Job) -> Result<BTreeSet<Vec<FileRef>>, RequestError> {
         let mut left = BTreeMap::new();
         self.add_left_by_tasks(array.id, false, &mut left).await?;
         let mut retried = array.submission.retry_of;
@@ -374,7 +441,7 @@ impl ClusterFiles {
             self.add_left_by_tasks(earlier, true, &mut left).await?;
             retried = found.record.submission.retry_of;
         }
-        Ok(left.into_values().flatten().collect())
+        Ok(left.into_values().collect())
     }
 
     /// Adds the directory of each task whose number is not in `left`.
@@ -382,7 +449,7 @@ impl ClusterFiles {
         &self,
         array: ObjectId,
         only_succeeded: bool,
-        left: &mut BTreeMap<u32, Option<FileRef>>,
+        left: &mut BTreeMap<u32, Vec<FileRef>>,
     ) -> Result<(), RequestError> {
         let (state, mut after) = (only_succeeded.then_some(JobState::Succeeded), None);
         loop {
@@ -395,7 +462,7 @@ impl ClusterFiles {
             }
             after = page.next();
             for task in &page.records {
-                left.entry(task.id.task_number()).or_insert_with(|| left_by(task));
+                left.entry(task.id.task_number()).or_insert_with(|| task.file_layers());
             }
             if after.is_none() {
                 return Ok(());
@@ -407,11 +474,6 @@ impl ClusterFiles {
         let this = self.clone();
         stream::once(async move { this.read(file, 0).await }).try_flatten().boxed()
     }
-}
-
-/// Returns the directory with the files that a job has left.
-fn left_by(job: &Job) -> Option<FileRef> {
-    job.representative_attempt()?.files
 }
 
 impl FileStore for ClusterFiles {

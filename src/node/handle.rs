@@ -17,9 +17,8 @@ use flockwork_model::export::records::ExportedJob;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::invite::{Invite, Token};
-use flockwork_model::job::{Update, Version};
-use flockwork_model::member::PartitionSet;
-use flockwork_model::member::{DrainOrder, DrainProgress};
+use flockwork_model::job::{Submission, Update, Version};
+use flockwork_model::member::{DrainOrder, DrainProgress, PartitionSet};
 use flockwork_model::queue::QueueStatus;
 use flockwork_model::request::{
     EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, JobToCreate, ListCursor,
@@ -27,6 +26,7 @@ use flockwork_model::request::{
 };
 use flockwork_model::roster::Permission;
 use flockwork_model::schedule::ScheduleAction;
+use flockwork_model::spec::Spec;
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest};
 use flockwork_protocol::membership::MembershipReport;
@@ -103,6 +103,7 @@ pub struct Handle {
     small_piece_bytes: Arc<Semaphore>,
     /// The loop owns them, so that a handle keeps no part of a stopped node alive.
     tunnels: Weak<Tunnels>,
+    retention: Option<Duration>,
 }
 
 impl Handle {
@@ -120,11 +121,20 @@ impl Handle {
         let [list_slots, piece_bytes, small_piece_bytes] =
             [MAX_CONCURRENT_LISTS, MAX_PIECE_BYTES, MAX_SMALL_PIECE_BYTES]
                 .map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { commands, snapshots, events, list_slots, piece_bytes, small_piece_bytes, tunnels: Weak::new() }
+        Self {
+            commands,
+            snapshots,
+            events,
+            list_slots,
+            piece_bytes,
+            small_piece_bytes,
+            tunnels: Weak::new(),
+            retention: None,
+        }
     }
 
-    pub(super) fn with_tunnels(self, tunnels: &Arc<Tunnels>) -> Self {
-        Self { tunnels: Arc::downgrade(tunnels), ..self }
+    pub(super) fn of_node(self, tunnels: &Arc<Tunnels>, retention: Duration) -> Self {
+        Self { tunnels: Arc::downgrade(tunnels), retention: Some(retention), ..self }
     }
 
     #[doc(hidden)]
@@ -138,6 +148,32 @@ impl Handle {
     /// The node is too busy, not ready, or shutting down.
     pub async fn submit(&self, drafts: Vec<JobDraft>) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
         submitted(self.send(|answer| Command::Submit(drafts, answer)).await?)
+    }
+
+    /// How long this node keeps ended jobs without a `ttl`.
+    #[doc(hidden)]
+    pub fn retention(&self) -> Option<Duration> {
+        self.retention
+    }
+
+    /// Keeps these jobs for the `ttl` of `request`, counted from now. `request` also names the person who asks.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    #[doc(hidden)]
+    pub async fn keep(
+        &self,
+        jobs: &[ObjectId],
+        request: Spec,
+    ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
+        let snapshot = self.snapshot();
+        let mut submission = Submission::new(request, snapshot.now.wall, snapshot.node, Vec::new());
+        submission.update_later(|later| later.only_keeps = true);
+        let submission = Arc::new(submission);
+        let to_keep =
+            |id: &ObjectId| JobToCreate { id: *id, submission: Arc::clone(&submission), blob: None, imported: None };
+        let jobs = jobs.iter().map(to_keep).collect();
+        submitted(self.ask(Request::Submit { jobs, accept_without_ownership: false }).await?)
     }
 
     /// Stores the jobs of an export under their own ids. Jobs that exist stay as they are.

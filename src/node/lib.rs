@@ -10,6 +10,7 @@
 mod activity_requests;
 mod address;
 mod builder;
+mod cluster_access;
 pub mod counters;
 pub mod export;
 pub mod files;
@@ -20,7 +21,6 @@ mod log_requests;
 mod logs;
 mod naming;
 mod node_loop;
-mod other_ranks;
 mod publisher;
 mod reminders;
 mod results;
@@ -57,6 +57,7 @@ use flockwork_model::features::FEATURE_LEVEL;
 use flockwork_model::gpu::GpuShares;
 use flockwork_model::id::{Generation, Incarnation, NodeId};
 use flockwork_model::member::{Fingerprint, Load, NodeInfo, PartitionSet, Status, WIRE_VERSION};
+use flockwork_model::pod::PodNotice;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::reach::{alias, node_of_alias};
 use flockwork_model::spec::{Driver as PodDriver, InvalidField};
@@ -214,25 +215,17 @@ impl Node {
     /// # Errors
     /// See [`StartError`]. Everything that was already started is stopped again.
     pub async fn start(options: NodeOptions, handlers: Handlers, guard: GuardProgram) -> Result<Self, StartError> {
-        Self::start_boxed(options, handlers, guard).await
+        Self::builder(options).handlers(handlers).guard(guard).start().await
     }
 
     /// The code of a future is compiled in each crate that polls it. In a box, the node is compiled once, in this crate.
     #[inline(never)]
-    fn start_boxed(
-        options: NodeOptions,
-        handlers: Handlers,
-        guard: GuardProgram,
-    ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_services(options, handlers, guard))
-    }
-
-    async fn start_services(options: NodeOptions, handlers: Handlers, guard: GuardProgram) -> Result<Self, StartError> {
-        Self::builder(options).handlers(handlers).guard(guard).start().await
+    fn start_boxed(builder: NodeBuilder) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_from(builder))
     }
 
     async fn start_from(builder: NodeBuilder) -> Result<Self, StartError> {
-        let NodeBuilder { options, handlers, guard } = builder;
+        let NodeBuilder { options, handlers, guard, store_timeout, max_ttl } = builder;
         options.validate()?;
         let clock = Clock::with_faults(options.faults.clone());
         let (tcp, udp) = match bind(options.listen).await {
@@ -372,6 +365,8 @@ impl Node {
         let now = clock.now();
         let mut peer = Peer::new(now, start);
         peer.set_open(now, options.starts_open);
+        peer.allow_ttl(max_ttl);
+        executor.set_store_timeout(store_timeout);
         let (commands_to, commands) = mpsc::channel(MAX_WAITING_COMMANDS);
         let mut first_snapshot = peer.snapshot(now);
         address::add_paths(&mut first_snapshot, &transport, &datagrams);
@@ -404,6 +399,7 @@ impl Node {
             probes,
             node_infos: gossip.shared_infos(),
             pods,
+            pod_notices: services.executor.notices(),
             fetched,
             damaged,
             commits_done,
@@ -416,9 +412,12 @@ impl Node {
             services.transport.clone(),
             snapshots.clone(),
         );
-        let handle = Handle::new(commands_to, snapshots, events.clone()).with_tunnels(&tunnels);
+        let handle = Handle::new(commands_to, snapshots, events.clone()).of_node(&tunnels, options.config.retention);
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
-        services.executor.set_other_ranks(Arc::new(handle.clone()));
+        services.executor.set_cluster(Arc::new(handle.clone()));
+        for key in services.executor.recover_pods().await {
+            peer.handle_pod_notice(now, key, PodNotice::Recovering);
+        }
         let node_loop = NodeLoop::new(peer, services, snapshots_to, events.clone(), options.config.retention);
         let running = async move {
             let _tunnels = tunnels;
@@ -474,7 +473,8 @@ impl Node {
         }
     }
 
-    /// Leaves the cluster and waits until the node has stopped. This takes at most about 30 seconds.
+    /// Leaves the cluster and waits until the node has stopped. This takes at most about 30 seconds, beside the
+    /// time for the grace periods and the files of its jobs.
     pub async fn shut_down(&self) -> Stopped {
         self.leave.cancel();
         self.stopped().await

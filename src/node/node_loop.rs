@@ -27,9 +27,10 @@ use flockwork_io::store::{CommitDone, CommitError, Store};
 use flockwork_io::transport::{Incoming, LinkEvent, RosterError, Transport};
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::{Blob, BlobId, BlobRef};
-use flockwork_model::id::{Actor, KeyId, NodeId};
+use flockwork_model::id::{Actor, AttemptKey, KeyId, NodeId};
 use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
 use flockwork_model::part_time::full_time_members;
+use flockwork_model::pod::PodNotice;
 use flockwork_model::request::{ErrorCode, Event, EventKind, RequestError, Response};
 use flockwork_model::spec::Driver as PodDriver;
 use flockwork_model::time::{Moment, Now};
@@ -99,6 +100,7 @@ pub(super) struct Inputs {
     pub(super) probes: mpsc::Receiver<(SocketAddr, Probe)>,
     pub(super) node_infos: watch::Receiver<SharedInfos>,
     pub(super) pods: mpsc::UnboundedReceiver<PodEvent>,
+    pub(super) pod_notices: mpsc::UnboundedReceiver<(AttemptKey, PodNotice)>,
     pub(super) fetched: mpsc::UnboundedReceiver<(NodeId, BlobId, BlobFetchResult)>,
     pub(super) damaged: mpsc::UnboundedReceiver<BlobId>,
     pub(super) commits_done: mpsc::UnboundedReceiver<CommitDone>,
@@ -190,6 +192,7 @@ impl NodeLoop {
         let mut probes = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut pods = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut done = Vec::new();
+        let mut notices = Vec::new();
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut yielded_at = Instant::now();
         let mut info_changes = InfoChanges::new();
@@ -236,6 +239,7 @@ impl NodeLoop {
                 Some((from, blob, fetched)) = inputs.fetched.recv() => {
                     self.peer.handle_blob(self.services.clock.now(), from, blob, fetched);
                 }
+                Some(notice) = inputs.pod_notices.recv() => notices.push(notice),
                 Some(blob) = inputs.damaged.recv() => self.peer.handle_blob_damaged(blob),
                 Ok(()) = inputs.revoked_tokens.changed() => {
                     self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
@@ -276,6 +280,12 @@ impl NodeLoop {
                 // A job can fill the disk in an instant, and then send a checkpoint.
                 self.measure_disk();
             }
+            while let Ok(notice) = inputs.pod_notices.try_recv() {
+                notices.push(notice);
+            }
+            for (key, notice) in notices.drain(..) {
+                self.peer.handle_pod_notice(now, key, notice);
+            }
             for event in pods.drain(..) {
                 log_pod_event(&event);
                 pass_pod_crash_point(&event);
@@ -291,6 +301,9 @@ impl NodeLoop {
                 self.peer.handle_timeout(now);
             }
             self.log_requests.end_expired(now.moment, self.peer.membership().view());
+            if let Some(deadline) = self.leave_deadline.as_mut().filter(|_| self.services.executor.is_storing()) {
+                *deadline = (now.moment + LEAVE_TIMEOUT / 3).max(*deadline);
+            }
             if self.must_stop() || self.has_left(now.moment) {
                 break self.announce_leaving().await;
             }
@@ -590,7 +603,7 @@ impl NodeLoop {
                     debug!(job = %key.job, "stopping a pod");
                     self.services.executor.stop_pod(key);
                 }
-                Effect::KeepRankFiles(key) => self.services.executor.keep_rank_files(key),
+                Effect::KeepRankFiles(_) => {}
                 Effect::ReleaseRank { key, files } => self.services.executor.release_rank(key, files),
                 Effect::SetPodTimeout { key, timeout } => self.services.executor.set_timeout(key, timeout),
                 Effect::RevokePodAccess(key) => self.services.executor.silence(key),
@@ -751,6 +764,7 @@ impl NodeLoop {
     fn begin_leaving(&mut self) {
         info!("leaving the cluster");
         let now = self.services.clock.now();
+        self.services.executor.begin_leaving();
         self.peer.leave(now);
         self.leave_deadline = Some(now.moment + LEAVE_TIMEOUT + self.peer.longest_stop_grace());
     }

@@ -20,11 +20,11 @@ use flockwork_io::log::debug;
 use flockwork_io::transport::{Transport, TunnelServer};
 use flockwork_io::tunnel::{MAX_CONTENT_BYTES, Tunnel};
 use flockwork_model::encoding;
-use flockwork_model::features::TUNNELS_LEVEL;
-use flockwork_model::id::NodeId;
+use flockwork_model::features::{SAVED_WORK_LEVEL, TUNNELS_LEVEL};
+use flockwork_model::id::{AttemptKey, NodeId};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::MAX_SPEC_BYTES;
-use flockwork_model::tunnel::TunnelRequest;
+use flockwork_model::tunnel::{FilesFor, StoredFiles, Target, TunnelRequest};
 use flockwork_protocol::snapshot::Snapshot;
 
 /// How long the request and its answer may take.
@@ -59,8 +59,13 @@ impl Tunnels {
         let member = self.snapshots.borrow().view.get(&node).map(|member| member.info.clone());
         let refusal = |message: String| RequestError::new(ErrorCode::Conflict, message);
         let info = member.ok_or_else(|| refusal(format!("node {node}, which runs the job, is no member")))?;
-        if info.feature_level < TUNNELS_LEVEL {
-            let message = format!("node {} runs {}, which lets no client into a job", info.name, info.version);
+        let (level, lack) = if matches!(request.target, Target::Files(_)) {
+            (SAVED_WORK_LEVEL, "sends no files of running jobs")
+        } else {
+            (TUNNELS_LEVEL, "lets no client into a job")
+        };
+        if info.feature_level < level {
+            let message = format!("node {} runs {}, which {lack}", info.name, info.version);
             return Err(refusal(message).with_hint("upgrade it first"));
         }
         let mut connection: Box<dyn Stream> = if node == self.me {
@@ -81,6 +86,26 @@ impl Tunnels {
             |error| RequestError::new(ErrorCode::Internal, format!("node {} did not answer: {error}", info.name));
         asking.await.map_err(lost)?.map(|()| connection)
     }
+
+    /// Has the executor `node` store the files of a running attempt. This takes as long as the files need.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open). Also if the files cannot be stored.
+    pub async fn store_live_files(
+        &self,
+        node: NodeId,
+        attempt: AttemptKey,
+        purpose: FilesFor,
+    ) -> Result<StoredFiles, RequestError> {
+        let mut connection = self.open(node, &TunnelRequest { attempt, target: Target::Files(purpose) }).await?;
+        let lost =
+            |error| RequestError::new(ErrorCode::Unavailable, format!("the node of the job fell silent: {error}"));
+        loop {
+            if let Some(stored) = read_value(&mut connection).await.map_err(lost)? {
+                return stored;
+            }
+        }
+    }
 }
 
 /// Serves tunnels into the pods of an executor.
@@ -91,7 +116,11 @@ impl TunnelServer for PodTunnels {
     fn serve(&self, mut connection: Box<dyn Stream>) -> BoxFuture<'static, ()> {
         let executor = self.0.clone();
         let serving = async move {
-            let opened = executor.open_tunnel(read_value(&mut connection).await?).await;
+            let request: TunnelRequest = read_value(&mut connection).await?;
+            if let Target::Files(purpose) = request.target {
+                return send_when_stored(connection, executor.store_live_files(request.attempt, purpose).boxed()).await;
+            }
+            let opened = executor.open_tunnel(request).await;
             write_value(&mut connection, &opened.as_ref().map(|_| ())).await?;
             match opened {
                 Ok(opened) => opened.serve(Tunnel::over(connection)).await,
@@ -100,6 +129,21 @@ impl TunnelServer for PodTunnels {
             io::Result::Ok(())
         };
         serving.map(|served| served.unwrap_or_else(|error| debug!(%error, "a tunnel was not opened"))).boxed()
+    }
+}
+
+/// Accepts a request for files. Sends `None` as a sign of life, until it can send the result.
+async fn send_when_stored(
+    mut connection: Box<dyn Stream>,
+    mut storing: BoxFuture<'_, Result<StoredFiles, RequestError>>,
+) -> io::Result<()> {
+    write_value(&mut connection, &Ok::<(), RequestError>(())).await?;
+    loop {
+        let stored = timeout(OPEN_TIMEOUT / 5, &mut storing).await.ok();
+        write_value(&mut connection, &stored).await?;
+        if stored.is_some() {
+            return connection.shutdown().await;
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use flockwork_api::ApiConfig;
 use flockwork_cli::{Failure, Interrupts, Kind, NodeArgs, NodePlan, Outcome, Session, docker_socket, exit, note};
-use flockwork_executor::{GuardProgram, Handlers};
+use flockwork_executor::GuardProgram;
 use flockwork_io::credentials::CredentialsError;
 use flockwork_io::faults::Faults;
 use flockwork_io::machine::Machine;
@@ -64,7 +64,8 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
         });
     }
     let data_dir = options.data_dir.clone();
-    let started = Node::start(options, Handlers::new(), GuardProgram::ThisProgram).await;
+    let builder = Node::builder(options).guard(GuardProgram::ThisProgram);
+    let started = builder.max_ttl(plan.max_ttl.value).store_timeout(plan.store_timeout.value).start().await;
     let node = started.map_err(|error| match error {
         StartError::Duplicate { .. }
         | StartError::NotAdmitted(_)

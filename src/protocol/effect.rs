@@ -55,7 +55,7 @@ pub enum Effect {
     StartSequence(Vec<PodStart>),
     /// End a pod: send SIGTERM, and SIGKILL after the grace period.
     StopPod(AttemptKey),
-    /// Let the pod of a rank store its files even if it is stopped, because another rank has failed.
+    /// Never requested: every pod stores its files. Programs for version 0.3.0 name this variant.
     KeepRankFiles(AttemptKey),
     /// Let the pod of a rank end: that of rank 0 after [`PodReport::Exited`], or an idle one with exit code 0.
     ReleaseRank {
@@ -65,7 +65,7 @@ pub enum Effect {
     },
     /// Replace the time limit of a pod. It counts from the start of the pod.
     SetPodTimeout { key: AttemptKey, timeout: Option<Duration> },
-    /// Revoke the pod's token for the pod API, because its job was stopped or continues elsewhere. The pod's later
+    /// Revoke the pod's token for the pod API, because its job has ended or continues elsewhere. The pod's later
     /// reports are rejected.
     RevokePodAccess(AttemptKey),
     /// Answer a report of a pod.

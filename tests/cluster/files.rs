@@ -180,7 +180,7 @@ async fn job_with_too_many_input_files_fails() {
 
 #[tokio::test]
 async fn job_fails_if_no_disk_has_space_for_its_files() {
-    let mut cluster = Cluster::of(1).await;
+    let mut cluster = Cluster::with(1, |_| "--store-timeout 1s".to_owned()).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "40m").await else { return };
     let script = "head -c 80000000 /dev/urandom > $OUT/large";
     let outside = tempfile::tempdir().unwrap();

@@ -100,7 +100,7 @@ async fn process_with_its_own_session_and_environment_ends_with_its_job() {
 async fn unmarked_process_ends_after_its_job_without_harm_to_other_jobs() {
     let Some(cluster) = cluster_with_limits().await else { return };
     let [stays, leaves, neighbours] = [long_sleep(), long_sleep(), long_sleep()];
-    let script = |sleep: &str| format!("env -i setsid sleep {sleep} > /dev/null 2>&1 & echo left it; sleep 1");
+    let script = |sleep: &str| format!("(env -i setsid sleep {sleep} > /dev/null 2>&1 &); echo left it; sleep 1");
     let ended = cluster.shell(0, &script(&leaves)).await;
     assert_eq!(cluster.ended(0, &ended).await["state"], "succeeded");
     wait_until_gone(&leaves, seconds(10)).await;

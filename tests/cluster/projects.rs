@@ -195,7 +195,7 @@ async fn retry_sends_todays_files_only_if_asked() {
     };
     let (notes, output) = retry("").await;
     assert!(notes.contains("the old copy of the project, big; `retry --project`"), "{notes}");
-    assert!(notes.contains("does not get the checkpoint"), "{notes}");
+    assert!(notes.contains("starts from the beginning: `retry --resume`"), "{notes}");
     assert_eq!(output, "old\n");
     let (notes, output) = retry("--project").await;
     assert!(notes.contains("the old copy of big; `retry --in PATH`"), "{notes}");

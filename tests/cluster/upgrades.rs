@@ -292,6 +292,28 @@ async fn large_checkpoint_is_refused_while_a_node_of_version_0_2_0_is_a_member()
 
 #[tokio::test]
 #[ignore = "needs an earlier release; .ci/run runs it"]
+async fn live_files_resume_and_ttl_are_refused_while_an_older_node_is_a_member() {
+    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
+    cluster.leave(0).await;
+    cluster.use_program(0, None);
+    cluster.restart(&[0]).await;
+    cluster.agree().await;
+    let command = ["sh", "-c", "echo 1 | flockwork pod checkpoint -; sleep 600"];
+    let id = cluster.submit(0, json!({"command": command, "files_out": ["x"], "require": {"node": "node-1"}})).await;
+    cluster.job_where(0, &id, |job| job["checkpoint"].is_object()).await;
+    for request in [["fetch", &id, "--running"], ["retry", &id, "--resume"], ["update", &id, "--ttl=9d"]] {
+        for via in [0, 1] {
+            let result = cluster.flockwork(&[via], &request).await;
+            assert!(result.err.contains("upgrade it first"), "{result:?}");
+        }
+        cluster.cancel(0, &id, "enough").await;
+        cluster.ended(0, &id).await;
+    }
+    assert_eq!(cluster.list(0, 10, "").await.len(), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs an earlier release; .ci/run runs it"]
 async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_all_nodes_know() {
     let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 1").await;
     cluster.leave(0).await;

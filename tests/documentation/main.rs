@@ -32,7 +32,7 @@ const ID: &str = "3f2a9c0417be5d6880aa10c2fe49b7d1";
 const NOT_FOUND: i32 = 3;
 
 /// Files that the commands read.
-const FILES: [&str; 6] = ["a.txt", "b.txt", "corpus.txt", "urls.txt", "specs.ndjson", "data.csv"];
+const FILES: [&str; 7] = ["epochs.sh", "a.txt", "b.txt", "corpus.txt", "urls.txt", "specs.ndjson", "data.csv"];
 
 /// A Markdown file. The path is relative to the root of the repository.
 struct Page {

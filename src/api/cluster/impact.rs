@@ -12,8 +12,10 @@ use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, NodePath};
 use crate::http::json::Json;
 use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{MemberState, majority_in_reach};
-use flockwork_model::request::NodeImpact;
+use flockwork_model::request::{JobFilter, NodeImpact};
+use flockwork_model::time::Timestamp;
 use flockwork_protocol::snapshot::Snapshot;
 
 /// The consequences if a node went down now.
@@ -50,6 +52,31 @@ struct JobsAtStake {
     /// IDs of some of the jobs that no other live node could run.
     #[schema(value_type = Vec<String>)]
     stuck_jobs: Vec<ObjectId>,
+    /// The work that would be repeated, the longest first. At most 1,000 jobs are listed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unsaved: Vec<UnsavedWork>,
+}
+
+/// The work of a running job since its start, or since its last checkpoint.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+struct UnsavedWork {
+    /// ID of the job. A task has the form `ARRAY.NUMBER`.
+    job: String,
+    /// Name of the job, or its command.
+    title: String,
+    /// Name of the token with which the job was submitted.
+    submitted_by: Option<String>,
+    /// The time that would be lost.
+    seconds: u64,
+}
+
+impl UnsavedWork {
+    fn of(job: &Job, now: Timestamp) -> Option<Self> {
+        let started = job.current_attempt()?.1.started_at?;
+        let since = job.checkpoint().map_or(started, |saved| saved.saved_at.max(started));
+        let (title, submitted_by) = (job.spec().title(), job.spec().submitted_by.clone());
+        Some(Self { job: job.shown_id(), title, submitted_by, seconds: now.since(since).as_secs() })
+    }
 }
 
 /// The partitions that a node serves. A partition is a fixed part of all job ids.
@@ -104,7 +131,7 @@ impl ImpactView {
             name,
             state,
             safe: only_here == 0 && stuck == 0 && unknown == 0,
-            jobs: JobsAtStake { running, stuck, stuck_jobs },
+            jobs: JobsAtStake { running, stuck, stuck_jobs, unsaved: Vec::new() },
             partitions: PartitionsAtStake { total, owned: owned as u32, kept: kept as u32, unknown },
             records: RecordsAtStake { kept: held, below_majority: thin, only_here },
             members: MembersLeft { alive, majority: majority_in_reach(&left) },
@@ -128,5 +155,12 @@ pub(crate) async fn impact(
     let member = find_node(&snapshot, &text)?;
     let dependents = app.answer(app.handle().dependents(member.info.node)).await?;
     let (node, name, state) = (member.info.node, member.info.name.clone(), state_word(member));
-    Ok(Json(ImpactView::new(&snapshot, node, name, state, dependents)))
+    let mut view = ImpactView::new(&snapshot, node, name, state, dependents);
+    if view.jobs.running > 0 {
+        let filter = JobFilter { node: Some(node), state: Some(JobState::Running), ..JobFilter::default() };
+        let running = app.list(filter, None, 1_000).await?.records;
+        view.jobs.unsaved.extend(running.iter().filter_map(|job| UnsavedWork::of(job, snapshot.now.wall)));
+        view.jobs.unsaved.sort_by_key(|work| std::cmp::Reverse(work.seconds));
+    }
+    Ok(Json(view))
 }

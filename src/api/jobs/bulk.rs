@@ -6,6 +6,7 @@
 //! - If one job is refused, the others are not affected.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -33,6 +34,8 @@ use flockwork_model::flow::fits_one_flow;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::request::JobDraft;
+use flockwork_model::resources::{Cpus, Gpus, Memory};
+use flockwork_model::time::duration;
 use flockwork_protocol::cancel_order::{self, JobToCancel};
 
 /// A valid body, which errors show.
@@ -70,6 +73,29 @@ pub(crate) struct RetryBody {
     /// these paths.
     #[serde(default)]
     files_in: BTreeMap<String, FileRef>,
+    /// `true`: each new job or task continues from the checkpoint of the old one, and keeps its files of `files_out`.
+    #[serde(default)]
+    resume: bool,
+    /// Replaces this field of each spec.
+    #[serde(default)]
+    #[schema(value_type = Option<f64>)]
+    cpus: Option<Cpus>,
+    /// Replaces this field of each spec.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    memory: Option<Memory>,
+    /// Replaces this field of each spec.
+    #[serde(default)]
+    #[schema(value_type = Option<f64>)]
+    gpus: Option<Gpus>,
+    /// Replaces this field of each spec.
+    #[serde(default, with = "duration::option")]
+    #[schema(value_type = Option<String>)]
+    timeout: Option<Duration>,
+    /// Replaces this field of each spec.
+    #[serde(default, with = "duration::option")]
+    #[schema(value_type = Option<String>)]
+    total_timeout: Option<Duration>,
 }
 
 /// The answer to a request that cancels many jobs.
@@ -190,7 +216,8 @@ pub(crate) async fn retry(
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
     let _turn = app.turn(Work::BulkRequest).await;
-    let RetryBody { jobs, flow, project, files_in } = read_json(&body, JOBS_EXAMPLE)?;
+    let RetryBody { jobs, flow, project, files_in, resume, cpus, memory, gpus, timeout, total_timeout } =
+        read_json(&body, JOBS_EXAMPLE)?;
     let mut seen = BTreeSet::new();
     if let Some(at) = jobs.iter().position(|job| !seen.insert(job)) {
         return Err(ApiError::invalid(format!("jobs[{at}]"), "is listed twice"));
@@ -207,6 +234,14 @@ pub(crate) async fn retry(
         widen_later_arrays(&app, &mut drafts).await?;
     }
     NewInputs::new(project, files_in).give_to(&app, &mut drafts).await;
+    for JobDraft { spec, .. } in drafts.iter_mut().flatten() {
+        (spec.cpus, spec.memory, spec.gpus) =
+            (cpus.unwrap_or(spec.cpus), memory.unwrap_or(spec.memory), gpus.unwrap_or(spec.gpus));
+        (spec.timeout, spec.total_timeout) = (timeout.or(spec.timeout), total_timeout.or(spec.total_timeout));
+    }
+    if resume {
+        super::resuming::resume(&app, &mut drafts, flow).await?;
+    }
     if flow && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec)) && !drafts.is_empty() {
         let drafts = drafts.into_iter().collect::<Result<_, _>>()?;
         return Ok(bulk_response(submit_as_flow(&app, drafts, key).await?));

@@ -13,15 +13,17 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
+use super::file_selection::{CheckpointContent, Selected, Selection};
 use crate::app::App;
 use crate::http::errors::{ApiError, ErrorBody};
-use crate::http::input::{self, JobPath, NoQuery};
+use crate::http::input::{self, JobPath, NoQuery, Query};
 use crate::http::json::Json;
 use crate::limits::turns::Work;
 use flockwork_executor::FileStore;
+use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree};
 use flockwork_model::job::Job;
-use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
 const MIN_UPLOAD_BYTES: u64 = 256 << 10;
@@ -45,6 +47,12 @@ pub(crate) struct FilesView {
     /// Links, empty directories and modes. Left out if the files alone describe what the job has left.
     #[serde(skip_serializing_if = "Option::is_none")]
     attributes: Option<Attributes>,
+    /// The paths at which a later attempt has replaced the file of an earlier one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    replaced: Vec<String>,
+    /// Notes for people about files that are missing or old.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
 }
 
 /// A file of a job.
@@ -121,20 +129,35 @@ pub(crate) async fn store_directory(
 /// List the files of a job
 ///
 /// The job has left them according to `files_out`. Any node can read them, also after the node that ran the job has gone.
+/// The files of the last attempt lie over those of the attempts that it continued.
+///
+/// Only the submitter and administrators may use `running` and `checkpoint`. `GET /v1/files/{id}` reads those files, and
+/// `GET /v1/jobs/{id}/checkpoint` a checkpoint that is no directory.
 #[utoipa::path(get, path = "/v1/jobs/{id}/files", tag = "files", operation_id = "list_job_files", security(("token" = ["read"])),
-    params(("id" = String, Path, description = "ID of the job, or its first digits")),
-    responses((status = 200, body = FilesView)))]
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),
+        ("running" = Option<bool>, Query, description = "The files as they are now. The answer waits until they are stored"),
+        ("checkpoint" = Option<bool>, Query, description = "The newest checkpoint, at the path `checkpoint`")),
+    responses((status = 200, body = FilesView),
+        (status = 409, description = "The job does not run, or its node is too old", body = ErrorBody)))]
 pub(crate) async fn list(
     State(app): State<App>,
     JobPath(prefix): JobPath,
-    _: NoQuery,
+    mut query: Query,
 ) -> Result<Json<FilesView>, ApiError> {
+    let selection = Selection::of_any(&mut query)?;
+    query.finish()?;
     let record = app.job(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
-    let tree = files_of(&app, &record).await?;
+    let Selected { tree, replaced, notes } = selection.files_of(&app, &record).await?;
     let named = tree.files.iter().filter(|(path, _)| !path.starts_with('/'));
     let files = named.map(|(path, file)| FileView { path: path.clone(), file: *file }).collect();
-    Ok(Json(FilesView { files, attributes: (!tree.attributes.is_empty()).then(|| tree.attributes.clone()) }))
+    Ok(Json(FilesView {
+        files,
+        attributes: (!tree.attributes.is_empty()).then(|| tree.attributes.clone()),
+        replaced: replaced.iter().cloned().collect(),
+        notes,
+    }))
 }
 
 /// Read a file of a job
@@ -143,6 +166,7 @@ pub(crate) async fn list(
 #[utoipa::path(get, path = "/v1/jobs/{id}/files/{path}", tag = "files", operation_id = "read_job_file", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("path" = String, Path, description = "Path of the file below the working directory of the job, with `%2F` for each slash"),
+        ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),
         ("Range" = Option<String>, Header, description = "`bytes=N-`")),
     responses(
         (status = 200, description = "The content", body = Vec<u8>, content_type = "application/octet-stream"),
@@ -152,11 +176,13 @@ pub(crate) async fn list(
 pub(crate) async fn read(
     State(app): State<App>,
     Path((id, path)): Path<(String, String)>,
-    _: NoQuery,
+    mut query: Query,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let prefix = id.parse().map_err(|_| ApiError::not_found(format!("no job has the id `{id}`")).with_field("id"))?;
-    let tree = files_of(&app, &app.job(prefix).await?.record).await?;
+    let selection = Selection::of_stored(&mut query)?;
+    query.finish()?;
+    let tree = selection.files_of(&app, &app.job(prefix).await?.record).await?.tree;
     let file = tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
     let file = file.ok_or_else(|| ApiError::not_found(format!("the job left no file `{path}`")).with_field("path"))?;
     send(&app, file, &headers).await
@@ -181,13 +207,62 @@ pub(crate) async fn result(
 ) -> Result<Response, ApiError> {
     let answer = app.job(prefix).await?;
     if let Some((_, result)) = answer.record.result() {
-        let blob = app.answer(app.handle().read_blob(result.blob(), answer.holders())).await?;
-        let headers = [(header::CONTENT_TYPE, OCTETS), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
-        return Ok((headers, blob.bytes().clone()).into_response());
+        return send_blob(&app, &answer, result.blob()).await;
     }
     let stored = large_result(&app, &answer.record).await?;
     let stored = stored.ok_or_else(|| ApiError::not_found("the job has returned no result"))?;
     send(&app, stored, &headers).await
+}
+
+/// Read the newest checkpoint of a job
+///
+/// Only the submitter and administrators may read it. `Range` is ignored for a checkpoint of up to 16 MiB.
+#[utoipa::path(get, path = "/v1/jobs/{id}/checkpoint", tag = "files", operation_id = "read_job_checkpoint", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("Range" = Option<String>, Header, description = "`bytes=N-`")),
+    responses(
+        (status = 200, description = "The content", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 206, description = "The content from byte N on", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 409, description = "It is a directory", body = ErrorBody),
+    ))]
+pub(crate) async fn checkpoint(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let answer = app.job(prefix).await?;
+    match CheckpointContent::checked(&app, &answer.record).await? {
+        CheckpointContent::InRecord(blob) => send_blob(&app, &answer, blob).await,
+        CheckpointContent::Stored(stored) => send(&app, stored.content, &headers).await,
+    }
+}
+
+/// Read a stored file
+///
+/// The id of a file is its secret: a client that knows it could also give the file to a job.
+#[utoipa::path(get, path = "/v1/files/{id}", tag = "files", operation_id = "read_stored_file", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "The whole ID of the file"),
+        ("Range" = Option<String>, Header, description = "`bytes=N-`")),
+    responses(
+        (status = 200, description = "The content", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 206, description = "The content from byte N on", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 409, description = "It is a directory", body = ErrorBody),
+    ))]
+pub(crate) async fn read_stored(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let (content, _) = app.answer(app.files().content(FileRef { id: prefix.low, size: 0, executable: false })).await?;
+    send(&app, content.reference(), &headers).await
+}
+
+async fn send_blob(app: &App, answer: &JobSnapshot, blob: BlobRef) -> Result<Response, ApiError> {
+    let blob = app.answer(app.handle().read_blob(blob, answer.holders())).await?;
+    let headers = [(header::CONTENT_TYPE, OCTETS), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((headers, blob.bytes().clone()).into_response())
 }
 
 const OCTETS: &str = "application/octet-stream";
@@ -205,16 +280,11 @@ pub(crate) fn check_type(headers: &HeaderMap) -> Result<(), ApiError> {
         .with_field("Content-Type"))
 }
 
-/// The stored files of the attempt that counts, with the large result and the output under their own names.
-async fn files_of(app: &App, job: &Job) -> Result<Arc<Tree>, ApiError> {
-    let directory = job.representative_attempt().and_then(|attempt| attempt.files);
-    let Some(directory) = directory else { return Ok(Arc::default()) };
-    app.answer(app.files().tree(directory)).await?.ok_or_else(|| ApiError::internal("the files of the job are damaged"))
-}
-
 /// The result of the attempt that counts, if it is too large for the record of its job.
 pub(super) async fn large_result(app: &App, job: &Job) -> Result<Option<FileRef>, ApiError> {
-    Ok(files_of(app, job).await?.files.get(RESULT_FILE).copied())
+    let directory = job.representative_attempt().and_then(|attempt| attempt.files);
+    let Some(directory) = directory else { return Ok(None) };
+    Ok(app.answer(app.files().combined(vec![directory])).await?.0.files.get(RESULT_FILE).copied())
 }
 
 async fn send(app: &App, file: FileRef, headers: &HeaderMap) -> Result<Response, ApiError> {

@@ -498,7 +498,8 @@ pub(crate) async fn explain(
 
 pub(super) fn view(app: &App, answer: &JobSnapshot) -> JobView {
     let snapshot: &Snapshot = &app.handle().snapshot();
-    JobView::of_answer(answer, snapshot)
+    let kept_until = super::keeping::kept_until(&answer.record, app.handle().retention());
+    JobView { kept_until, ..JobView::of_answer(answer, snapshot) }
 }
 
 /// Asks the owner for the reason if the job waits for its queue. The job's record lacks the queue's pause and set limit.

@@ -26,10 +26,9 @@ use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::JobState;
 use flockwork_model::kind::Kind;
 use flockwork_model::member::ClusterView;
-use flockwork_model::request::{ErrorCode, JobDraft, JobFilter, RequestError, Submitted};
+use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
-use flockwork_model::wire::MAX_LIST_RECORDS;
 
 const KEY_HEADER: &str = "Idempotency-Key";
 
@@ -221,29 +220,16 @@ pub(super) async fn retry_draft(
         hold: false,
         ..old.current_spec().into_owned()
     };
+    spec.update_later(|later| later.resume.clear());
     if let Some(array) = &mut spec.array {
-        let succeeded = successful_tasks(app, old.id).await?;
+        let succeeded = app.tasks(old.id, Some(JobState::Succeeded), |task| Some(task.id.task_number())).await?;
+        let succeeded = BTreeSet::from_iter(succeeded);
         if succeeded.len() < array.numbers()?.len() {
             **array = array.filtered(|number| !succeeded.contains(&number))?;
         }
     }
     let spec = with_key(spec, key(old.id))?;
     Ok(JobDraft { spec, retry_of: Some(old.id) })
-}
-
-/// Returns the numbers of the tasks of an array that have succeeded.
-async fn successful_tasks(app: &App, array: ObjectId) -> Result<BTreeSet<u32>, ApiError> {
-    let mut succeeded = BTreeSet::new();
-    let mut after = None;
-    loop {
-        let filter = JobFilter { array: Some(array), state: Some(JobState::Succeeded), ..JobFilter::default() };
-        let page = app.list(filter, after, MAX_LIST_RECORDS as u32).await?;
-        succeeded.extend(page.records.iter().filter_map(|task| Some(task.submission.task_of?.number)));
-        after = page.next();
-        if after.is_none() {
-            return Ok(succeeded);
-        }
-    }
 }
 
 pub(super) fn key_of(headers: &HeaderMap) -> Result<Option<String>, ApiError> {

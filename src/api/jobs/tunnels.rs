@@ -108,7 +108,7 @@ pub(crate) async fn open(
     }))
 }
 
-fn check_kind(record: &Job) -> Result<(), ApiError> {
+pub(super) fn check_kind(record: &Job) -> Result<(), ApiError> {
     let id = record.shown_id();
     if record.kind() != Kind::Job {
         return Err(ApiError::conflict(format!(
@@ -122,7 +122,7 @@ fn check_kind(record: &Job) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn running_attempt(record: &Job) -> Result<(NodeId, AttemptKey), ApiError> {
+pub(super) fn running_attempt(record: &Job) -> Result<(NodeId, AttemptKey), ApiError> {
     let id = record.shown_id();
     // Clients repeat the request, so `exec` may follow `submit` at once.
     if record.state() == JobState::Pending {

@@ -43,6 +43,11 @@ pub(crate) struct UpdateBody {
     #[serde(deserialize_with = "number_limit")]
     #[schema(value_type = Option<u32>)]
     parallel: Option<Option<u32>>,
+    /// Keeps the job with its tasks, steps and files for at least this long from now. It may have ended. This field must
+    /// be the only one.
+    #[serde(with = "duration::option")]
+    #[schema(value_type = Option<String>, example = "30days")]
+    ttl: Option<Duration>,
 }
 
 fn time_limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<Duration>>, D::Error> {
@@ -80,7 +85,17 @@ pub(crate) async fn update(
 ) -> Result<Json<JobView>, ApiError> {
     let body: UpdateBody = read_json(&body, r#"{"priority": 10, "timeout": "2h"}"#)?;
     if body == UpdateBody::default() {
-        return Err(ApiError::invalid("body", "must have one of priority, timeout, total_timeout and parallel"));
+        return Err(ApiError::invalid("body", "must have one of priority, timeout, total_timeout, parallel and ttl"));
+    }
+    if let Some(ttl) = body.ttl {
+        // Otherwise one part could be refused after the other was carried out.
+        if body != (UpdateBody { ttl: body.ttl, ..UpdateBody::default() }) {
+            return Err(ApiError::invalid("ttl", "must be the only field: send the others in a request of their own"));
+        }
+        let record = app.job(prefix).await?.record;
+        checked_for_change(&record, prefix)?;
+        super::keeping::keep(&app, &record, ttl).await?;
+        return Ok(Json(view(&app, &app.job(record.id.into()).await?)));
     }
     let update = Update {
         priority: body.priority,

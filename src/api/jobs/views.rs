@@ -16,6 +16,7 @@ use super::reason::{self, Names};
 use crate::auth::requester::Requester;
 use flockwork_model::array::{Row, TaskCounts};
 use flockwork_model::attempt::{Attempt, Exit, Phase};
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{Clock, Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, Reuse, StopKind, Submission};
 use flockwork_model::kind::Kind;
@@ -103,6 +104,10 @@ pub(crate) struct JobView {
     /// End of the job. Null if the job has not ended.
     #[schema(value_type = Option<String>, format = DateTime)]
     pub(crate) ended_at: Option<Timestamp>,
+    /// The job and its files are deleted after this time. It can still move to a later one, and is absent while it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub(super) kept_until: Option<Timestamp>,
     /// Exit code of the last attempt, if the job has ended. It is 124 if a time limit ended the attempt.
     pub(super) exit_code: Option<i32>,
     /// Number of the signal that ended the last attempt.
@@ -497,6 +502,9 @@ pub(crate) struct AttemptView {
     pub(super) signal: Option<i32>,
     /// True if the attempt reached the `timeout` of its spec.
     pub(super) timed_out: bool,
+    /// Why the attempt has ended, for programs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cause: Option<EndCause>,
     /// Why the attempt is in this phase.
     pub(crate) reason: String,
     /// Number of bytes on standard output that the node has reported so far.
@@ -564,6 +572,7 @@ fn is_hidden(spec: &Spec) -> bool {
         || !spec.env.is_empty()
         || !spec.submitter_env.is_empty()
         || !spec.files_in.is_empty()
+        || !spec.later().resume.is_empty()
         || spec.payload.is_some()
         || spec.array.as_ref().is_some_and(|array| !array.lines.is_empty());
     has_input && !Requester::current().sees_input_of(spec)
@@ -582,6 +591,12 @@ fn hide_input(spec: &mut Spec) {
     }
     // A client that knows the id of a stored file can use the file in a job.
     spec.files_in.values_mut().for_each(|file| file.id = ObjectId(0));
+    spec.update_later(|later| {
+        for work in &mut later.resume {
+            work.checkpoint.id = ObjectId(0);
+            work.files.clear();
+        }
+    });
 }
 
 impl Serialize for SpecView {
@@ -665,6 +680,7 @@ impl JobView {
             submitted_at: record.submission.submitted_at,
             started_at: started_at(record),
             ended_at: record.ended_at(),
+            kept_until: super::keeping::kept_until(record, None),
             exit_code: exit.exit_code,
             signal: exit.signal,
             timed_out: ended && (exit.timed_out || ended_by_limit),
@@ -768,6 +784,7 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
         exit_code: exit.exit_code,
         signal: exit.signal,
         timed_out: exit.timed_out,
+        cause: attempt.end_cause(),
         reason: match (attempt.outcome.exit, attempt.outcome.reason.as_str()) {
             _ if attempt.is_live() && attempt.was_revived() => "continues: its node is back".to_owned(),
             (Some(exit), note) if note.is_empty() || note.starts_with(flockwork_model::attempt::NOTE_PREFIX) => {

@@ -41,6 +41,9 @@ pub(crate) struct Job {
     pub(crate) id: String,
     pub(crate) state: JobState,
     #[serde(default)]
+    pub(crate) kept_until: Option<Timestamp>,
+
+    #[serde(default)]
     pub(crate) name: Option<String>,
     #[serde(default, rename = "final")]
     pub(crate) is_final: bool,
@@ -166,6 +169,9 @@ pub(crate) struct Attempt {
     pub(crate) signal: Option<i32>,
     #[serde(default)]
     pub(crate) reason: Option<String>,
+    /// Why the attempt has ended. It is text, because newer nodes know more causes.
+    #[serde(default)]
+    pub(crate) cause: Option<String>,
     /// A note of the executor about the outcome, for people.
     #[serde(default)]
     pub(crate) remark: Option<String>,
@@ -330,6 +336,11 @@ pub(crate) fn short_id_of(id: &str, array: Option<&str>, number: Option<u32>) ->
 }
 
 impl Job {
+    /// Whether the job has a checkpoint: its own, or the one with which it has begun.
+    pub(crate) fn can_resume(&self) -> bool {
+        self.checkpoint.is_some() || self.spec["resume"].is_array()
+    }
+
     /// Returns the title that lists of nodes show for this job.
     pub(crate) fn title(&self) -> String {
         let words = self.spec["command"].as_array().into_iter().flatten();

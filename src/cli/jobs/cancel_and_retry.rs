@@ -6,6 +6,7 @@
 //!   cancelled, and jobs that are submitted meanwhile are not changed.
 
 mod retry_inputs;
+mod retry_limits;
 
 use std::collections::HashSet;
 use std::io::BufRead;
@@ -22,7 +23,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::retry_inputs::RetryInputs;
+use self::retry_limits::RetryLimits;
+pub(crate) use self::retry_limits::retry_command;
 use super::flow_steps;
+use super::with_spinner;
 use crate::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
 use crate::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
 use crate::client::{Client, Request, RetrySafety};
@@ -39,6 +43,9 @@ const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// How long a node may take to answer a request about many jobs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The same if the node copies the checkpoints of many tasks.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The idempotency key of retries by `--state` or `--name`. Nodes add the id of each old job to it, so such a retry
 /// creates at most one new job for each old one, however often the command is repeated.
@@ -93,6 +100,14 @@ pub(crate) struct RetryArgs {
     flow: bool,
     #[command(flatten)]
     inputs: RetryInputs,
+    /// Continue from the checkpoint of the old job, and keep its files of --out; each task of an array from its own
+    #[arg(long)]
+    resume: bool,
+    #[command(flatten)]
+    limits: RetryLimits,
+    /// Wait for the end of the new jobs, and exit like `flockwork wait`
+    #[arg(long)]
+    wait: bool,
     #[command(flatten)]
     json_array: JsonArrayOption,
 }
@@ -215,7 +230,7 @@ async fn cancel_waiting_first(
                 body["skip_running"] = true.into();
             }
             let request = Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body);
-            let answers = match ask_for_many(client, request).await {
+            let answers = match ask_for_many(client, request, ANSWER_TIMEOUT).await {
                 // Nodes of version 0.2.0 do not know the field.
                 Err(failure) if skip_running && failure.kind != Kind::Unreachable => break,
                 answers => answers?,
@@ -250,7 +265,11 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let mut ids = named(session, &args.jobs)?;
     let is_selection = ids.is_empty();
     let is_flow = args.flow || matches!(ids.as_slice(), [id] if flow_steps::is_flow(&client, id).await);
-    let (mut body, mut samples) = (json!({}), Vec::new());
+    crate::submit::warnings::of_memory("--mem", args.limits.memory.unwrap_or_default());
+    let (mut body, mut samples) = (serde_json::to_value(&args.limits)?, Vec::new());
+    body["resume"] = args.resume.then_some(true).into();
+    // Older nodes refuse fields that they do not know.
+    body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
     if is_flow {
         if flow_steps::knows_flows(&client).await? {
             body["flow"] = true.into();
@@ -280,11 +299,11 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     }
     let remarks = args.inputs.store(&client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;
-    let (mut newest, mut retried_before) = (None, 0);
-    if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, args.inputs.has_any()) {
+    let (mut new, mut retried_before) = (Vec::new(), 0);
+    if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, body != json!({})) {
         let request = Request::post(format!("/v1/jobs/{id}/retry"), RetrySafety::OnlyIfUnsent).with_random_key();
         let answer = client.ask(&request).await?;
-        newest = print_retried(session, &answer.read()?, &answer.body)?;
+        new.extend(print_retried(session, &answer.read()?, &answer.body)?);
     } else {
         // The node connects the new jobs of one request with each other.
         let chunk = if is_flow { ids.len() } else { MAX_JOBS_PER_REQUEST };
@@ -292,18 +311,20 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             body["jobs"] = ids.into();
             let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body);
             let request = if is_selection { request.with_key(SELECTION_KEY) } else { request.with_random_key() };
-            for raw in ask_for_many(&client, request).await.map_err(retry_inputs::explain_old_node)? {
+            let asking = ask_for_many(&client, request, if args.resume { RESUME_TIMEOUT } else { ANSWER_TIMEOUT });
+            for raw in with_spinner("submitting the new jobs", asking).await.map_err(retry_inputs::explain_old_node)? {
                 let submitted = Submitted::deserialize(&raw)?;
                 match submitted.error.clone().map(RefusedJob::into_failure) {
                     // The earlier retry had other files.
                     Some(error) if is_selection && error.field.as_deref() == Some("key") => retried_before += 1,
                     Some(error) => code = report_refusal(error),
                     None if is_selection && submitted.existed => retried_before += 1,
-                    None => newest = print_retried(session, &submitted, &raw)?.or(newest),
+                    None => new.extend(print_retried(session, &submitted, &raw)?),
                 }
             }
         }
     }
+    let newest = new.last().cloned();
     remarks.iter().filter(|_| newest.is_some()).for_each(|remark| note(remark));
     if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
         && let Ok(flow) = flow_steps::flow_of(session, &client, step).await
@@ -322,6 +343,9 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         && let Err(error) = session.state.remember_last(&newest)
     {
         note(&format!("cannot save the job's id for `last`: {error}"));
+    }
+    if args.wait && !new.is_empty() {
+        code = code.max(super::wait_and_report(&client.persistent(), &new).await?);
     }
     Ok(code)
 }
@@ -372,12 +396,12 @@ fn named(session: &Session, jobs: &[String]) -> Result<Vec<String>, Failure> {
 }
 
 /// Sends a request about many jobs, and returns one answer for each.
-async fn ask_for_many(client: &Client, request: Request) -> Result<Vec<Value>, Failure> {
+async fn ask_for_many(client: &Client, request: Request, timeout: Duration) -> Result<Vec<Value>, Failure> {
     #[derive(Deserialize)]
     struct Answers {
         jobs: Vec<Value>,
     }
-    Ok(client.read::<Answers>(&request.answer_within(ANSWER_TIMEOUT)).await?.jobs)
+    Ok(client.read::<Answers>(&request.answer_within(timeout)).await?.jobs)
 }
 
 /// Returns the ids of all jobs that are in one of the states and whose name matches, the newest first for each

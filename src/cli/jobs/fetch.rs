@@ -4,11 +4,13 @@
 //! The files of a retried task come from its newest retry.
 
 mod destination;
+mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use self::version::Version;
 use clap::Args;
 use destination::Destination;
 use flockwork_model::array::{Row, differs_between_tasks};
@@ -20,7 +22,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
 use super::results::newest_jobs;
 use crate::client::answers::Job;
@@ -51,6 +53,8 @@ pub(crate) struct FetchArgs {
     #[arg(long, value_name = "DIR", default_value = ".")]
     to: PathBuf,
     #[command(flatten)]
+    version: Version,
+    #[command(flatten)]
     json_array: JsonArrayOption,
 }
 
@@ -59,6 +63,10 @@ struct Files {
     files: Vec<File>,
     #[serde(default)]
     attributes: Attributes,
+    #[serde(default)]
+    replaced: Vec<String>,
+    #[serde(default)]
+    notes: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -75,13 +83,27 @@ struct Source {
     directory: String,
     /// The note of its node, which names the files that were not kept.
     note: Option<String>,
+    /// Says where the versions of earlier attempts are.
+    earlier_versions: &'static str,
+    version: Version,
 }
 
 impl Source {
-    fn of(job: &Job) -> Self {
+    /// Returns `None` if the task has no such files.
+    fn of_task(task: &Job, version: Version) -> Option<Self> {
+        version.concerns(task).then(|| Self::of(task, version.of_task(task)))
+    }
+
+    fn of(job: &Job, version: Version) -> Self {
         let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
         Self {
             id: job.id.clone(),
+            earlier_versions: if job.attempts.len() > 1 {
+                "`--attempt N` copies earlier versions"
+            } else {
+                "the old job has the earlier versions"
+            },
+            version,
             directory: job.number.unwrap_or_default().to_string(),
             note: remark.map(|remark| format!("warning: {}: {remark}", job.short_id())),
         }
@@ -91,27 +113,32 @@ impl Source {
 pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
     let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&args.job)?))).await?;
-    let sources = sources_of(&client, &job).await?;
-    show_notes(&sources);
+    let sources = sources_of(&client, &job, args.version).await?;
+
     let mut listing = Vec::with_capacity(sources.len());
     for source in &sources {
-        listing.push(files_of(&client, &source.id));
+        listing.push(files_of(&client, source, job.tasks.is_some()));
     }
     let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
-    let mut trees: Vec<Tree> = listing.try_collect().await?;
+    let waiting = if args.version.running { "the node of the job stores its files" } else { "reading the list" };
+    let (mut trees, notes): (Vec<Tree>, Vec<Vec<String>>) = super::with_spinner(waiting, listing.try_collect()).await?;
     bar.finish_and_clear();
+    show_notes(notes.iter().flatten());
     let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
     select(&args.paths, &mut trees)?;
-    let is_apart = job.tasks.is_some() && (is_table_with_common_names(&job) || have_equal_names(&trees));
+    let is_apart = job.tasks.is_some()
+        && (args.version.checkpoint || is_table_with_common_names(&job) || have_equal_names(&trees));
     let directory_of = |source: &Source| if is_apart { format!("{}/", source.directory) } else { String::new() };
     let directory_modes =
         sources.iter().zip(modes).flat_map(|(source, modes)| below(&directory_of(source), modes)).collect();
     let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
     for (source, tree) in sources.iter().zip(trees) {
         let (dir, Attributes { directories, links, modes }) = (directory_of(source), tree.attributes);
-        let route = |path: &String| format!("/v1/jobs/{}/files/{}", source.id, encoded(path));
-        let copies = tree.files.keys().map(|path| (route(path), format!("{dir}{path}")));
+        let copies = tree
+            .files
+            .iter()
+            .map(|(path, file)| (source.version.content(&source.id, path, *file), format!("{dir}{path}")));
         files.extend(copies.filter(|(_, path)| !all.files.contains_key(path)));
         let attributes =
             Attributes { directories: below(&dir, directories), links: below(&dir, links), modes: below(&dir, modes) };
@@ -122,9 +149,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         note(&format!("warning: left out links that differ between tasks; fetch one task for them: {links}"));
     }
     if all.entries() == 0 {
-        let message = format!("job {} has left no such files", job.shown_id());
-        let hint = "a job keeps the files that match its option --out: `flockwork run --out 'plots/*' -- CMD`";
-        return Err(Failure::new(Kind::NotFound, message).with_hint(hint));
+        return Err(args.version.nothing_in(&job));
     }
     let to = &args.to;
     // `--in` sends the targets of links, and `--out` may bring them back unchanged.
@@ -165,17 +190,20 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-async fn sources_of(client: &Client, job: &Job) -> Result<Vec<Source>, Failure> {
+async fn sources_of(client: &Client, job: &Job, version: Version) -> Result<Vec<Source>, Failure> {
     if job.tasks.is_none() {
-        return Ok(vec![Source::of(job)]);
+        return Ok(vec![Source::of(job, version)]);
     }
     let has_job_per_task = job.spec.get("schedule").is_none()
         && job.spec.get("array").is_some_and(|array| array["tasks_per_job"].as_u64() <= Some(1));
     if !has_job_per_task || job.state == JobState::Succeeded && job.retry_of.is_none() {
-        return tasks_of(client, &job.id).await;
+        return tasks_of(client, &job.id, version).await;
     }
     let jobs = newest_jobs(client, job.clone()).await?;
-    Ok(jobs.iter().map(|(number, job)| Source { directory: number.to_string(), ..Source::of(job) }).collect())
+    Ok(jobs
+        .iter()
+        .filter_map(|(number, job)| Some(Source { directory: number.to_string(), ..Source::of_task(job, version)? }))
+        .collect())
 }
 
 /// Names the directories in `to` that look like those of tasks, but got nothing. An earlier sweep may have left them.
@@ -233,38 +261,53 @@ fn has_content(path: &Path, file: FileRef) -> bool {
 
 /// Shows the notes about files that the tasks of an array did not keep. The array has succeeded, so an error is a note too.
 pub(crate) async fn show_notes_of_tasks(client: &Client, array: &str) {
-    match tasks_of(client, array).await {
-        Ok(tasks) => show_notes(&tasks),
+    match tasks_of(client, array, Version::default()).await {
+        Ok(tasks) => show_notes(tasks.iter().filter_map(|task| task.note.as_ref())),
         Err(failure) => note(&format!("cannot tell whether all tasks have left their files: {failure}")),
     }
 }
 
-fn show_notes(sources: &[Source]) {
-    let mut notes = sources.iter().filter_map(|source| source.note.as_deref());
-    notes.by_ref().take(MAX_SHOWN_NOTES).for_each(note);
+fn show_notes<'a>(mut notes: impl Iterator<Item = &'a String>) {
+    notes.by_ref().take(MAX_SHOWN_NOTES).for_each(|text| note(text));
     let more = notes.count();
     if more > 0 {
         note(&format!("warning: further tasks with a note: {more}; `flockwork job ID.N` shows one"));
     }
 }
 
-async fn tasks_of(client: &Client, array: &str) -> Result<Vec<Source>, Failure> {
+async fn tasks_of(client: &Client, array: &str, version: Version) -> Result<Vec<Source>, Failure> {
     let mut tasks = Vec::new();
     let list = Request::get("/v1/jobs").query("array", array);
-    if !for_each_job(client, list, |task: Job| tasks.push(Source::of(&task))).await?.is_empty() {
+    if !for_each_job(client, list, |task: Job| tasks.extend(Source::of_task(&task, version))).await?.is_empty() {
         return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
     }
     Ok(tasks)
 }
 
-/// Lists what a job has left. No path and no link of the result leads out of the directory.
-async fn files_of(client: &Client, job: &str) -> Result<Tree, Failure> {
-    let Files { files, mut attributes } = client.read(&Request::get(format!("/v1/jobs/{job}/files"))).await?;
+/// Lists the files of a job, with notes for the user. No path and no link of the result leads out of the directory.
+async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Tree, Vec<String>), Failure> {
+    let (mut list, mut all_notes) =
+        (client.read(&source.version.list(&source.id)).await, Vec::from_iter(source.note.clone()));
+    let who = if is_task { format!("task {}: ", source.directory) } else { String::new() };
+    // A task may have ended meanwhile.
+    if let Some(failure) =
+        list.as_ref().err().filter(|failure| is_task && source.version.running && failure.kind == Kind::Refused)
+    {
+        all_notes.push(format!("warning: {who}{}", failure.message));
+        list = client.read(&Version::default().list(&source.id)).await;
+    }
+    let Files { files, mut attributes, replaced, notes } =
+        list.map_err(|failure| failure.if_node_lacks(&["running", "checkpoint", "attempt"]))?;
+    all_notes.extend(notes.iter().map(|note| format!("warning: {who}{note}")));
+    let replaced = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
+    all_notes.extend(
+        replaced.map(|paths| format!("{who}replaced by a later attempt: {paths}; {}", source.earlier_versions)),
+    );
     attributes.directories.remove(TOP);
     let tree = Tree { files: files.into_iter().map(|File { path, file }| (path, file)).collect(), attributes };
     let valid = paths_of(&tree).try_for_each(|path| check_path("path", path));
     valid.and_then(|()| tree.attributes.encode()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
-    Ok(tree)
+    Ok((tree, all_notes))
 }
 
 fn paths_of(tree: &Tree) -> impl Iterator<Item = &String> {
@@ -366,7 +409,7 @@ fn has_hidden_part(path: &Path) -> bool {
 /// Copies one file. It appears under its name only when it is complete.
 async fn copy(
     client: &Client,
-    route: &str,
+    route: &Request,
     path: &str,
     all: &Tree,
     destination: &Destination<'_>,
@@ -379,7 +422,7 @@ async fn copy(
     let mut received = 0;
     // If a node stops answering, another one continues.
     while received < file.size || file.size == 0 {
-        let request = Request::get(route).starting_at(received);
+        let request = route.clone().starting_at(received);
         let mut content = client.open(&request).await?;
         let broken = loop {
             match content.next().await {
@@ -393,7 +436,14 @@ async fn copy(
             }
         };
         match broken {
-            Some(why) => drop(content.give_up(&why)),
+            Some(why) => {
+                drop(content.give_up(&why));
+                // A small checkpoint is sent only as a whole, and may be a newer one by now.
+                if file.size <= flockwork_model::blob::MAX_CHECKPOINT_BYTES {
+                    written.rewind().await.and(written.set_len(0).await).map_err(cannot_write)?;
+                    bar.dec(std::mem::take(&mut received));
+                }
+            }
             None => break,
         }
     }

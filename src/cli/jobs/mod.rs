@@ -28,6 +28,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use self::cancel_and_retry::retry_command;
 use self::flow_steps::{flow_of, flows_of, is_skipped_within};
 use super::client::answers::{Attempt, Job, JobsPage, ListedJob, with_other_nodes};
 use super::client::job_status::show_status;
@@ -437,6 +438,8 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         ("checkpoint", checkpoint.unwrap_or_default()),
         ("result", printable(&result).into_owned()),
         ("result of", result_of.map(|number| format!("attempt {number}")).unwrap_or_default()),
+        ("kept until", time(job.kept_until)),
+        ("try", retry_command(job, &job.short_id()).unwrap_or_default()),
         ("replicas", replicas),
     ];
     let mut text = String::new();
@@ -550,6 +553,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
                 let reason = with_task_names(&client, job, job.reason.as_deref().unwrap_or_default()).await;
                 let reason = printable(&reason);
                 session.printer.message(format!("{}  {state}  {reason}", job.shown_id()).trim_end())?;
+                suggest_retry(job);
             }
             OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
             OutputForm::Id => session.printer.line(&job.id)?,
@@ -559,13 +563,47 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
         note(&format!("timeout: {unfinished} of {} jobs have not ended", jobs.len()));
         return Ok(exit::TIMED_OUT);
     }
-    match jobs.as_slice() {
-        [(job, _)] => Ok(job.exit_code_for_shell()),
+    Ok(exit_code_of(&jobs))
+}
+
+fn exit_code_of(jobs: &[(Job, Value)]) -> u8 {
+    match jobs {
+        [(job, _)] => job.exit_code_for_shell(),
         several => {
             let judged = several.iter().map(|(job, _)| job.id.as_str()).collect();
             let is_well = |job: &Job| job.state == JobState::Succeeded || is_skipped_within(job, &judged);
-            Ok(if several.iter().all(|(job, _)| is_well(job)) { exit::SUCCESS } else { exit::FAILED })
+            if several.iter().all(|(job, _)| is_well(job)) { exit::SUCCESS } else { exit::FAILED }
         }
+    }
+}
+
+/// Like `wait`, but writes only to standard error.
+async fn wait_and_report(client: &Client, ids: &[String]) -> Outcome {
+    let jobs = wait_for(client, ids, None).await?;
+    for (job, _) in &jobs {
+        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
+        suggest_retry(job);
+    }
+    Ok(exit_code_of(&jobs))
+}
+
+/// Shows a spinner on a terminal while `work` takes longer than a moment.
+async fn with_spinner<T>(message: &'static str, work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
+        return done;
+    }
+    let spinner = crate::output::render::add_bar(indicatif::ProgressBar::new_spinner().with_message(message));
+    spinner.enable_steady_tick(Duration::from_millis(120));
+    let done = work.await;
+    spinner.finish_and_clear();
+    done
+}
+
+/// Prints the command that runs a job again, if it has run out of memory or time.
+pub(crate) fn suggest_retry(job: &Job) {
+    if let Some(command) = retry_command(job, &job.short_id()) {
+        note(&format!("try: {command}"));
     }
 }
 

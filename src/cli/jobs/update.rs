@@ -1,4 +1,4 @@
-//! `flockwork update`, `pause` and `resume` change jobs that have not ended.
+//! `flockwork update`, `pause` and `resume` change jobs after their submit.
 
 use std::time::Duration;
 
@@ -12,6 +12,9 @@ use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, printable};
 use crate::session::Session;
+
+/// How long a node may take to keep all tasks of an array.
+const KEEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// `flockwork update`.
 #[derive(Debug, Clone, Args)]
@@ -37,6 +40,10 @@ struct NewValues {
     /// How many tasks of an array may run at once; those that run continue
     #[arg(long, value_name = "N|none", allow_negative_numbers = true, value_parser = number_limit)]
     parallel: Option<Value>,
+    /// Keep the job with its tasks, steps and files for at least this long from now; also after its end
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    #[arg(conflicts_with_all = ["priority", "timeout", "total_timeout", "parallel"])]
+    ttl: Option<Duration>,
 }
 
 /// Returns a time limit as the HTTP interface takes it.
@@ -60,7 +67,13 @@ fn number_limit(text: &str) -> Result<Value, String> {
 }
 
 pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
-    let NewValues { priority, timeout, total_timeout, parallel } = args.values.clone();
+    let NewValues { priority, timeout, total_timeout, parallel, ttl } = args.values.clone();
+    if ttl.is_some() {
+        let body = serde_json::json!({"ttl": limit_as_json(ttl)});
+        let date = |job: &Job| job.kept_until.map(|at| format!("kept until {at}")).unwrap_or_default();
+        let keeping = send(session, &args.job, date, |id| update_request(id, &body).answer_within(KEEP_TIMEOUT));
+        return keeping.await.map_err(|failure| failure.if_node_lacks(&["ttl"]));
+    }
     let values = [
         ("priority", priority.map(Value::from)),
         ("timeout", timeout),
@@ -75,7 +88,8 @@ pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
     };
     let changes = format!("{}; ", body.iter().map(text).collect::<Vec<_>>().join(", "));
     let body = Value::Object(body);
-    send(session, &args.job, &changes, |id| update_request(id, &body)).await
+    let describe = |job: &Job| format!("{changes}{}", job.reason.as_deref().unwrap_or_default());
+    send(session, &args.job, describe, |id| update_request(id, &body)).await
 }
 
 /// Returns the request that changes a job. It can safely be sent twice.
@@ -89,7 +103,12 @@ pub(crate) fn pause_request(id: &str, is_paused: bool) -> Request {
 }
 
 pub(crate) async fn pause(session: &Session, args: &JobArgs, is_paused: bool) -> Outcome {
-    send(session, args, "", |id| pause_request(id, is_paused)).await
+    // The owner has not yet looked for a node, so it does not know whether the job must wait.
+    let describe = |job: &Job| match job.waiting_for.as_deref() {
+        Some("resources") => "resumed".to_owned(),
+        _ => job.reason.clone().unwrap_or_default(),
+    };
+    send(session, args, describe, |id| pause_request(id, is_paused)).await
 }
 
 /// Returns the jobs that an argument names. `last` is all that was submitted last: a whole flow, or all arrays of a list.
@@ -106,12 +125,17 @@ async fn named_jobs(session: &Session, client: &Client, text: &str) -> Result<Ve
     Ok(ids)
 }
 
-/// Sends the request for each named job, and prints the job. `changes` stands before its reason.
-async fn send(session: &Session, args: &JobArgs, changes: &str, request: impl Fn(&str) -> Request) -> Outcome {
+/// Sends the request for each named job, and prints the job.
+async fn send(
+    session: &Session,
+    args: &JobArgs,
+    describe: impl Fn(&Job) -> String,
+    request: impl Fn(&str) -> Request,
+) -> Outcome {
     let client = session.client()?;
     let (mut refusal, mut has_changed) = (None, false);
     for id in named_jobs(session, &client, &args.job).await? {
-        let answer = match client.ask(&request(&id)).await {
+        let answer = match super::with_spinner("changing the job", client.ask(&request(&id))).await {
             // The first arrays of a long list may have ended.
             Err(failure) if failure.kind == Kind::Refused => {
                 refusal = Some(failure);
@@ -123,10 +147,7 @@ async fn send(session: &Session, args: &JobArgs, changes: &str, request: impl Fn
         let job: Job = answer.read()?;
         match session.printer.form {
             OutputForm::Table | OutputForm::Wide => {
-                // The owner has not yet looked for a node, so it does not know whether the job must wait.
-                let is_resumed = changes.is_empty() && job.waiting_for.as_deref() == Some("resources");
-                let reason = printable(if is_resumed { "resumed" } else { job.reason.as_deref().unwrap_or_default() });
-                session.printer.line(&format!("{}  {changes}{reason}", job.id))?;
+                session.printer.line(&format!("{}  {}", job.id, printable(&describe(&job))))?;
             }
             OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
             OutputForm::Id => session.printer.line(&job.id)?,

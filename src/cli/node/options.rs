@@ -11,7 +11,8 @@ use clap::builder::FalseyValueParser;
 use clap::{ArgMatches, Args, FromArgMatches};
 use flockwork_io::gpus::GpuList;
 use flockwork_io::node_options::{
-    DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, NodeOptions,
+    DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, DEFAULT_STORE_TIMEOUT,
+    NodeOptions,
 };
 use flockwork_io::telemetry::LogFormat;
 use flockwork_model::config::{Config, DEFAULT_RETENTION, Profile};
@@ -130,6 +131,12 @@ pub(crate) struct NodeFlags {
     /// How long ended jobs are kept after all replicas agree on their end [default: 7days]
     #[arg(long, value_name = "TIME", env = "FLOCKWORK_RETENTION", value_parser = duration::parse)]
     retention: Option<Duration>,
+    /// Longest --ttl that the role submit may ask for; --retention is always allowed [default: 1day]
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_MAX_TTL", value_parser = duration::parse)]
+    max_ttl: Option<Duration>,
+    /// How long to try to store the files of an ended attempt; then it fails, and they stay on this node [default: 30m]
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_STORE_TIMEOUT", value_parser = duration::parse)]
+    store_timeout: Option<Duration>,
     /// How much of each output stream of an attempt is kept [default: 64MiB]
     #[arg(long, value_name = "SIZE", env = "FLOCKWORK_LOG_LIMIT")]
     log_limit: Option<Memory>,
@@ -175,6 +182,8 @@ pub struct NodePlan {
     pub(crate) cluster: Setting<String>,
     pub(crate) forget_after: Setting<Duration>,
     pub(crate) retention: Setting<Duration>,
+    pub max_ttl: Setting<Duration>,
+    pub store_timeout: Setting<Duration>,
     pub(crate) log_limit: Setting<Memory>,
     pub(crate) cache_limit: Setting<Memory>,
     pub docker: Setting<String>,
@@ -290,6 +299,13 @@ impl NodePlan {
             partitions: sources.settle("partitions", flags.partitions, file.partitions, 1_024),
             cluster: sources.settle("cluster", flags.cluster, file.cluster, "flockwork".to_owned()),
             retention: sources.settle("retention", flags.retention, file.retention, DEFAULT_RETENTION),
+            max_ttl: sources.settle("max_ttl", flags.max_ttl, file.max_ttl, Duration::from_secs(24 * 3_600)),
+            store_timeout: sources.settle(
+                "store_timeout",
+                flags.store_timeout,
+                file.store_timeout,
+                DEFAULT_STORE_TIMEOUT,
+            ),
             forget_after: sources.settle(
                 "forget_after",
                 flags.forget_after,
@@ -444,6 +460,8 @@ impl NodePlan {
             entry("partitions", &self.partitions),
             entry("cluster", &self.cluster),
             entry("retention", &self.retention.clone().map(|time| time_text(&time))),
+            entry("max_ttl", &self.max_ttl.clone().map(|time| time_text(&time))),
+            entry("store_timeout", &self.store_timeout.clone().map(|time| time_text(&time))),
             entry("forget_after", &self.forget_after.clone().map(|time| time_text(&time))),
             entry("log_limit", &self.log_limit),
             entry("cache_limit", &self.cache_limit),

@@ -60,6 +60,21 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// Explains the error of an older node that does not know one of these fields or parameters.
+    pub(crate) fn if_node_lacks(self, names: &[&str]) -> Self {
+        let is_unknown = |name: &&&str| {
+            [format!("unknown field `{name}`"), format!("parameter `{name}` does not exist")]
+                .iter()
+                .any(|text| self.message.contains(text))
+        };
+        match names.iter().find(is_unknown) {
+            Some(name) => {
+                Self::new(Kind::Refused, format!("the node is too old for `{name}`")).with_hint("upgrade it first")
+            }
+            None => self,
+        }
+    }
+
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), hint: None, field: None }
     }

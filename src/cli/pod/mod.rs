@@ -23,7 +23,7 @@ use super::output::render::note;
 
 /// How long the node may take to answer. It answers a checkpoint when enough nodes have stored it, or after a timeout
 /// of its own.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `flockwork pod`.
 #[derive(Debug, Clone, Subcommand)]

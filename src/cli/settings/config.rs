@@ -78,6 +78,10 @@ pub(crate) struct NodeSettings {
     pub(crate) forget_after: Option<Duration>,
     #[serde(with = "duration::option")]
     pub(crate) retention: Option<Duration>,
+    #[serde(with = "duration::option")]
+    pub(crate) max_ttl: Option<Duration>,
+    #[serde(with = "duration::option")]
+    pub(crate) store_timeout: Option<Duration>,
     pub(crate) log_limit: Option<Memory>,
     pub(crate) cache_limit: Option<Memory>,
     pub(crate) docker: Option<String>,

@@ -9,8 +9,9 @@ use std::time::Duration;
 use crate::client::answers::Job;
 use crate::client::jobs::for_each_job;
 use crate::client::{Client, Request};
+use crate::jobs::cancel_and_retry::retry_command;
 use crate::output::error::Failure;
-use crate::output::render::{printable, shortened, write_stderr};
+use crate::output::render::{printable, short_id, shortened, write_stderr};
 
 /// How many failed jobs the summary lists.
 const MAX_LISTED: usize = 10;
@@ -32,11 +33,16 @@ pub(crate) struct Failures {
     reasons: BTreeMap<String, (usize, [String; 2])>,
     /// The ids and titles of the first failed jobs.
     listed: Vec<(String, String)>,
+    /// The command for the first job that has run out of memory or time.
+    retry: Option<String>,
 }
 
 impl Failures {
     pub(crate) fn add(&mut self, job: &Job) {
         self.count += 1;
+        if self.retry.is_none() {
+            self.retry = retry_command(job, &short_id(job.array.as_deref().unwrap_or(&job.id)));
+        }
         // The reason of an attempt contains neither a node nor a number, so equal reasons are counted together.
         let of_attempt =
             job.representative_attempt().filter(|_| !job.timed_out).and_then(|attempt| attempt.reason.as_deref());
@@ -71,6 +77,7 @@ impl Failures {
             text.push_str(&format!("  failed: {id}  {}\n", shortened(title, 48)));
         }
         text.push_str(&format!("  more: flockwork ps --state failed {}\n", printable(selection)));
+        text.extend(self.retry.iter().map(|command| format!("  try: {command}\n")));
         write_stderr(&text);
     }
 }

@@ -23,6 +23,7 @@ pub(super) fn report_end(job: &Job) -> u8 {
             _ if reason.starts_with(state) => format!("{} {reason}", job.id),
             _ => format!("{} {state}: {reason}", job.id),
         });
+        crate::jobs::suggest_retry(job);
     } else if job.reused_from.is_some() {
         note(&format!("{} did not run: {}", job.short_id(), job.reason.as_deref().unwrap_or_default()));
     } else if let Some(remark) = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()) {

@@ -2,7 +2,7 @@
 //!
 //! Logs, limits, stops and reports work as for other pods. The steps:
 //! 1. The node pulls the image if necessary, creates the container, attaches to its output, and starts it.
-//! 2. If the pod must end, its first process gets SIGTERM, and the whole container SIGKILL after the grace period.
+//! 2. If the pod must end, all its processes get SIGTERM, and the whole container SIGKILL after the grace period.
 //! 3. After the end, the node asks Docker for the cause and removes the container.
 //!
 //! The container shares with its node only the network, so that it reaches the pod API on the loopback address, and two
@@ -31,8 +31,8 @@ use bollard::models::{
     ContainerCreateBody, HealthConfig, HostConfig, HostConfigLogConfig, Mount, MountType, ResourcesUlimits,
 };
 use bollard::query_parameters::{
-    AttachContainerOptions, CreateContainerOptions, CreateImageOptions, InspectContainerOptions, KillContainerOptions,
-    StartContainerOptions, WaitContainerOptions,
+    AttachContainerOptions, CreateContainerOptions, CreateImageOptions, InspectContainerOptions, StartContainerOptions,
+    WaitContainerOptions,
 };
 use futures_util::{Stream, StreamExt};
 use rustix::process::Signal;
@@ -41,6 +41,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::container_activity;
+use super::container_stop;
 use super::docker::{self, call, error_text, status_of};
 use super::docker_faults::{self, Request};
 use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
@@ -48,13 +49,13 @@ use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::cgroups::pod_cgroups;
 use crate::context::Core;
 use crate::files;
+use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDir;
 use crate::launch::account::Identity;
 use crate::launch::failure::{could_not_start, node_cannot_start};
 use crate::launch::gpu_access::{self, GpuVariables};
 use crate::launch::permits::with_permit;
-use crate::launch::pod_access;
-use crate::launch::{AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, job_variables};
+use crate::launch::{AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, job_variables, pod_access};
 use crate::output::log::AttemptLog;
 use crate::pod::Pod;
 use crate::ranks;
@@ -383,18 +384,10 @@ impl Container<'_> {
     fn start_stop_step(&self, step: StopStep) -> AbortOnDropHandle<()> {
         let (client, name, mark) = (self.client.clone(), self.name.clone(), self.mark.clone());
         let ending = async move {
-            let send = async |signal: &str| {
-                let options = KillContainerOptions { signal: signal.to_owned() };
-                call(client.kill_container(&name, Some(options))).await
-            };
             match step {
-                StopStep::AskToEnd => {
-                    if let Err(error) = send("SIGTERM").await {
-                        debug!(name, error = %error_text(&error), "cannot send SIGTERM to a container");
-                    }
-                }
+                StopStep::AskToEnd => container_stop::ask_to_end(&client, &name).await,
                 StopStep::Kill => loop {
-                    if let Err(error) = send("SIGKILL").await {
+                    if let Err(error) = container_stop::send(&client, &name, "SIGKILL").await {
                         debug!(name, error = %error_text(&error), "Docker cannot kill a container");
                         kill_by_mark(mark.clone()).await;
                     }
@@ -419,7 +412,10 @@ impl Container<'_> {
         };
         if state.oom_killed == Some(true) {
             let limit = if spec.memory.bytes > 0 { format!("of {} ", spec.memory) } else { String::new() };
-            pod.note(format!("out of memory: the container reached its limit {limit}and was killed"));
+            let _ = pod
+                .facts
+                .out_of_memory
+                .set(format!("out of memory: the container reached its limit {limit}and was killed"));
         } else if let Some(error) = state.error.filter(|error| !error.is_empty()) {
             pod.note(error);
         }
@@ -475,6 +471,7 @@ fn prepare_directories(
     // `cwd` is set only here.
     let _ = pod.facts.cwd.set(work_dir.own());
     pod.keep_work_dir(work_dir);
+    unstored::record(pod, start.key, Stage::Running);
     // Only Docker knows the container's user, so every user gets access. The parent directory keeps out other users of
     // this machine.
     let open_up = |path: &std::path::Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
@@ -545,6 +542,7 @@ fn container_request<'a>(
     let unbuffered = [UNBUFFERED].into_iter().map(|(name, value)| format!("{name}={value}"));
     let gpus = GpuVariables::of_container(start);
     let text = |(name, value): (&str, String)| format!("{name}={value}");
+    let unbuffered = unbuffered.chain(crate::launch::grace_of_torchrun(spec).map(text));
     let of_rank = ranks::variables::defaults(start, &std::path::Path::new(MOUNT_DIR).join("exchange"));
     let env = unbuffered.chain(gpus.defaults.into_iter().chain(of_rank).map(text));
     let env = env.chain(spec.env.iter().map(|(name, value)| format!("{name}={value}")));

@@ -3,6 +3,7 @@
 pub(super) mod container;
 mod container_activity;
 mod container_files;
+mod container_stop;
 pub(super) mod docker;
 mod docker_faults;
 pub(super) mod handler;

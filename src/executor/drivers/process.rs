@@ -3,20 +3,20 @@
 //! The job's program leads the group, and the processes that it starts belong to the group.
 //!
 //! 1. The node starts the program (`launch`), writes its input, and stores its output in the log.
-//! 2. If the pod must end, the group gets SIGTERM, and SIGKILL after the grace period.
-//! 3. When the program has ended, the node kills the rest of the group, reads the remaining output, and reports the
-//!    exit.
+//! 2. If the pod must end, all its processes get SIGTERM, and SIGKILL after the grace period. It ends with the last one.
+//! 3. If the program exits by itself, the node waits for the readers of its pipes, and kills the other processes.
+//! 4. The node reads the remaining output, and reports the exit.
 //!
 //! Reasons for the order of the steps:
-//! - The group is killed after its leader has ended but before the leader is reaped. Until then, the kernel cannot give
-//!   the number of the group to another one.
+//! - After an ordinary exit, the leader is reaped first. One system call then shows that its group is empty. The kernel
+//!   gives the number of a group to no other one while it has a process.
 //! - A daemon that left the group can hold the pod's output open. The node waits for a moment, then kills all processes
 //!   with the pod's marker (`pod_marker`), and soon after stops reading.
 //! - Blocking work (look-ups, spawning, writing logs, removing directories) runs on threads for it. Waiting for the end
 //!   of a process does not block: it is an event of its pidfd.
 
 use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -41,6 +41,7 @@ use crate::launch::spawn;
 use crate::output::log::AttemptLog;
 use crate::pod::Pod;
 use crate::reaping::pod_marker::{self, PodMarker};
+use crate::reaping::pod_processes::PodProcesses;
 use crate::reaping::{by_user, children};
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use crate::supervision::usage::MemorySamples;
@@ -49,6 +50,7 @@ use flockwork_io::isolated_users::is_isolated_user;
 use flockwork_io::log::{debug, error, warn};
 use flockwork_model::attempt::{Exit, Usage};
 use flockwork_model::blob::Blob;
+use flockwork_model::file::listed;
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::spec::{OnPartition, Spec};
 use flockwork_model::wire::Stream;
@@ -107,7 +109,7 @@ pub(crate) struct Spawned {
     control: Option<PodCgroup>,
     /// The files of the control group, if the monitor must watch the pod.
     pub(crate) watched: Option<OpenCgroup>,
-    /// Whether the leader has ended, and the rest of its group was killed.
+    /// Whether the leader has ended.
     pub(super) has_exited: bool,
 }
 
@@ -124,12 +126,11 @@ impl Spawned {
         Self { group, stdin: None, stdout, stderr, control, watched: None, has_exited: false }
     }
 
-    /// Waits up to `timeout` for the end of the process, and then kills the rest of its group. Blocks.
+    /// Waits up to `timeout` for the end of the process. Blocks.
     pub(super) fn wait_briefly(&mut self, timeout: Duration) {
         let pidfd = rustix::process::pidfd_open(self.group, PidfdFlags::empty());
         self.has_exited = pidfd.is_ok_and(|pidfd| poll_input(&pidfd, timeout) == Some(PollFlags::IN));
         if self.has_exited {
-            let _ = rustix::process::kill_process_group(self.group, Signal::KILL);
             self.stdout.read_if_complete();
             self.stderr.read_if_complete();
         }
@@ -238,6 +239,9 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         let log = pod.own_output();
         tokio::join!(store_output(stdout, log, Stream::Stdout), store_output(stderr, log, Stream::Stderr));
     });
+    let own_input =
+        stdin.as_ref().and_then(|pipe| std::fs::read_link(format!("/proc/self/fd/{}", pipe.as_raw_fd())).ok());
+    let mut processes = PodProcesses::new(group, PodMarker { origin: core.origin.clone(), key: start.key });
     let mut writing_input = std::pin::pin!(write_input(stdin, input));
     let mut exited = std::pin::pin!(async {
         if !spawned.has_exited {
@@ -262,7 +266,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             biased;
             () = &mut exited => break,
             step = deadlines.next_step() => match step {
-                StopStep::AskToEnd => terminate(group),
+                StopStep::AskToEnd => Box::pin(processes.terminate(pod.rank.is_some())).await,
                 StopStep::Kill => {
                     kill(group);
                     lift_cpu_limit.take().map(tokio::task::spawn_blocking);
@@ -285,13 +289,38 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         }
     }
     let cause = deadlines.cause();
-    if !spawned.has_exited {
-        kill(group);
-    }
-    lift_cpu_limit.map(tokio::task::spawn_blocking);
-    pod.entrance.close().await;
+    let rest = async {
+        if cause.is_some() {
+            if !is_killed {
+                Box::pin(wait_for_last_process(pod, &mut processes, &mut deadlines)).await;
+            }
+            kill(group);
+            Box::pin(processes.kill()).await;
+        }
+        lift_cpu_limit.map(tokio::task::spawn_blocking);
+        pod.entrance.close().await;
+        let reaped = reap(core, pod, group).await;
+        if cause.is_none() && !is_empty(group) {
+            let waiting =
+                Box::pin(processes.wait_for_pipe_readers(own_input, spec.stop_grace.unwrap_or(core.config.stop_grace)));
+            let killed = waiting.await;
+            if let Some(names) = listed(killed.iter().map(|name| format!("`{name}`")), killed.len()) {
+                let _ = pod.facts.killed_processes.set(names);
+            }
+            let _ = rustix::process::kill_process_group(group, Signal::KILL);
+        }
+        reaped
+    };
+    let mut rest = std::pin::pin!(rest);
+    let reaped = loop {
+        tokio::select! {
+            biased;
+            reaped = &mut rest => break reaped,
+            () = &mut outputs, if !drained => drained = true,
+        }
+    };
     core.reaping.guard.remove(group);
-    let (exit, measured) = match reap(core, pod, group).await {
+    let (exit, measured) = match reaped {
         Ok((status, reaped)) => (exit_of(status), samples.usage(reaped)),
         Err(error) => {
             // Other code in this program waits for any child process and read the status first.
@@ -331,6 +360,22 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     Cause::end(cause, exit)
 }
 
+/// Gives the other processes of a stopped pod the rest of its grace period, after its first process has ended.
+async fn wait_for_last_process(pod: &Pod, processes: &mut PodProcesses, deadlines: &mut PodDeadlines<'_>) {
+    // A shell of `flockwork exec` ignores SIGTERM. In a rank, such commands are the work of the job.
+    if pod.rank.is_none() {
+        pod.entrance.close().await;
+    }
+    tokio::select! {
+        () = processes.wait_for_all() => {}
+        _ = deadlines.next_step() => {}
+    }
+}
+
+fn is_empty(group: Pid) -> bool {
+    rustix::process::test_kill_process_group(group) == Err(Errno::SRCH)
+}
+
 /// Reaps the processes whose parent the pod has made this node, and those of earlier isolated pods that ended late.
 async fn reap_further_children(core: &Arc<Core>, pod: &Arc<Pod>, user: Identity) {
     let (core, pod) = (Arc::clone(core), Arc::clone(pod));
@@ -367,6 +412,8 @@ async fn reap(core: &Arc<Core>, pod: &Pod, process: Pid) -> io::Result<(ExitStat
         if let Some(status) = core.reaping.children.reap(process)? {
             return Ok(status);
         }
+        // Another process of the group may trace this one.
+        kill(process);
         tokio::select! {
             () = &mut given_up => break,
             () = tokio::time::sleep(REAP_INTERVAL) => {}
@@ -404,19 +451,11 @@ async fn end_cgroup(pod: &Pod, spec: &Spec, control: PodCgroup, measured: Usage)
         let killed = format!("the kernel killed {} {processes} of the job", seen.memory_kills);
         // The memory of the machine, or that of other people's jobs, can run out before the job reaches its limit.
         let is_near_limit = seen.usage.peak_memory_bytes.is_none_or(|peak| peak >= spec.memory.bytes / 10 * 9);
-        pod.note(if spec.memory.bytes > 0 && is_near_limit {
+        let _ = pod.facts.out_of_memory.set(if spec.memory.bytes > 0 && is_near_limit {
             format!("out of memory: the job reached its limit of {}, and {killed}", spec.memory)
         } else {
             format!("out of memory: {killed}")
         });
-    }
-}
-
-/// Sends SIGTERM to the group. SIGCONT follows, because stopped processes would not handle SIGTERM.
-fn terminate(group: Pid) {
-    for signal in [Signal::TERM, Signal::CONT] {
-        // An error means that the group has ended, which the caller notices.
-        let _ = rustix::process::kill_process_group(group, signal);
     }
 }
 
@@ -431,7 +470,7 @@ pub(crate) fn kill(leader: Pid) {
 /// no event for the end of a group, so this function polls.
 async fn wait_until_empty(group: Pid) {
     for look in 0..MAX_GROUP_CHECKS {
-        if rustix::process::test_kill_process_group(group) == Err(Errno::SRCH) {
+        if is_empty(group) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(1 << look)).await;

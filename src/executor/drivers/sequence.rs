@@ -1,6 +1,6 @@
 //! Runs very short processes one after the other in one slot, and reports their ends together.
 //!
-//! - A pod starts only when the process before it has ended, and the rest of that process group was killed.
+//! - A pod starts only when the process before it has ended.
 //! - A sequence ends at the first pod that runs for longer than `MAX_POD_TIME`, or after `MAX_SEQUENCE_TIME`. The pods
 //!   that have not started are postponed.
 //! - Pods that have started are supervised and reported like all others.

@@ -1,69 +1,49 @@
-//! Fetches the input files of a job before it starts, and stores its files, large result and output after its end.
+//! Fetches the input files of a job before it starts, and defines the store to which `outputs` sends what it leaves.
 //!
 //! - The files are stored before the end is reported. So a job that has succeeded has its files on other nodes.
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
+mod access;
 pub(super) mod download;
 mod inputs;
+pub(super) mod live;
+pub(super) mod outputs;
 pub(super) mod placing;
 pub(super) mod pools;
 pub(super) mod removal;
 mod search;
+pub(super) mod unstored;
 pub(super) mod work_dirs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rustix::fs::{Mode, OFlags, ResolveFlags};
 use tokio::io::AsyncRead;
-use tokio::sync::oneshot;
-use tokio::time::Instant;
-use tokio_util::io::StreamReader;
-use tokio_util::sync::CancellationToken;
 
 use self::pools::WorkDirPools;
 use self::work_dirs::WorkDir;
 use super::caches::files::FileCache;
-use super::launch::account::{Identity, Rights};
 use super::launch::failure::{could_not_start, node_cannot_start};
-use super::output::log::AttemptLog;
 use super::pod::Pod;
-use super::ranks::OtherRanks;
-use super::sandbox::isolation::Isolation;
-use super::sandbox::private_mounts::PrivateMounts;
+
 use super::supervision::pod_deadlines::Cause;
-use flockwork_model::attempt::Exit;
-use flockwork_model::blob::MAX_RESULT_BYTES;
-use flockwork_model::file::{
-    ATTRIBUTES_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree, listed, output_file,
-};
-use flockwork_model::id::{Actor, Dot, Generation, NodeId, ObjectId};
+use flockwork_model::file::{ATTRIBUTES_FILE, FileRef, Tree};
+use flockwork_model::id::ObjectId;
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
-use flockwork_model::wire::{LogRequest, Stream};
 
 pub use inputs::JobInputs;
-use search::{Links, Outputs, find_outputs};
 
 /// The number of files that are stored at the same time. Only one of them has several pieces, which take much memory.
 const MAX_PARALLEL_FILES: usize = 8;
-
-/// The mode with which a result and an output are stored.
-const USUAL_MODE: u32 = 0o644;
-
-/// The size of the parts in which the log is read.
-const LOG_PART_BYTES: u32 = 64 << 10;
 
 /// A content that is about to be stored.
 pub type FileReader = Box<dyn AsyncRead + Send + Unpin>;
@@ -144,6 +124,9 @@ pub(super) async fn fetch_inputs(
     let mut fetched = write_inputs(&**files, pod, spec, inputs, work_dir.own()).await;
     if let (Ok(()), Some(checkpoint)) = (&fetched, start.stored_checkpoint) {
         fetched = write_checkpoint(&**files, pod, spec, checkpoint, work_dir.exchange()).await;
+    }
+    if fetched.is_ok() && spec.has_input_files() && pod.continues {
+        pod.outputs.note_inputs(work_dir.own(), spec).await;
     }
     if let Err(end) = fetched {
         pod.keep_work_dir(work_dir);
@@ -264,277 +247,4 @@ pub(super) fn cannot_write(path: &Path, error: &io::Error) -> RequestError {
         ErrorCode::Internal
     };
     RequestError::new(code, format!("cannot write {}: {error}", path.display()))
-}
-
-/// The stored files of an attempt.
-#[derive(Debug, Default)]
-pub(super) struct Saved {
-    /// Their directory, or `None` if there are none.
-    pub(super) files: Option<FileRef>,
-    /// Notes for people about files that `files_out` did not keep.
-    pub(super) notes: Vec<String>,
-}
-
-/// Stores what the pod left: the files that match its patterns, a result that is too large for the record, and the end
-/// of its output. `has_files` is that of the pod.
-pub(super) async fn save(
-    store: Option<&Arc<dyn FileStore>>,
-    other_ranks: Option<&dyn OtherRanks>,
-    pod: &Pod,
-    spec: &Spec,
-    end: &PodEnd,
-    has_files: bool,
-) -> Result<Saved, String> {
-    let keeps_files =
-        matches!(end, PodEnd::Exited(_)) || pod.rank.as_ref().is_some_and(|rank| rank.keeps_files_at_stop());
-    let Some(store) = store.filter(|_| keeps_files) else { return Ok(Saved::default()) };
-    let (mut outputs, mut notes) = (Outputs::default(), Vec::new());
-    let mut left: Vec<(String, Content)> = Vec::new();
-    let user = pod.sandbox.rights();
-    let own_user = pod.sandbox.user().filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
-    let view = &View::of(pod);
-    let dir = pod.facts.cwd.get().cloned().unwrap_or_default();
-    // A rank that has not started has no directory.
-    if !spec.files_out.is_empty() && (pod.rank.is_none() || pod.facts.cwd.get().is_some()) {
-        let (dir, patterns, stop) = (dir.clone(), spec.files_out.clone(), CancellationToken::new());
-        let view = view.clone();
-        // If nobody waits for the result any more, the search ends, too.
-        let _guard = stop.clone().drop_guard();
-        let found = with_rights_of(user, move || find_outputs(&dir, &view, &patterns, &stop)).await;
-        outputs = found.map_err(|error| error.to_string())?;
-        // A job that has failed usually lacks its files, and its exit code says more.
-        let may_lack_files = pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
-        notes.extend(outputs.note_of_unmatched().filter(|_| *end == PodEnd::Exited(Exit::Code(0)) && !may_lack_files));
-        notes.extend(outputs.note_of_left_out());
-        left.extend(outputs.files.drain(..).map(|(path, links)| (path, Content::OutputFile(links))));
-    }
-    if has_files && let Some(file) = large_result(pod).await {
-        left.push((RESULT_FILE.to_owned(), Content::Result(file)));
-    }
-    let lengths = pod.log.lengths();
-    let kept = spec.kept_output_bytes().unwrap_or_default();
-    for stream in Stream::BOTH {
-        let length = lengths[stream as usize];
-        if !pod.log.fits_into_tails() && length > 0 && kept > 0 {
-            let log = log_reader(Arc::clone(&pod.log), stream, length.saturating_sub(kept));
-            left.push((output_file(stream).to_owned(), Content::Log(log)));
-        }
-    }
-    let for_outputs = store.for_outputs();
-    let store = for_outputs.as_ref().unwrap_or(store);
-    let large_file_turn = &tokio::sync::Mutex::new(());
-    let mut storing = Vec::with_capacity(left.len());
-    for (path, content) in left {
-        // Nobody asked for this copy of the output, so a full disk must not make the job fail.
-        let is_optional = spec.keep_output.is_none() && Stream::BOTH.map(output_file).contains(&path.as_str());
-        let dir = dir.clone();
-        storing.push(async move {
-            let failed = |error: &dyn std::fmt::Display| format!("`{path}` cannot be stored: {error}");
-            // A job can leave more files than the node may open at once.
-            let opened = match content {
-                Content::Log(content) => Ok(Some(OpenContent { content, bytes: 0, mode: USUAL_MODE })),
-                Content::Result(file) => {
-                    OpenContent::of(file).map(|open| Some(OpenContent { mode: USUAL_MODE, ..open }))
-                }
-                Content::OutputFile(links) => {
-                    let (path, view) = (path.clone(), view.clone());
-                    with_rights_of(user, move || open_output(&dir, Path::new(&path), links, own_user, &view)).await
-                }
-            };
-            let Some(OpenContent { content, bytes, mode }) = opened.map_err(|error| failed(&error))? else {
-                return Ok(None);
-            };
-            let _turn = if bytes > PIECE_BYTES as u64 { Some(large_file_turn.lock().await) } else { None };
-            match store.store(content).await {
-                Ok(stored) => Ok(Some((path, stored, mode))),
-                Err(_) if is_optional => Ok(None),
-                Err(error) => Err(failed(&error)),
-            }
-        });
-    }
-    let stored = stream::iter(storing).buffer_unordered(MAX_PARALLEL_FILES);
-    let files: Vec<Option<(String, FileRef, u32)>> = stored.try_collect().await?;
-    let mut tree = Tree::default();
-    files.into_iter().flatten().for_each(|(path, file, mode)| tree.add_file(path, file, mode));
-    tree.attributes.links.extend(outputs.links);
-    tree.add_directories(outputs.directories);
-    if let Some(rank) = &pod.rank {
-        let replaced = rank.add_files_to(&mut tree, other_ranks).await?;
-        let paths = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
-        notes.extend(paths.map(|paths| format!("files of other ranks replace those of rank 0: {paths}")));
-    }
-    if tree.entries() == 0 {
-        return Ok(Saved { files: None, notes });
-    }
-    let stored = match store.store_tree(&tree).await {
-        Err(refusal) if refusal.code == ErrorCode::Conflict => {
-            let paths = || tree.paths_that_need_attributes().map(|path| format!("`{path}`"));
-            notes.extend(listed(paths(), paths().count()).map(|paths| format!("{}: {paths}", refusal.message)));
-            store.store_directory(tree.files).await
-        }
-        stored => stored,
-    };
-    Ok(Saved { files: Some(stored.map_err(|error| error.to_string())?), notes })
-}
-
-/// The job's result file, if it is too large for the record.
-async fn large_result(pod: &Pod) -> Option<File> {
-    let path = pod.result_file()?;
-    let open = move || open_below(path.parent()?, Path::new(path.file_name()?), Links::Refuse).ok();
-    // A process of another user may hold the kernel's lock of the directory.
-    let file = if pod.sandbox.os_user().is_some() { tokio::task::spawn_blocking(open).await.ok()?? } else { open()? };
-    pod.sandbox.check_owner(&file).ok()?;
-    file.metadata().is_ok_and(|metadata| metadata.len() > MAX_RESULT_BYTES).then_some(file)
-}
-
-/// Reads an output of the pod from `offset` to its end. Bytes that the log has lost are left out.
-fn log_reader(log: Arc<AttemptLog>, stream: Stream, offset: u64) -> FileReader {
-    let parts = stream::try_unfold(Some(offset), move |offset| {
-        let log = Arc::clone(&log);
-        async move {
-            let Some(offset) = offset else { return Ok(None) };
-            // The log belongs to one attempt, so the ids have no meaning here.
-            let request = LogRequest {
-                job: ObjectId(0),
-                claim: Dot { actor: Actor { node: NodeId(0), generation: Generation(0) }, counter: 0 },
-                stream,
-                offset,
-                limit: LOG_PART_BYTES,
-                wait_ms: 0,
-                in_pieces: false,
-                other_offset: None,
-            };
-            let chunk = log.read(&request, Instant::now()).await.map_err(io::Error::other)?;
-            let next = chunk.offset + chunk.bytes.len() as u64;
-            Ok::<_, io::Error>(Some((Bytes::from(chunk.bytes), (!chunk.end).then_some(next))))
-        }
-    });
-    Box::new(StreamReader::new(parts.boxed()))
-}
-
-/// Something that a job has left.
-enum Content {
-    /// A file in its working directory.
-    OutputFile(Links),
-    Result(File),
-    Log(FileReader),
-}
-
-/// Runs `action`, which blocks, with the rights of the job. So it finds only files that the job could read itself.
-///
-/// Other processes of its user can delay this for as long as they live. So it has a thread of its own: those of the
-/// runtime are limited, and all other jobs need them.
-async fn with_rights_of<T: Send + 'static>(
-    user: Option<&Rights>,
-    action: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let Some(user) = user.cloned() else { return tokio::task::spawn_blocking(action).await? };
-    let (done, result) = oneshot::channel();
-    let run = move || {
-        // Sending fails if the caller has stopped waiting.
-        let _ = done.send(user.look_up(action));
-    };
-    std::thread::Builder::new().name("files".to_owned()).spawn(run)?;
-    result.await.map_err(io::Error::other)??
-}
-
-/// Something that a job has left, ready to be read.
-struct OpenContent {
-    content: FileReader,
-    /// The size, or 0 if it is not known.
-    bytes: u64,
-    mode: u32,
-}
-
-impl OpenContent {
-    /// Refuses a file that is too large before it is read: a file with holes can have any size.
-    fn of(file: File) -> io::Result<Self> {
-        let found = file.metadata()?;
-        if found.len() > MAX_FILE_BYTES {
-            return Err(io::Error::other(format!("it has more than {} GiB", MAX_FILE_BYTES >> 30)));
-        }
-        Ok(Self { content: Box::new(tokio::fs::File::from_std(file)), bytes: found.len(), mode: found.mode() })
-    }
-}
-
-/// Which files of the machine a job sees.
-#[derive(Debug, Clone)]
-enum View {
-    OfNode,
-    /// The job has [`PrivateMounts`], so it sees neither the `/tmp` of the machine nor other work directories than this one.
-    Private(PathBuf),
-}
-
-impl View {
-    fn of(pod: &Pod) -> Self {
-        if pod.sandbox.user().is_none() || !PrivateMounts::are_used_for(pod.sandbox.isolation()) {
-            return Self::OfNode;
-        }
-        Self::Private(pod.work_dir_path().unwrap_or_default())
-    }
-
-    fn shows(&self, file: impl AsFd) -> bool {
-        match self {
-            Self::OfNode => true,
-            Self::Private(work_dir) => !PrivateMounts::hides_file(file, work_dir),
-        }
-    }
-}
-
-/// Opens an output file. Returns `None` if the job does not see it, or has a user of its own who does not own the file.
-fn open_output(
-    dir: &Path,
-    path: &Path,
-    links: Links,
-    own_user: Option<Identity>,
-    view: &View,
-) -> io::Result<Option<OpenContent>> {
-    let file = open_below(dir, path, links)?;
-    let owner = file.metadata()?.uid();
-    let is_of_others = own_user.is_some_and(|user| user.uid != owner);
-    (!is_of_others && view.shows(&file)).then(|| OpenContent::of(file)).transpose()
-}
-
-/// Refuses files and directories below `/proc`: `/proc/self` means the node here, and not the job.
-fn refuse_proc(opened: impl AsFd) -> io::Result<()> {
-    if rustix::fs::fstatfs(opened)?.f_type == rustix::fs::PROC_SUPER_MAGIC {
-        return Err(io::Error::other("files below /proc cannot be stored"));
-    }
-    Ok(())
-}
-
-/// Opens the working directory of a job.
-fn open_dir(dir: &Path) -> io::Result<OwnedFd> {
-    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let opened = rustix::fs::openat2(rustix::fs::CWD, dir, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS)?;
-    refuse_proc(&opened)?;
-    Ok(opened)
-}
-
-/// Opens a regular file below `dir`. Does not wait if the path is a pipe.
-///
-/// # Errors
-/// There is no such file, or a link leads to it that `links` does not allow.
-fn open_below(dir: &Path, path: &Path, links: Links) -> io::Result<File> {
-    let dir = open_dir(dir)?;
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let resolve = match links {
-        Links::Refuse => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
-        Links::Follow => ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
-    };
-    let file = File::from(rustix::fs::openat2(dir, path, flags, Mode::empty(), resolve)?);
-    refuse_proc(&file)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn too_large_file_is_refused_before_it_is_read() {
-        let open =
-            |bytes| tempfile::tempfile().and_then(|file| file.set_len(bytes).and_then(|()| OpenContent::of(file)));
-        assert_eq!([64 << 30, (64 << 30) + 1].map(|bytes| open(bytes).is_ok()), [true, false]);
-    }
 }

@@ -18,7 +18,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
-use super::{View, open_dir, refuse_proc};
+use super::access::{View, open_dir, refuse_proc};
 use flockwork_model::file::{
     MAX_DIRECTORY_FILES, MAX_INPUT_FILES, check_path, link_destination, listed, quoted_pattern,
 };
@@ -67,6 +67,14 @@ impl Outputs {
     /// Names the matches that cannot be kept.
     pub(super) fn note_of_left_out(&self) -> Option<String> {
         listed(self.left_out.iter().cloned(), self.left_out.len()).map(|paths| format!("--out did not keep {paths}"))
+    }
+
+    /// The paths below `dir` that are needed to store the matches, or `None` if they are not all known. Blocks.
+    pub(super) fn needed_paths(&self, dir: &Path) -> Option<BTreeSet<PathBuf>> {
+        let named = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
+        let named = named.chain(self.directories.iter().map(|(path, _)| path));
+        let is_known = self.left_out.is_empty() && self.files.iter().all(|(_, links)| *links == Links::Refuse);
+        is_known.then(|| named.map(|path| dir.join(path)).collect())
     }
 
     fn add_other(&mut self, path: PathBuf, patterns: &[String]) {
@@ -218,7 +226,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
-    use super::super::open_below;
+    use super::super::access::open_below;
     use super::*;
 
     fn search(dir: &Path, patterns: &[&str]) -> Outputs {

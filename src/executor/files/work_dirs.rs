@@ -119,6 +119,11 @@ impl WorkDir {
         Self { path, number: 0, is_reusable: true, changed: None, is_settled: false }
     }
 
+    /// A directory that an earlier start of the node has left.
+    pub(super) fn kept(path: PathBuf) -> Self {
+        Self { is_reusable: false, ..Self::at(path) }
+    }
+
     /// Whether the attempt certainly changed nothing. Costs three `stat` calls, which the kernel answers from its
     /// cache.
     pub(crate) fn is_untouched(&self) -> bool {
@@ -281,6 +286,11 @@ impl WorkDirPool {
         // This fails if a job could not be ended. The next start then removes the rest.
         let _ = fs::remove_dir(&self.dir);
     }
+}
+
+/// The paths in a directory. There are none if it cannot be read.
+pub(crate) fn entries_of(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// All files and directories below a directory. Links are not followed.

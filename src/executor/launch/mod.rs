@@ -60,6 +60,7 @@ use super::sandbox::user_locks;
 use super::tunnels::entrance::Surroundings;
 use super::tunnels::process_io::ProcessIo;
 use super::tunnels::pty::give_terminal;
+use crate::files::unstored::{self, Stage};
 use flockwork_io::crash_points::{self, CrashPoint};
 use flockwork_io::private;
 use flockwork_model::blob::Blob;
@@ -167,6 +168,9 @@ pub(super) fn spawn(
     }
     // `cwd` is set only here.
     let _ = pod.facts.cwd.set(start_dir.path.clone());
+    if start_dir.path == own {
+        unstored::record(pod, start.key, Stage::Running);
+    }
     if let Some(why) = start_dir.instead_because {
         // `displaced` is set only here.
         let _ = pod.facts.displaced.set(why);
@@ -184,6 +188,11 @@ pub(super) fn spawn(
         }
         NotStarted::Ended(end) => end,
     })
+}
+
+/// Without this variable, torchrun kills its workers 30 s after SIGTERM.
+pub(super) fn grace_of_torchrun(spec: &Spec) -> Option<(&'static str, String)> {
+    spec.stop_grace.map(|grace| ("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", grace.as_secs().max(30).to_string()))
 }
 
 /// Returns the user who runs the pod. `None` for the user of the node.
@@ -423,7 +432,7 @@ impl Launch<'_> {
             command.env("FLOCKWORK_ADDR", addr.to_string());
         }
         self.cache.set_tool_variables(command);
-        command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(&spec.submitter_env);
+        command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(grace_of_torchrun(spec)).envs(&spec.submitter_env);
         if self.start.rank.is_some() {
             let result = self.pod.result_file().unwrap_or_default();
             command.envs(ranks::variables::defaults(self.start, result.parent().unwrap_or(self.own)));

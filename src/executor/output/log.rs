@@ -26,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::reader::log_reader;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_io::machine::DiskSpace;
@@ -164,6 +165,17 @@ impl AttemptLog {
         let log = Self::new(dir, limit_bytes);
         *log.index() = index;
         Ok(log)
+    }
+
+    /// Reads the [tails](Self::tails) of a log that was [opened](Self::open_ended) from its files.
+    pub(crate) async fn load_tails(self: &Arc<Self>) {
+        for (stream, length) in Stream::BOTH.into_iter().zip(self.lengths()) {
+            let mut tail = Vec::new();
+            let mut reader = log_reader(Arc::clone(self), stream, length.saturating_sub(MAX_TAIL_BYTES));
+            if tokio::io::AsyncReadExt::read_to_end(&mut reader, &mut tail).await.is_ok() {
+                self.index().outputs[stream as usize].newest = tail;
+            }
+        }
     }
 
     /// Adds `bytes`, and returns the buffer for reuse. Bytes after [`close`](Self::close) are ignored.

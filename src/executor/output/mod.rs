@@ -2,4 +2,5 @@
 
 pub(super) mod log;
 pub(super) mod log_tail_upload;
+pub(super) mod reader;
 pub(super) mod streams;

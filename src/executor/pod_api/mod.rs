@@ -63,7 +63,8 @@ use flockwork_model::time::Timestamp;
 
 use self::stored_checkpoints::{StreamedBody, Uploads};
 use self::token::TokenKey;
-use crate::{FileStore, OtherRanks};
+use crate::files::live::CheckpointHook;
+use crate::{ClusterAccess, FileStore};
 use flockwork_io::http_connection::{self, HeaderLimits};
 use flockwork_io::isolated_users::{JobConnections, is_isolated_user};
 use flockwork_io::log::{debug, warn};
@@ -180,7 +181,7 @@ struct Shared {
     users: Semaphores<u32>,
     owners: JobConnections,
     uploads: Uploads,
-    other_ranks: OnceLock<Arc<dyn OtherRanks>>,
+    cluster: OnceLock<Arc<dyn ClusterAccess>>,
     tracker: TaskTracker,
     runtime: Handle,
     closing: CancellationToken,
@@ -219,7 +220,7 @@ impl PodApi {
             users: Semaphores::default(),
             owners: JobConnections::new(MAX_CONNECTIONS_OF_PERSON, MAX_CONNECTIONS_OF_USER),
             uploads: Uploads::new(),
-            other_ranks: OnceLock::new(),
+            cluster: OnceLock::new(),
             tracker: tracker.clone(),
             runtime: runtime.clone(),
             closing,
@@ -234,8 +235,8 @@ impl PodApi {
     }
 
     /// Sets the way to the ranks on other nodes. Only the first call has an effect.
-    pub(crate) fn set_other_ranks(&self, others: Arc<dyn OtherRanks>) {
-        let _ = self.shared.other_ranks.set(others);
+    pub(crate) fn set_cluster(&self, others: Arc<dyn ClusterAccess>) {
+        let _ = self.shared.cluster.set(others);
     }
 
     /// The URL to which pods send their reports.
@@ -256,6 +257,8 @@ impl PodApi {
             revoked: CancellationToken::new(),
             time_limit: time_limit::ChangedTimeLimit::default(),
             rank: OnceLock::new(),
+            checkpoint_hook: OnceLock::new(),
+            stopping: CancellationToken::new(),
             activity: Mutex::new(PodActivity {
                 is_open: true,
                 last_report_at: Instant::now(),
@@ -302,6 +305,10 @@ pub(crate) struct PodSession {
     pub(crate) time_limit: time_limit::ChangedTimeLimit,
     /// Set before the start, if the pod is a rank.
     pub(crate) rank: OnceLock<Arc<RankStart>>,
+    /// Set before the start, if the job has `files_out`.
+    pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
+    /// Cancelled when the grace period of the pod begins.
+    pub(crate) stopping: CancellationToken,
 }
 
 /// The activity of a pod, as its requests to the node show it.
@@ -477,6 +484,9 @@ impl PodSession {
         make: impl FnOnce(u64, u64) -> PodReport,
     ) -> Result<Receipt, ReportError> {
         let _waiting = self.begin_wait()?;
+        if let Some(hook) = self.checkpoint_hook.get().filter(|_| result.is_none()) {
+            hook.await_files(self.key, &self.stopping).await;
+        }
         let serial = {
             let mut activity = lock(&self.activity);
             activity.serial += 1;

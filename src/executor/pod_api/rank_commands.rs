@@ -50,7 +50,7 @@ pub(super) async fn start(session: &PodSession, request: Request) -> Result<Resp
     let unknown = || ErrorResponse::invalid("host", format!("`{host}` is no rank, node or address of this job"));
     let node = found.ok_or_else(unknown)?.node;
     let upgrade = Upgrade::of(&mut parts).map_err(|message| ErrorResponse::invalid("upgrade", message))?;
-    let others = session.shared.other_ranks.get().ok_or(ReportError::Unavailable)?;
+    let others = session.shared.cluster.get().ok_or(ReportError::Unavailable)?;
     let request = TunnelRequest { attempt: session.key, target: Target::Task { command, env } };
     let opening = async {
         loop {

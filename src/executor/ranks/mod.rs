@@ -7,45 +7,33 @@
 mod output;
 pub(super) mod variables;
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::{Ipv4Addr, TcpListener};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
+use super::cluster_access::ClusterAccess;
 use super::context::Core;
+use super::files::outputs::{Collected, NotStored};
 use super::launch::failure::node_cannot_start;
 use super::output::log::AttemptLog;
 use super::pod::Pod;
-use flockwork_io::http_connection::Stream;
 use flockwork_model::attempt::Exit;
-use flockwork_model::file::{FileRef, Tree};
-use flockwork_model::id::{AttemptKey, NodeId};
+use flockwork_model::file::{FileRef, listed};
+use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEnd, PodEvent, PodReport, PodStart, RankStart};
 use flockwork_model::request::RequestError;
 use flockwork_model::spec::Spec;
-use flockwork_model::tunnel::TunnelRequest;
-use flockwork_model::wire::{LogChunk, LogRequest};
+use flockwork_model::tunnel::FilesFor;
 
 /// The number of commands that rank 0 can run in one other rank at once.
 const MAX_TASKS: usize = 512;
-
-/// Reaches the other ranks of a round. The node provides it, because this needs other nodes.
-pub trait OtherRanks: Debug + Send + Sync {
-    /// Reads a part of the log that `node` has.
-    fn read_log(&self, node: NodeId, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, RequestError>>;
-
-    /// Opens a tunnel into the pod on `node`.
-    fn open_tunnel(&self, node: NodeId, request: TunnelRequest)
-    -> BoxFuture<'_, Result<Box<dyn Stream>, RequestError>>;
-
-    /// Reads the list of a stored directory.
-    fn read_tree(&self, directory: FileRef) -> BoxFuture<'_, Result<Arc<Tree>, RequestError>>;
-}
 
 /// The state of a pod as a rank.
 #[derive(Debug)]
@@ -61,7 +49,8 @@ pub(super) struct PodRank {
     pub(super) task_places: Arc<Semaphore>,
     /// The files that the other ranks have left. Set when the node releases the pod.
     files: OnceLock<Vec<(usize, FileRef)>>,
-    has_round_failed: AtomicBool,
+    /// The files of the other ranks at the last checkpoint. They count for a rank that leaves none, because it is lost.
+    checkpoint_files: Mutex<BTreeMap<usize, FileRef>>,
 }
 
 impl PodRank {
@@ -74,7 +63,7 @@ impl PodRank {
             released: CancellationToken::new(),
             task_places: Arc::new(Semaphore::new(2 * MAX_TASKS)),
             files: OnceLock::new(),
-            has_round_failed: AtomicBool::new(false),
+            checkpoint_files: Mutex::default(),
             start,
         }
     }
@@ -84,53 +73,79 @@ impl PodRank {
         self.is_idle && self.files.get().is_some()
     }
 
-    /// Whether the pod stores its files although it was stopped.
-    pub(super) fn keeps_files_at_stop(&self) -> bool {
-        self.has_done_its_part() || self.has_round_failed.load(Ordering::Relaxed)
-    }
-
     /// Whether another rank may have the files that the job asks for.
     pub(super) fn may_lack_files(&self) -> bool {
         self.start.number > 0 || self.files.get().is_some_and(|files| !files.is_empty())
     }
 
-    /// Adds the files that the other ranks have left to `tree`, each below `rank-N`. Returns the paths at which they
-    /// replace other files of rank 0, such as those of an earlier `fetch`.
-    pub(super) async fn add_files_to(
+    /// Adds the files that the other ranks have left.
+    pub(super) async fn add_left_files(
         &self,
-        tree: &mut Tree,
-        others: Option<&dyn OtherRanks>,
-    ) -> Result<Vec<String>, String> {
-        let mut replaced = Vec::new();
-        for (number, directory) in self.files.get().into_iter().flatten() {
-            let failed = |why: &dyn std::fmt::Display| format!("the files of rank {number} cannot be added: {why}");
-            let others = others.ok_or_else(|| failed(&"this node reaches no others"))?;
-            let left = others.read_tree(*directory).await.map_err(|error| failed(&error))?;
-            let moved = left.moved_below(&format!("rank-{number}"));
-            for (path, file) in &moved.files {
-                replaced.extend(tree.files.remove(path).filter(|own| own.id != file.id).map(|_| path.clone()));
-            }
-            tree.merge(&moved, &mut Default::default()).map_err(|path| failed(&format!("rank 0 has `{path}` too")))?;
-        }
-        Ok(replaced)
+        own: &mut Collected,
+        cluster: &dyn ClusterAccess,
+    ) -> Result<(), NotStored> {
+        let mut files = self.checkpoint_files.lock().clone();
+        files.extend(self.files.get().into_iter().flatten().copied());
+        add_files(own, files, cluster).await
     }
+
+    /// In rank 0, has the other ranks store their files as they are now, and adds them.
+    pub(super) async fn add_live_files(
+        &self,
+        own: &mut Collected,
+        cluster: &dyn ClusterAccess,
+        key: AttemptKey,
+        purpose: FilesFor,
+    ) -> Result<(), NotStored> {
+        if self.start.number > 0 {
+            return Ok(());
+        }
+        let mut files = self.checkpoint_files.lock().clone();
+        let storing =
+            join_all(self.start.hosts[1..].iter().map(|host| cluster.store_live_files(host.node, key, purpose)));
+        for (number, stored) in (1..).zip(storing.await) {
+            files.extend(stored.as_ref().ok().and_then(|stored| Some((number, stored.directory?))));
+            let notes = stored.map_or_else(|error| vec![error.message], |stored| stored.notes);
+            own.notes.extend(notes.iter().map(|note| format!("rank {number}: {note}")));
+        }
+        if purpose == FilesFor::Checkpoint {
+            self.checkpoint_files.lock().clone_from(&files);
+        }
+        add_files(own, files, cluster).await
+    }
+}
+
+/// Adds the files of each rank below `rank-N`. They may replace files of rank 0, such as those of an earlier `fetch`.
+async fn add_files(
+    own: &mut Collected,
+    files: BTreeMap<usize, FileRef>,
+    cluster: &dyn ClusterAccess,
+) -> Result<(), NotStored> {
+    let mut replaced = Vec::new();
+    for (number, directory) in files {
+        let with_rank = |error: RequestError| RequestError {
+            message: format!("the files of rank {number} cannot be added: {}", error.message),
+            ..error
+        };
+        let left = cluster.read_tree(directory).await.map_err(with_rank)?;
+        replaced.extend(own.tree.overlay(&left.moved_below(&format!("rank-{number}"))));
+    }
+    let paths = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
+    own.notes.extend(paths.map(|paths| format!("files of other ranks replace those of rank 0: {paths}")));
+    Ok(())
 }
 
 impl Executor {
     /// Sets the way to other nodes. Call this once, before the first pod starts.
     #[doc(hidden)]
-    pub fn set_other_ranks(&self, others: Arc<dyn OtherRanks>) {
-        self.core.pod_api.set_other_ranks(Arc::clone(&others));
+    pub fn set_cluster(&self, others: Arc<dyn ClusterAccess>) {
+        self.core.pod_api.set_cluster(Arc::clone(&others));
         // A second call has no effect.
-        let _ = self.core.other_ranks.set(others);
+        let _ = self.core.cluster.set(others);
     }
 
-    /// See `Effect::KeepRankFiles`.
-    pub fn keep_rank_files(&self, key: AttemptKey) {
-        if let Some(rank) = self.core.registry.get(key).as_ref().and_then(|pod| pod.rank.as_ref()) {
-            rank.has_round_failed.store(true, Ordering::Relaxed);
-        }
-    }
+    /// Does nothing, because every pod stores its files.
+    pub fn keep_rank_files(&self, _key: AttemptKey) {}
 
     /// Lets the pod of a rank end. See `Effect::ReleaseRank`.
     pub fn release_rank(&self, key: AttemptKey, files: Vec<(usize, FileRef)>) {
@@ -168,7 +183,7 @@ pub(super) async fn run(
         rank.released.cancelled().await;
         end
     };
-    let others = core.other_ranks.get().map(|others| &**others);
+    let others = core.cluster.get().map(|others| &**others);
     let (end, ()) = tokio::join!(leading, output::collect(start.key, rank, others, &pod.log));
     end
 }

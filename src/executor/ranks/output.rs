@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{OtherRanks, PodRank};
+use super::{ClusterAccess, PodRank};
 use crate::output::log::AttemptLog;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::request::{ErrorCode, RequestError};
@@ -71,7 +71,12 @@ fn with_labels(rank: usize, open: &mut Option<usize>, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Returns when the output of all ranks is in `log`. Returns at once if the pod collects none.
-pub(super) async fn collect(key: AttemptKey, first: &PodRank, others: Option<&dyn OtherRanks>, log: &Arc<AttemptLog>) {
+pub(super) async fn collect(
+    key: AttemptKey,
+    first: &PodRank,
+    others: Option<&dyn ClusterAccess>,
+    log: &Arc<AttemptLog>,
+) {
     let Some(own) = &first.own_output else { return };
     let lines = Lines { log, open: Mutex::default() };
     let readers = (0..first.start.hosts.len()).map(|rank| Reader { key, rank, first, own, others, lines: &lines });
@@ -87,7 +92,7 @@ struct Reader<'a> {
     rank: usize,
     first: &'a PodRank,
     own: &'a Arc<AttemptLog>,
-    others: Option<&'a dyn OtherRanks>,
+    others: Option<&'a dyn ClusterAccess>,
     lines: &'a Lines<'a>,
 }
 

@@ -18,7 +18,7 @@ use crate::Executor;
 use crate::cgroups::node_cgroup::Tick;
 use crate::context::Core;
 use crate::drivers::docker;
-use crate::files::{removal, work_dirs};
+use crate::files::{removal, unstored, work_dirs};
 use crate::layout::{Layout, directory_id};
 use flockwork_io::log::{info, warn};
 use flockwork_io::private::{self, Access};
@@ -139,6 +139,7 @@ impl Executor {
             }
         };
         self.core.tasks.spawn(sweeping);
+        self.core.tasks.spawn(unstored::remove_expired(Arc::clone(&self.core), age));
     }
 }
 
@@ -184,10 +185,17 @@ pub fn remove_work_dirs_of(dir: &Path) {
     let public = directory_id(&layout).map(work_dirs::earlier_public_dirs).unwrap_or_default();
     for dir in public.into_iter().chain([layout.work_dirs(), layout.earlier_work_dirs()]) {
         work_dirs::owners_in(&dir).into_iter().for_each(by_user::kill_all_processes);
-        remove_or_warn(&dir);
+        removable_in(&dir).iter().for_each(|dir| remove_or_warn(dir));
+        work_dirs::entries_of(&dir).for_each(|kept| unstored::make_space(&kept));
     }
     remove_or_warn(&layout.cached_files());
     remove_or_warn(&layout.cache_dirs());
+}
+
+/// Returns a pool of work directories, or only those in it without files to store.
+fn removable_in(pool: &Path) -> Vec<PathBuf> {
+    let (kept, others): (Vec<_>, _) = work_dirs::entries_of(pool).partition(|dir| unstored::is_kept(dir));
+    if kept.is_empty() { vec![pool.to_owned()] } else { others }
 }
 
 fn remove_or_warn(dir: &Path) {
@@ -200,13 +208,16 @@ fn remove_or_warn(dir: &Path) {
 /// [`EARLIER_DIRS_TIMEOUT`]. A job can leave millions of files, so the removal then continues alone.
 fn remove_earlier_work_dirs(core: &Core, public: Vec<PathBuf>) {
     let (used, set_aside) = (core.work_dirs.private.dir(), core.layout.earlier_work_dirs());
-    let new_name = set_aside.join(format!("{:016x}", core.origin.start));
-    // A full disk may have no space for the new names.
-    if used.exists()
-        && private::create_dir(&set_aside, Access::Owner).and_then(|()| fs::rename(used, new_name)).is_err()
-    {
-        remove_or_warn(used);
+    for (number, used) in removable_in(used).iter().enumerate() {
+        let new_name = set_aside.join(format!("{:016x}-{number}", core.origin.start));
+        // A full disk may have no space for the new names.
+        if used.exists()
+            && private::create_dir(&set_aside, Access::Owner).and_then(|()| fs::rename(used, new_name)).is_err()
+        {
+            remove_or_warn(used);
+        }
     }
+    let public: Vec<PathBuf> = public.iter().flat_map(|pool| removable_in(pool)).collect();
     public.iter().for_each(|dir| make_private(dir));
     let (done, removed) = std::sync::mpsc::channel::<()>();
     let remove_dirs = move || {

@@ -7,5 +7,6 @@ pub(super) mod guard;
 pub(super) mod guard_link;
 pub(super) mod guard_report;
 pub(super) mod pod_marker;
+pub(super) mod pod_processes;
 mod proc_environ;
 mod process_group_table;

@@ -132,7 +132,7 @@ pub(crate) fn has_marker(pid: Pid, marker: &PodMarker) -> bool {
     mark_of(pid, &mut EnvironmentReader::default()).as_ref() == Some(marker)
 }
 
-fn mark_of(pid: Pid, environments: &mut EnvironmentReader) -> Option<PodMarker> {
+pub(super) fn mark_of(pid: Pid, environments: &mut EnvironmentReader) -> Option<PodMarker> {
     let environment = environments.read(pid)?;
     environment
         .split(|byte| *byte == 0)

@@ -22,6 +22,8 @@ pub(crate) struct Circumstances {
     pub(crate) read_only: Option<String>,
     /// How much of its output is lost, and why.
     pub(crate) lost_output: Option<String>,
+    /// The names of the processes that still ran after its exit.
+    pub(crate) killed_processes: Option<String>,
     /// Why its result cannot be stored.
     pub(crate) lost_result: Option<String>,
     /// Why its output files cannot be stored.
@@ -70,6 +72,7 @@ impl Circumstances {
             self.lost_result.map(|why| format!("its result is lost: {why}")),
             self.lost_files,
             displaced,
+            self.killed_processes.map(|names| format!("{prefix}killed processes that it left running: {names}")),
             deleted.map(|what| format!("{what}: `--out PATTERN` keeps files")),
             self.wrote_checkpoint.then(|| unsaved.to_owned()),
         ];

@@ -100,6 +100,7 @@ impl<'a> PodDeadlines<'a> {
             () = self.time_limit() => Cause::TimedOut,
         };
         self.cause = Some(cause);
+        self.session.stopping.cancel();
         self.deadline = Instant::now().checked_add(self.grace);
         StopStep::AskToEnd
     }

@@ -85,7 +85,7 @@ impl Entrance {
         }
     }
 
-    pub(super) fn spec(&self) -> &Spec {
+    pub(crate) fn spec(&self) -> &Spec {
         &self.submission.spec
     }
 

@@ -47,6 +47,16 @@ impl Stat {
         matches!(self.field(3), Some('Z' | 'X'))
     }
 
+    /// Whether the process runs, or waits for a processor or a disk.
+    pub fn is_busy(&self) -> bool {
+        matches!(self.field(3), Some('R' | 'D'))
+    }
+
+    /// The first 15 bytes of the name of its program.
+    pub fn name(&self) -> &str {
+        self.0.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')).map_or("", |(name, _)| name)
+    }
+
     pub fn parent(&self) -> Option<u32> {
         self.field(4)
     }

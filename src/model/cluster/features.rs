@@ -9,7 +9,15 @@ use crate::request::{ErrorCode, RequestError};
 use crate::spec::{ISOLATED_USER, Spec};
 
 /// The feature level of this program. Version 0.1.0 gossips none, which counts as 0.
-pub const FEATURE_LEVEL: u16 = 2;
+pub const FEATURE_LEVEL: u16 = 3;
+
+/// The lowest feature level of nodes that keep the fields of a record which they do not know.
+#[doc(hidden)]
+pub const UNKNOWN_FIELDS_LEVEL: u16 = 1;
+
+/// The lowest feature level of nodes that know the [saved work](crate::saved_work) of jobs, and keep jobs on request.
+#[doc(hidden)]
+pub const SAVED_WORK_LEVEL: u16 = 3;
 
 /// The lowest feature level of nodes that keep the order in which an attempt wrote its two outputs.
 pub const OUTPUT_ORDER_LEVEL: u16 = 1;
@@ -70,6 +78,12 @@ const FEATURES: &[Feature] = &[
     Feature { level: HOOKS_LEVEL, name: "on_failure", is_used: |spec| spec.on_failure.is_some(), leave_out: None },
     Feature { level: 1, name: "queue", is_used: |spec| spec.queue.is_some(), leave_out: None },
     Feature { level: 1, name: "resources", is_used: |spec| !spec.resources.is_empty(), leave_out: None },
+    Feature {
+        level: SAVED_WORK_LEVEL,
+        name: "resume",
+        is_used: |spec| !spec.later().resume.is_empty(),
+        leave_out: None,
+    },
     Feature { level: 1, name: "schedule", is_used: |spec| spec.schedule.is_some(), leave_out: None },
     Feature { level: 1, name: "secrets", is_used: |spec| !spec.secrets.is_empty(), leave_out: None },
     Feature { level: 1, name: "serve", is_used: |spec| !spec.serve.is_empty(), leave_out: None },
@@ -179,9 +193,18 @@ pub(crate) const CHANGES_LEVEL: u16 = 2;
 /// # Errors
 /// A member does not. The message names the member and its version.
 pub fn require_changes(view: &ClusterView) -> Result<(), RequestError> {
+    require_of_all(view, CHANGES_LEVEL, "changes and holds of jobs")
+}
+
+/// Checks that all members have a feature level, also those that are down.
+///
+/// # Errors
+/// A member has not. The message names the member, its version and the feature.
+#[doc(hidden)]
+pub fn require_of_all(view: &ClusterView, level: u16, feature: &str) -> Result<(), RequestError> {
     let mut members = view.values().filter(|member| member.state != MemberState::Left).map(|member| &member.info);
-    let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, "changes and holds of jobs") };
-    members.find(|info| info.feature_level < CHANGES_LEVEL).map(refusal).map_or(Ok(()), Err)
+    let refusal = |old| RequestError { code: ErrorCode::Conflict, ..unsupported(old, feature) };
+    members.find(|info| info.feature_level < level).map(refusal).map_or(Ok(()), Err)
 }
 
 fn fills_working_directory(spec: &Spec) -> bool {

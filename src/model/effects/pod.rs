@@ -78,6 +78,20 @@ pub enum PodEvent {
     },
 }
 
+/// News about a pod beside its [`PodEvent`]s, whose released type cannot grow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PodNotice {
+    /// The pod is about to report a checkpoint, or has stored the files for one. Without `directory`, the earlier one stays.
+    CheckpointFiles { directory: Option<FileRef>, is_behind: bool },
+    /// The pod has failed for lack of memory.
+    OutOfMemory,
+    /// The processes have ended, and their files cannot be stored yet. The text is for people.
+    StoringDelayed(String),
+    /// The executor stores the files of a pod from before its restart, and will report the end of that pod. If the pod
+    /// died with its node, that end is [`PodEnd::KilledByGuard`].
+    Recovering,
+}
+
 /// A report of a running pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PodReport {

@@ -180,6 +180,29 @@ impl Tree {
         Ok(())
     }
 
+    /// Lays the entries of a newer directory over these, without result and outputs. Returns the files that it replaces by
+    /// something else.
+    #[doc(hidden)]
+    pub fn overlay(&mut self, newer: &Self) -> Vec<String> {
+        let leaves = newer.files.keys().chain(newer.attributes.links.keys());
+        let mut covered: BTreeSet<String> = leaves.filter(|path| !path.starts_with('/')).cloned().collect();
+        // A file or a link gives way to a directory, too.
+        let parents = newer.paths().flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]));
+        let is_leaf = |path: &&str| self.files.contains_key(*path) || self.attributes.links.contains_key(*path);
+        covered.extend(parents.filter(is_leaf).map(str::to_owned));
+        let differs = |(path, file): &(&String, &FileRef)| {
+            is_within(path, &covered) && newer.files.get(*path).is_none_or(|new| new.id != file.id)
+        };
+        let replaced = self.files.iter().filter(differs).map(|(path, _)| path.clone()).collect();
+        self.remove_all(&covered);
+        let Self { files, attributes } = newer.clone();
+        self.files.extend(files.into_iter().filter(|(path, _)| !path.starts_with('/')));
+        self.attributes.directories.extend(attributes.directories);
+        self.attributes.links.extend(attributes.links);
+        self.attributes.modes.extend(attributes.modes);
+        replaced
+    }
+
     /// Returns the same entries below the directory `name`, without result and outputs.
     pub fn moved_below(&self, name: &str) -> Self {
         fn moved<T: Clone>(all: &BTreeMap<String, T>, name: &str) -> BTreeMap<String, T> {
@@ -273,6 +296,22 @@ mod tests {
         }
         tree.add_directories(directories.iter().map(|(path, mode)| ((*path).to_owned(), *mode)));
         tree
+    }
+
+    #[test]
+    fn newer_entries_replace_files_and_directories_at_their_paths() {
+        let of = |files: &[(&str, u128)]| {
+            let file = |(path, id): &(&str, u128)| {
+                ((*path).to_owned(), FileRef { id: crate::id::ObjectId(*id), size: 1, executable: false })
+            };
+            Tree { files: files.iter().map(file).collect(), ..Tree::default() }
+        };
+        let mut tree = of(&[("a", 1), ("b/c", 1), ("d/old", 1), ("log", 1), ("same", 1)]);
+        assert_eq!(
+            tree.overlay(&of(&[("a/x", 2), ("b", 2), ("d/new", 2), ("log", 2), ("same", 1)])),
+            ["a", "b/c", "log"]
+        );
+        assert_eq!(tree, of(&[("a/x", 2), ("b", 2), ("d/new", 2), ("d/old", 1), ("log", 2), ("same", 1)]));
     }
 
     #[test]

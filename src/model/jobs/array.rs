@@ -275,7 +275,7 @@ impl ArrayJobs {
     pub fn spec(&self, array: &Array, template: &Spec, at: usize) -> Spec {
         let number = self.numbers[at];
         if array.tasks_per_job() == 1 {
-            return task_spec(template, number, &array.input(at, number));
+            return task_spec(template, number, &array.input(at, number)).with_work_of_task(number);
         }
         let own = array.of_jobs(self, at..at + 1);
         let last = own.parts().ok().and_then(|parts| Some(parts.last()?.last)).unwrap_or(number);
@@ -621,7 +621,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     if let Some((field, _)) = newer_texts(spec).find(is_of_task).filter(|_| array.tasks_per_job() > 1) {
         return Err(InvalidField::new(field, "must not contain {} or {#} if each job runs several tasks"));
     }
-    let (jobs, template) = (array.jobs()?, template(spec));
+    let (jobs, template) = (array.jobs()?, template(spec).with_work_of_task(0));
     let last = jobs.numbers.last().copied().unwrap_or_default();
     // Numbers are equally valid, so one is enough.
     let number = [last.to_string()];

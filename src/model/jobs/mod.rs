@@ -4,6 +4,7 @@ pub mod array;
 pub mod attempt;
 pub mod dependency;
 pub(super) mod driver;
+pub mod end_cause;
 pub mod export;
 pub mod flow;
 #[doc(hidden)]
@@ -17,6 +18,7 @@ pub mod queue;
 pub mod report;
 mod rivals;
 pub mod round;
+pub mod saved_work;
 pub mod schedule;
 pub mod service;
 pub mod spec;

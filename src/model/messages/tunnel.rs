@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::file::FileRef;
 use crate::id::AttemptKey;
 
 /// The first message on a tunnel between two nodes. The executor answers with `Result<(), RequestError>`.
@@ -25,6 +26,26 @@ pub enum Target {
     Terminal(Terminal),
     /// A TCP port on which the attempt listens.
     Port(u16),
+    /// The executor stores the files of `files_out` as they are now, and then names the [`StoredFiles`].
+    Files(FilesFor),
+}
+
+/// The purpose for which the files of a running attempt are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FilesFor {
+    /// The record of the job will refer to them, and so keep them.
+    Checkpoint,
+    Client,
+}
+
+/// The files of an attempt, as they were stored at one time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredFiles {
+    /// `None` if there are no files.
+    pub directory: Option<FileRef>,
+    /// Notes for people about files that are missing.
+    pub notes: Vec<String>,
 }
 
 /// The terminal of a client.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flockwork_model::blob::BlobRef;
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::report::Checkpoint;
 use flockwork_model::service::{MAX_SERVICES, ServiceInstance};
@@ -47,8 +48,10 @@ pub struct Pod {
     pub is_preemptible: bool,
     /// When the pod started or last saved a checkpoint.
     pub saved_at: Moment,
-    /// Whether the pod was told to end so that its job continues elsewhere. It may still save a checkpoint.
-    pub is_returned: bool,
+    /// Why the pod ends, if its exit does not say that. Of several causes, the first one counts.
+    pub(crate) cause: Option<EndCause>,
+    /// The claim of the attempt whose checkpoint the pod gets.
+    pub(crate) continues: Option<Dot>,
     /// The time limit, once it has differed from that of the spec.
     pub changed_timeout: Option<Option<Duration>>,
     /// The number of the pod's rank, or 0 if its attempt is no round.
@@ -70,7 +73,8 @@ impl Pods {
             services: Vec::new(),
             is_preemptible: false,
             saved_at: now,
-            is_returned: false,
+            cause: None,
+            continues: checkpoint.map(|checkpoint| checkpoint.claim),
             changed_timeout: None,
             rank: 0,
         };
@@ -82,6 +86,17 @@ impl Pods {
         let pod = self.pods.get_mut(&claim)?;
         (pod.state, pod.ended_because) = (PodState::Ending, reason);
         Some(AttemptKey { job: pod.job, claim })
+    }
+
+    /// Like [`end`](Self::end), with a cause. `reason` is for people.
+    pub(crate) fn stop(&mut self, claim: Dot, cause: EndCause, reason: &'static str) -> Option<AttemptKey> {
+        self.pods.get_mut(&claim)?.cause.get_or_insert(cause);
+        self.end(claim, reason)
+    }
+
+    /// Whether the pod is from before the restart of this node, and its files are being stored.
+    pub(crate) fn is_recovering(&self, claim: Dot) -> bool {
+        self.pods.get(&claim).is_some_and(|pod| pod.cause == Some(EndCause::NodeLost))
     }
 
     pub fn remove(&mut self, claim: Dot) -> Option<Pod> {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use crate::absences::Absences;
 use crate::lifecycle::PodState;
 use flockwork_model::attempt::{Attempt, AttemptOutcome, Exit, NOTE_PREFIX, Phase};
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::Dot;
 use flockwork_model::job::Job;
 use flockwork_model::member::{ClusterView, MemberState};
@@ -23,9 +24,6 @@ use flockwork_model::time::{Moment, Timestamp};
 
 /// How long a rank waits until all are ready. This is longer than a node waits for a checkpoint.
 pub const START_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// The reason of a rank that is stopped because of the others.
-pub const ROUND_IS_OVER: &str = "stopped with the other ranks";
 
 /// The input of a rank besides the record.
 #[derive(Debug, Clone, Copy)]
@@ -55,8 +53,10 @@ pub enum RankAction {
     Prepare,
     /// Start the pod that is held.
     Start,
-    /// End the rank for this reason, with or without a pod.
-    Stop(&'static str),
+    /// End the rank because the round is over, with or without a pod.
+    Stop,
+    /// Give the rank back before its start, for this reason.
+    Return(&'static str),
     /// Write that the pod is ending for a reason of this node.
     AnnounceStop,
     /// Mark these ranks as lost, for these reasons.
@@ -88,22 +88,22 @@ pub fn rank_decides(now: Moment, record: &Job, claim: Dot, number: usize, contex
     match context.pod {
         _ if context.has_exited && (have_followers_ended || record.is_final()) => RankAction::Release,
         PodState::Running if context.has_exited => RankAction::Wait,
-        PodState::Ending if context.is_held => RankAction::Stop(ROUND_IS_OVER),
+        PodState::Ending if context.is_held => RankAction::Stop,
         PodState::Ending if !must_stop && !round.is_broken() => RankAction::AnnounceStop,
         PodState::Ending => RankAction::Wait,
         // Only the pod of rank 0 can collect the output and the files of a rank that has failed at once.
         PodState::Running if may_start && number == 0 && round.has_failure() && !is_over && record.stop.is_none() => {
             RankAction::Start
         }
-        PodState::Running | PodState::None if must_stop => RankAction::Stop(ROUND_IS_OVER),
+        PodState::Running | PodState::None if must_stop => RankAction::Stop,
         PodState::Running if is_idle && first.phase() == Some(RankPhase::Succeeded) => RankAction::Release,
         PodState::Running if !context.is_held => RankAction::Wait,
         PodState::Running if may_start => RankAction::Start,
-        PodState::Running if round.are_all_ready() => RankAction::Stop("the ranks have different checkpoints"),
-        PodState::Running | PodState::None if is_late => RankAction::Stop("not all ranks became ready in time"),
+        PodState::Running if round.are_all_ready() => RankAction::Return("the ranks have different checkpoints"),
+        PodState::Running | PodState::None if is_late => RankAction::Return("not all ranks became ready in time"),
         PodState::Running => RankAction::Wait,
         // The rank has run, and this is an older copy of its record.
-        PodState::None if own.ready.is_some() => RankAction::Stop(ROUND_IS_OVER),
+        PodState::None if own.ready.is_some() => RankAction::Stop,
         PodState::None if first.ready.is_some() => RankAction::Prepare,
         PodState::None => RankAction::Reserve,
     }
@@ -144,12 +144,12 @@ fn loss_of(
 }
 
 /// Returns the end of a rank, from the outcome that its pod would have as a whole attempt.
-pub fn end_of_rank(outcome: &AttemptOutcome) -> RankEnd {
+pub fn end_of_rank(outcome: &AttemptOutcome, cause: Option<EndCause>) -> RankEnd {
     let phase = match outcome.phase {
         Phase::Succeeded => RankPhase::Succeeded,
         Phase::Failed => RankPhase::Failed,
         Phase::Lost => RankPhase::Lost,
-        Phase::Returned if outcome.reason != ROUND_IS_OVER => RankPhase::Returned,
+        Phase::Returned if cause != Some(EndCause::OtherRank) => RankPhase::Returned,
         Phase::Returned | Phase::Stopped | Phase::Claimed | Phase::Running => RankPhase::Stopped,
     };
     RankEnd { phase, at: outcome.at, exit: outcome.exit, reason: outcome.reason.clone() }

@@ -15,7 +15,7 @@ use flockwork_model::array::{ArrayProgress, Halt, TaskCounts};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Changes, Job, StopKind, Submission};
 use flockwork_model::shape::Shape;
-use flockwork_model::time::{Moment, Now};
+use flockwork_model::time::{Moment, Now, Timestamp};
 
 use super::autoscale::WaitingJobs;
 use super::task_plan::{ARRAY_HALTED, ARRAY_STOPPED, TaskPlan};
@@ -47,6 +47,8 @@ pub struct Arrays {
 
 #[derive(Debug)]
 struct RunningArray {
+    /// Until when a client wants the array and its tasks to be kept.
+    kept_until: Option<Timestamp>,
     plan: Arc<TaskPlan>,
     shape: Shape,
     halt: Option<Halt>,
@@ -120,6 +122,7 @@ impl Arrays {
                 missing: 0..plan.jobs.numbers.len(),
                 plan,
                 halt: record.halt(),
+                kept_until: None,
                 stop: None,
                 stored: None,
                 stored_at: None,
@@ -135,12 +138,17 @@ impl Arrays {
         array.stop = record.stop.as_ref().map(|stop| stop.kind);
         array.stored = record.tasks.as_ref().map(|progress| ***progress);
         (array.parallel, array.is_held) = (record.parallel(), record.is_held());
+        array.kept_until = record.kept_until;
         array.changes = record.changes.as_deref().copied();
     }
 
     /// Returns the changes that the tasks of a running array take over.
     pub fn changes_for_tasks(&self, array: ObjectId) -> Option<Changes> {
         self.running.get(&array)?.changes?.for_tasks()
+    }
+
+    pub(crate) fn kept_until(&self, array: ObjectId) -> Option<Timestamp> {
+        self.running.get(&array)?.kept_until
     }
 
     /// Whether the task must wait, because it was created before `parallel` was lowered.

@@ -163,9 +163,11 @@ fn input_of(record: &Arc<Job>) -> Input {
         Kind::File if matches!(record.submission.file.as_deref(), Some(FileContent::Directory(_))) => {
             Input::Directory(Arc::clone(record))
         }
-        Kind::Job if record.state() == JobState::Succeeded => {
-            Input::Left(CacheKey::of(&record.representative_attempt().and_then(|attempt| attempt.files)))
-        }
+        Kind::Job if record.state() == JobState::Succeeded => Input::Left(match record.file_layers().as_slice() {
+            // Earlier versions have stored keys of this form.
+            layers @ ([] | [_]) => CacheKey::of(&layers.first()),
+            layers => CacheKey::of(&layers),
+        }),
         // Equal arrays have equal tasks. A retry also has the files of the array that it repeats.
         Kind::Array if record.tasks.as_ref().is_some_and(|count| count.tasks.succeeded == count.tasks.total()) => {
             record.cache_key().filter(|_| record.submission.retry_of.is_none()).map_or(Input::Opaque, Input::Left)

@@ -85,7 +85,8 @@ pub fn group_of(job: &Job) -> ObjectId {
 /// Whether the pod of a task with this spec can be part of a sequence: it is a process that needs no input from the node,
 /// and whose end needs no search for the processes of another user.
 pub fn fits_into_sequence(spec: &Spec) -> bool {
-    let needs_input = spec.stdin.is_some() || spec.terminal || spec.has_input_files();
+    let needs_input =
+        spec.stdin.is_some() || spec.terminal || spec.has_input_files() || !spec.later().resume.is_empty();
     spec.driver == Driver::Process && spec.user.is_none() && !needs_input
 }
 

@@ -23,8 +23,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an owner leaves out an executor that could not preempt.
 const REFUSAL_DELAY: Duration = Duration::from_secs(3);
-/// The reason of an attempt that was preempted.
-pub const PREEMPTED: &str = "it was preempted by a job that is not preemptible";
 
 /// A pod that may be preempted.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,14 +12,15 @@
 
 use std::sync::Arc;
 
-use flockwork_model::attempt::{AttemptOutcome, Exit, Phase, STOPPING_PREFIX};
-use flockwork_model::id::{AttemptKey, Dot, Fence, Generation, ObjectId};
-use flockwork_model::job::{Job, JobState};
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::id::{AttemptKey, Dot, Fence, ObjectId};
+use flockwork_model::job::{Job, JobState, StopKind};
 
 use flockwork_model::spec::OnPartition;
 use flockwork_model::time::{Now, Timestamp};
 
-use super::super::effect::{Effect, PodEnd, PodEvent, PodStart};
+use super::super::effect::{Effect, PodArtifacts, PodEnd, PodEvent, PodStart};
 use super::super::lifecycle::{ExecutorAction, NO_MAJORITY, PodState, executor_decides};
 use super::super::records::Held;
 use super::super::sabotage::Bug;
@@ -43,6 +44,7 @@ pub(super) struct EndedPod {
     pub(super) end: PodEnd,
     /// Why the pod was told to end; empty if it was not.
     pub(super) because: &'static str,
+    pub(super) cause: Option<EndCause>,
 }
 
 impl EndedPod {
@@ -74,7 +76,7 @@ impl Peer {
     fn reconcile_as_executor(&mut self, now: Now, record: &Job) {
         let job = record.id;
         for (claim, attempt) in &record.attempts {
-            if attempt.claim.executor.node != self.me.node {
+            if attempt.claim.executor.node != self.me.node || self.pods.is_recovering(*claim) {
                 continue;
             }
             if !attempt.is_live() && self.pods.get(*claim).is_none() {
@@ -101,8 +103,12 @@ impl Peer {
                 }
                 ExecutorAction::EndPod(NO_MAJORITY) if !self.absences.is_cut_off() => {}
                 ExecutorAction::EndPod(reason) => {
-                    self.storage_queue.send(Effect::RevokePodAccess(AttemptKey { job, claim: *claim }));
-                    self.end_pod(*claim, reason);
+                    let cause = match record.stop.as_ref().map(|stop| stop.kind) {
+                        Some(StopKind::Cancelled) => EndCause::Cancel,
+                        Some(StopKind::TimedOut) => EndCause::TotalTimeout,
+                        None => EndCause::Superseded,
+                    };
+                    self.end_pod_with_reason(now, AttemptKey { job, claim: *claim }, cause, reason);
                 }
                 _ if !self.may_decide(job) => return,
                 ExecutorAction::Revive => _ = self.write(now, job, |record, dot| record.revive(dot, *claim)),
@@ -111,7 +117,7 @@ impl Peer {
                 ExecutorAction::ReturnAttempt(reason) => self.return_attempt(now, job, *claim, reason),
                 ExecutorAction::ReportLostInRestart => {
                     let key = AttemptKey { job, claim: *claim };
-                    self.report_lost_in_restart(now, key, attempt.claim.executor.generation);
+                    self.report_lost_in_restart(now, key, PodArtifacts::default());
                 }
             }
         }
@@ -129,7 +135,7 @@ impl Peer {
     /// Reports an attempt that was marked as lost before this node could start it.
     fn report_not_started(&mut self, now: Now, key: AttemptKey) {
         let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
-        let ending = EndedPod { at: now.wall, end, because: "" };
+        let ending = EndedPod { at: now.wall, end, because: "", cause: None };
         self.write(now, key.job, |record, dot| {
             let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
             record.advance(key.claim, outcome);
@@ -137,8 +143,10 @@ impl Peer {
     }
 
     /// Reports an attempt of an earlier run of this node as lost, with the time of its end if that is known.
-    fn report_lost_in_restart(&mut self, now: Now, key: AttemptKey, start: Generation) {
-        let (at, exit, reason) = match self.previous_run.end_of(start, key) {
+    fn report_lost_in_restart(&mut self, now: Now, key: AttemptKey, left: PodArtifacts) {
+        let executor = |held: Held<'_>| Some(held.record().attempts.get(&key.claim)?.claim.executor);
+        let Some(executor) = self.records.get(key.job).and_then(executor) else { return };
+        let (at, exit, reason) = match self.previous_run.end_of(executor.generation, key) {
             Some(PreviousRunEnd::KilledAt(at)) => {
                 (at, Some(Exit::KILLED), "the node stopped unexpectedly, and its pods were killed")
             }
@@ -146,7 +154,8 @@ impl Peer {
             None => (now.wall, None, "the node was restarted"),
         };
         self.write(now, key.job, |record, dot| {
-            let (phase, reason) = (Phase::Lost, reason.to_owned());
+            left.files.into_iter().for_each(|files| record.save_files(dot, key.claim, files));
+            let (phase, reason) = (Phase::Lost, with_remark(reason, &left.remark));
             record.advance(key.claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason });
         });
     }
@@ -219,7 +228,10 @@ impl Peer {
             fence: attempt.claim.queue_fence.map_or_else(|| attempt.fence(), Fence::of_queue),
             submission: Arc::clone(&record.submission),
             checkpoint: saved.filter(|_| has_content).map(|checkpoint| checkpoint.blob),
-            stored_checkpoint: saved.and_then(|checkpoint| checkpoint.stored),
+            stored_checkpoint: match saved.filter(|_| has_content) {
+                Some(own) => own.stored,
+                None => record.spec().resumed_work().map(|work| work.stored_checkpoint()),
+            },
             gpus: self.gpus_of(claim),
             rank: None,
         };
@@ -235,29 +247,23 @@ impl Peer {
         Some(used.map(|gpu| gpu.index.clone()).collect())
     }
 
-    /// Tells a pod of this node to end. The attempt is returned, unless its job is over.
-    pub(super) fn end_pod(&mut self, claim: Dot, reason: &'static str) {
-        if let Some(key) = self.pods.end(claim, reason) {
-            self.storage_queue.send(Effect::StopPod(key));
-        }
+    /// Tells a pod of this node to end. The attempt is returned, unless its job is over. The pod may still save a
+    /// checkpoint, unless it is superseded.
+    pub(super) fn end_pod(&mut self, now: Now, key: AttemptKey, cause: EndCause) {
+        self.end_pod_with_reason(now, key, cause, cause.reason());
     }
 
-    /// Tells a running pod to end, so that its job continues later. The pod may still save a checkpoint.
-    pub(super) fn return_pod(&mut self, now: Now, key: AttemptKey, reason: &'static str) {
-        let Some(pod) = self.pods.get_mut(key.claim) else { return };
-        pod.is_returned = true;
-        let is_executor = pod.rank == 0;
-        self.end_pod(key.claim, reason);
-        let record = self.records.get(key.job).filter(|_| is_executor).map(|held| held.record());
-        // Users see why the job still runs, if it asks for time to end.
-        if let Some(record) = record.filter(|record| record.spec().stop_grace.is_some())
-            && let Some(attempt) =
-                record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running)
-        {
-            let (outcome, reason) = (AttemptOutcome::clone(&attempt.outcome), format!("{STOPPING_PREFIX}{reason}"));
-            self.write(now, key.job, |record, dot| {
-                record.advance(key.claim, AttemptOutcome { dot, reason, ..outcome });
-            });
+    fn end_pod_with_reason(&mut self, now: Now, key: AttemptKey, cause: EndCause, reason: &'static str) {
+        if self.pods.stop(key.claim, cause, reason).is_none() {
+            return;
+        }
+        if cause == EndCause::Superseded {
+            self.storage_queue.send(Effect::RevokePodAccess(key));
+        }
+        self.storage_queue.send(Effect::StopPod(key));
+        let record = self.records.get(key.job).map(|held| held.record());
+        if record.is_some_and(|record| record.spec().stop_grace.is_some() && record.stop.is_none()) {
+            self.announce_stop(now, key, reason);
         }
     }
 
@@ -318,38 +324,58 @@ impl Peer {
                 self.release_start_checkpoint(key);
                 if self.follower_number(key).is_none() {
                     let remark = self.pods.start_note(key.claim);
-                    self.write(now, key.job, |record, dot| record.start_with_note(dot, key.claim, at, remark));
+                    let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
+                    let continues = continues.filter(|_| self.may_write_later_fields());
+                    self.write(now, key.job, |record, dot| {
+                        record.start_with_note(dot, key.claim, at, remark);
+                        if continues.is_some() && !record.spec().files_out.is_empty() {
+                            record.update_attempt(dot, key.claim, |later| later.continues = continues);
+                        }
+                    });
                 }
             }
             PodEvent::Reported { key, report } => self.handle_report(now, key, report),
-            PodEvent::Ended { key, at, end, left } => {
-                self.release_start_checkpoint(key);
-                let follower = self.follower_number(key);
-                let pod = self.pods.remove(key.claim);
-                self.shares.end(now.moment, key.job);
-                let because = pod.as_ref().map_or("", |pod| pod.ended_because);
-                self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
-                self.scheduler.is_due |= self.reservations.release(key.claim);
-                if self.sabotage.has(Bug::IgnoreLateReports)
-                    && self.records.get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
-                {
-                    return;
-                }
-                match follower {
-                    Some(number) => self.handle_end_of_follower(now, key, number, EndedPod { at, end, because }, *left),
-                    None => self.handle_end(now, key, EndedPod { at, end, because }, *left),
-                }
-                self.note_end_of_task(now, key);
-                self.jobs_to_reconcile.insert(key.job);
-            }
+            PodEvent::Ended { key, at, end, left } => self.remove_pod(now, key, self.ended_pod(key, at, end), *left),
         }
+    }
+
+    /// Adds to the end of a pod why it was told to end.
+    pub(super) fn ended_pod(&self, key: AttemptKey, at: Timestamp, end: PodEnd) -> EndedPod {
+        let (because, cause) = self.pods.get(key.claim).map_or(("", None), |pod| (pod.ended_because, pod.cause));
+        EndedPod { at, end, because, cause }
+    }
+
+    /// Frees the capacity of a pod that has ended or will not start, and writes its end.
+    pub(super) fn remove_pod(&mut self, now: Now, key: AttemptKey, ending: EndedPod, left: PodArtifacts) {
+        self.release_start_checkpoint(key);
+        let follower = self.follower_number(key);
+        let pod = self.pods.remove(key.claim);
+        if ending.cause != Some(EndCause::NodeLost) {
+            self.shares.end(now.moment, key.job);
+        }
+        self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
+        self.scheduler.is_due |= self.reservations.release(key.claim);
+        if self.sabotage.has(Bug::IgnoreLateReports)
+            && self.records.get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
+        {
+            return;
+        }
+        match follower {
+            Some(number) => self.handle_end_of_follower(now, key, number, ending, left),
+            None if ending.cause == Some(EndCause::NodeLost) && ending.end == PodEnd::KilledByGuard => {
+                self.report_lost_in_restart(now, key, left)
+            }
+            None => self.handle_end(now, key, ending, left),
+        }
+        self.note_end_of_task(now, key);
+        self.jobs_to_reconcile.insert(key.job);
     }
 }
 
 /// Returns the outcome of an attempt whose pod ended, as its executor reports it. An attempt that was told to end
 /// although the job is not over is returned: it counts against no limit.
 pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedPod, remark: String) -> AttemptOutcome {
-    let EndedPod { at, end, because } = ending;
+    let EndedPod { at, end, because, .. } = ending;
     let is_lost = record.attempts.get(&claim).is_some_and(|attempt| attempt.phase() == Phase::Lost);
     // The job failed because this attempt was lost, and must not begin again now that its node is back.
     let has_failed = is_lost && record.stop.is_none() && record.state() == JobState::Failed;
@@ -360,16 +386,22 @@ pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedP
         PodEnd::Exited(Exit::Code(0)) => (Phase::Succeeded, Some(Exit::Code(0)), remark),
         PodEnd::Exited(exit) => (Phase::Failed, Some(exit), remark),
         PodEnd::ResultLost => (Phase::Failed, Some(Exit::Code(0)), remark),
-        PodEnd::Silent(limit) => {
-            (Phase::Failed, None, format!("no heartbeat for {}", humantime::format_duration(limit)))
-        }
+        PodEnd::Silent(limit) => (
+            Phase::Failed,
+            None,
+            with_remark(&format!("no heartbeat for {}", humantime::format_duration(limit)), &remark),
+        ),
         PodEnd::Stopped(exit) => {
             let over = record.stop.is_some() || record.is_superseded(claim) || record.state().is_terminal();
-            (if over { Phase::Stopped } else { Phase::Returned }, Some(exit), because.to_owned())
+            (if over { Phase::Stopped } else { Phase::Returned }, Some(exit), with_remark(because, &remark))
         }
-        PodEnd::KilledByGuard => (Phase::Returned, Some(Exit::KILLED), NODE_WAS_FROZEN.to_owned()),
+        PodEnd::KilledByGuard => (Phase::Returned, Some(Exit::KILLED), with_remark(NODE_WAS_FROZEN, &remark)),
         PodEnd::CouldNotStart { code, reason } => (Phase::Failed, Some(Exit::Code(code)), reason),
         PodEnd::NodeCannotStart { reason } => (Phase::Returned, None, reason),
     };
     AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason }
+}
+
+fn with_remark(reason: &str, remark: &str) -> String {
+    [reason, remark].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
 }

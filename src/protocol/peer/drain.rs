@@ -9,9 +9,9 @@
 
 use std::time::Duration;
 
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{ObjectId, Partition};
-use flockwork_model::member::{DrainOrder, DrainProgress};
-use flockwork_model::member::{Member, MemberState, Status};
+use flockwork_model::member::{DrainOrder, DrainProgress, Member, MemberState, Status};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::time::{Moment, Now};
 
@@ -41,13 +41,13 @@ impl Peer {
         self.leaving = Some(Handoff::new(self.find_too_few_copies()));
         self.membership.set_status(now, Status::Draining);
         self.save_changed_members();
-        self.return_pods(now, "the node was shut down");
+        self.return_pods(now, EndCause::NodeStop);
     }
 
     /// Starts a drain, and returns the attempts of this node instead of waiting for their end.
     pub fn drain_now(&mut self, now: Now) {
         self.drain(now, true);
-        self.return_pods(now, "the node was drained with --now");
+        self.return_pods(now, EndCause::Drain);
     }
 
     /// Carries out an order that another node has passed on, for a client that cannot dial this node.
@@ -74,7 +74,7 @@ impl Peer {
         self.gossip_urgently = true;
         self.scheduler.handle_view_change();
         if !is_open {
-            self.return_pods(now, "the command of --only-when failed on its node");
+            self.return_pods(now, EndCause::NodeClosed);
         }
     }
 
@@ -89,9 +89,9 @@ impl Peer {
         records.filter_map(|held| held.record().spec().stop_grace).max().unwrap_or_default()
     }
 
-    fn return_pods(&mut self, now: Now, reason: &'static str) {
+    fn return_pods(&mut self, now: Now, cause: EndCause) {
         for key in self.pods.iter().collect::<Vec<_>>() {
-            self.return_pod(now, key, reason);
+            self.end_pod(now, key, cause);
         }
     }
 

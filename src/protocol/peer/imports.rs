@@ -26,13 +26,8 @@ impl Peer {
             (None, Some(task)) if awaits_tasks(task.array) == Some(false) => (task.array, true),
             (None, _) => return None,
         };
-        let revision = self.records.get(id)?.revision;
-        if !self.replication.is_spreading(id) {
-            let targets = self.targets(id);
-            self.replication.spread(now.moment, id, revision, targets);
-        }
         let wanted = self.copies_wanted(imported.spec().durability, self.records.partition_of(id));
-        Some(CreatedJob { id, revision, wanted, existed })
+        Some(self.existing_job(now, id, wanted, existed))
     }
 
     /// Stores a job that is new to this cluster, and returns its revision.

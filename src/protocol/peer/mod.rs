@@ -45,6 +45,7 @@ mod events;
 mod full_disk;
 mod gathering;
 mod imports;
+mod kept_work;
 mod kinds;
 mod losses;
 mod members;
@@ -656,7 +657,7 @@ impl Peer {
         if let Some((job, nodes)) = self.gathering.handle_timeout(moment) {
             self.cancel_offers(job, &nodes);
         }
-        self.review_ranks(moment);
+        self.review_ranks(now);
         self.scheduler.is_due |= self.reservations.handle_timeout(moment);
         self.scheduler.is_due |= self.other_owners.handle_timeout(moment);
         self.return_overdue_early_claims(now);

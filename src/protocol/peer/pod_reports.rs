@@ -2,12 +2,12 @@
 //!
 //! - A pod that sends a checkpoint or a result gets its answer when enough nodes have it on disk, or with fewer when
 //!   the time is over. The answer names the nodes.
-//! - A checkpoint is accepted only while the attempt is current. Results and log tails are accepted from an attempt
-//!   that is being stopped, too.
+//! - A checkpoint is accepted while the attempt is current, also in its grace period: a retry can continue from it.
 //! - Nothing of these is stored for a person who has used up the quota of the disk.
 //! - When a pod ends, its outcome and everything it leaves behind are written in one change.
 
 use flockwork_model::blob::Blob;
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::MemberState;
@@ -16,7 +16,7 @@ use flockwork_model::request::Receipt;
 use flockwork_model::time::{Now, Timestamp};
 
 use super::super::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
-use super::super::lifecycle::PodState;
+
 use super::attempts::{EndedPod, attempt_outcome};
 use super::ranks::conclude_attempt;
 use super::{CopyWaiter, Peer};
@@ -70,7 +70,7 @@ impl Peer {
                     self.save_result(now, key, answer, serial, blob);
                 }
             }
-            PodReport::Requeue => self.end_pod(key.claim, "the job asked to begin again"),
+            PodReport::Requeue => self.end_pod(now, key, EndCause::Requeue),
             PodReport::Services(services) => {
                 if let Some(pod) = self.pods.get_mut(key.claim) {
                     pod.services = services;
@@ -188,6 +188,7 @@ impl Peer {
         let tails = self.without_new_fields(contents.references(None));
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
         self.keep_own_blobs(now, result.into_iter().chain(contents.into_blobs()));
+        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.may_write_later_fields());
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
         self.write(now, key.job, |record, dot| {
@@ -203,7 +204,10 @@ impl Peer {
                 record.save_files(dot, key.claim, files);
             }
             let outcome = attempt_outcome(record, key.claim, dot, ending, remark);
-            let outcome = conclude_attempt(record, key.claim, outcome);
+            if cause.is_some() {
+                record.update_attempt(dot, key.claim, |later| later.cause = cause);
+            }
+            let outcome = conclude_attempt(record, key.claim, outcome, cause);
             record.advance(key.claim, outcome);
             if is_cut_off {
                 record.note_failure_while_cut_off(dot, key.claim);
@@ -223,23 +227,19 @@ impl Peer {
         }
     }
 
-    /// Returns whether checkpoints and progress of the attempt are ignored: it does not run here, or its job was
-    /// stopped, has ended or continues in another attempt.
+    /// Returns whether checkpoints and progress of the attempt are ignored: it does not run here, or its job
+    /// has ended or continues in another attempt.
     fn is_stale(&self, key: AttemptKey) -> bool {
-        let is_ours = match self.pods.state(key.claim) {
-            PodState::Running => true,
-            PodState::Ending => self.pods.get(key.claim).is_some_and(|pod| pod.is_returned),
-            PodState::None => false,
-        };
+        let is_ours = self.pods.get(key.claim).is_some_and(|pod| pod.cause != Some(EndCause::Superseded));
         let Some(held) = self.records.get(key.job) else {
             return true;
         };
         let record = held.record();
-        !is_ours || record.stop.is_some() || record.is_superseded(key.claim) || held.state().is_terminal()
+        !is_ours || record.is_superseded(key.claim) || held.state().is_terminal()
     }
 
     /// Returns whether the result and the log tails of the attempt are ignored. Unlike checkpoints, they are accepted
-    /// from an attempt that is being stopped, because the pod may have sent them before it could know.
+    /// after the end of the job, because the pod may have sent them before it could know.
     fn is_over(&self, key: AttemptKey) -> bool {
         let record = self.records.get(key.job).map(|held| held.record());
         self.pods.get(key.claim).is_none()

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 
 use crate::lifecycle::PodState;
 use crate::pods::Pod;
-use crate::preemption::{MIN_RUN_TIME, PREEMPTED, REQUEST_INTERVAL, Victim, choose_victims};
+use crate::preemption::{MIN_RUN_TIME, REQUEST_INTERVAL, Victim, choose_victims};
 use crate::sabotage::Bug;
 use flockwork_model::attempt::Phase;
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::resources::Resources;
@@ -122,7 +123,7 @@ impl Peer {
         let Some(chosen) = choose_victims(victims, &self.promises.left_of(soon_free), &need) else { return false };
         for key in self.pods.iter().filter(|key| chosen.contains(&key.claim)).collect::<Vec<_>>() {
             self.counters.preempted += 1;
-            self.return_pod(now, key, PREEMPTED);
+            self.end_pod(now, key, EndCause::Preemption);
         }
         ending.extend(chosen);
         self.promises.insert(now.moment, job, need, ending);
@@ -134,7 +135,7 @@ impl Peer {
         let attempt = record.representative_attempt()?;
         if record.state() == JobState::Pending
             && attempt.outcome.phase == Phase::Returned
-            && attempt.outcome.reason == PREEMPTED
+            && attempt.end_cause() == Some(EndCause::Preemption)
         {
             let (number, node) = (attempt.claim.number, name(attempt.claim.executor.node));
             return Some(format!("attempt {number} was preempted on {node}, which used no retry"));

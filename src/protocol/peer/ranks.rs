@@ -11,6 +11,7 @@ use crate::lifecycle::PodState;
 use crate::ranks::{RankAction, RankContext, end_of_rank, lost, outcome_of_round, rank_decides};
 use crate::sabotage::Bug;
 use flockwork_model::attempt::{AttemptOutcome, Usage};
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::report::Checkpoint;
@@ -54,8 +55,8 @@ impl OwnRanks {
 
 impl Peer {
     /// Reconciles the jobs of this node's ranks from time to time.
-    pub(super) fn review_ranks(&mut self, now: Moment) {
-        if self.own_ranks.review_at.take_if(|at| *at <= now).is_none() {
+    pub(super) fn review_ranks(&mut self, now: Now) {
+        if self.own_ranks.review_at.take_if(|at| *at <= now.moment).is_none() {
             return;
         }
         for (claim, job) in self.own_ranks.ranks.iter().map(|(claim, own)| (*claim, own.job)).collect::<Vec<_>>() {
@@ -66,14 +67,14 @@ impl Peer {
                 // A seal without this round has replaced the record.
                 self.pods.remove(claim);
             } else if self.pods.get(claim).is_some() {
-                self.end_pod(claim, "the job had ended");
+                self.end_pod(now, AttemptKey { job, claim }, EndCause::Superseded);
                 self.storage_queue.send(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
             }
             if !is_known && self.pods.get(claim).is_none() {
                 self.scheduler.is_due |= self.reservations.release(claim);
             }
         }
-        self.own_ranks.review_at = (!self.own_ranks.ranks.is_empty()).then_some(now + REVIEW_INTERVAL);
+        self.own_ranks.review_at = (!self.own_ranks.ranks.is_empty()).then_some(now.moment + REVIEW_INTERVAL);
     }
 
     /// Carries out the next action for the rank of this node in the attempt `claim`, if it has one.
@@ -82,6 +83,9 @@ impl Peer {
         let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(self.me.node)?))) else {
             return;
         };
+        if self.pods.is_recovering(claim) {
+            return;
+        }
         let (key, rank, pod) = (AttemptKey { job, claim }, &round.ranks[number], self.pods.state(claim));
         if pod == PodState::None && (number == 0 || rank.reported.is_some() || record.is_final()) {
             self.own_ranks.ranks.remove(&claim);
@@ -112,7 +116,7 @@ impl Peer {
         if self.sabotage.has(Bug::StartRankAlone) && is_held && matches!(action, RankAction::Wait) {
             action = RankAction::Start;
         }
-        if self.sabotage.has(Bug::OutliveRound) && pod == PodState::Running && matches!(action, RankAction::Stop(_)) {
+        if self.sabotage.has(Bug::OutliveRound) && pod == PodState::Running && action == RankAction::Stop {
             action = RankAction::Wait;
         }
         self.carry_out(now, key, round, number, action);
@@ -120,10 +124,6 @@ impl Peer {
 
     fn carry_out(&mut self, now: Now, key: AttemptKey, round: &Round, number: usize, action: RankAction) {
         let AttemptKey { job, claim } = key;
-        let is_stopped = self.records.get(job).is_none_or(|held| held.record().stop.is_some());
-        if matches!(action, RankAction::Stop(_) | RankAction::Release) && round.has_failure() && !is_stopped {
-            self.storage_queue.send(Effect::KeepRankFiles(key));
-        }
         match action {
             RankAction::Wait => {}
             RankAction::Reserve | RankAction::Prepare => {
@@ -142,13 +142,28 @@ impl Peer {
                     self.jobs_to_reconcile.extend(round.is_broken().then_some(job));
                 }
             }
-            RankAction::Stop(reason) => {
+            RankAction::Stop => {
                 let is_held = self.own_ranks.entry(now.moment, key).held.take().is_some();
-                match self.pods.get(claim).map(|pod| pod.ended_because) {
-                    Some("") if !is_held => self.return_pod(now, key, reason),
-                    Some("") | None => self.cancel_start(now, key, reason),
-                    Some(own_reason) => self.cancel_start(now, key, own_reason),
+                match self.pods.state(claim) {
+                    PodState::Ending => {
+                        self.cancel_start(now, key, self.pods.get(claim).map_or("", |pod| pod.ended_because))
+                    }
+                    PodState::Running if !is_held => self.end_pod(now, key, EndCause::OtherRank),
+                    PodState::Running | PodState::None => {
+                        let (cause, because) = (Some(EndCause::OtherRank), EndCause::OtherRank.reason());
+                        let end = PodEnd::NodeCannotStart { reason: because.to_owned() };
+                        self.remove_pod(
+                            now,
+                            key,
+                            EndedPod { at: now.wall, end, because, cause },
+                            PodArtifacts::default(),
+                        );
+                    }
                 }
+            }
+            RankAction::Return(reason) => {
+                self.own_ranks.entry(now.moment, key).held = None;
+                self.cancel_start(now, key, reason);
             }
             RankAction::AnnounceStop => {
                 self.write(now, job, |record, dot| record.change_rank(dot, claim, number, |it| it.is_stopping = true));
@@ -210,11 +225,10 @@ impl Peer {
     /// Writes the end of the command of rank 0. Its pod stays until the other ranks have ended.
     pub(super) fn handle_exit_of_first_rank(&mut self, now: Now, key: AttemptKey, end: PodEnd) {
         self.own_ranks.entry(now.moment, key).has_exited = true;
-        let because = self.pods.get(key.claim).map_or("", |pod| pod.ended_because);
+        let ending @ EndedPod { cause, .. } = self.ended_pod(key, now.wall, end);
         self.write(now, key.job, |record, dot| {
-            let outcome =
-                attempt_outcome(record, key.claim, dot, EndedPod { at: now.wall, end, because }, String::new());
-            record.change_rank(dot, key.claim, 0, |rank| rank.note_end(end_of_rank(&outcome)));
+            let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
+            record.change_rank(dot, key.claim, 0, |rank| rank.note_end(end_of_rank(&outcome, cause)));
         });
         self.jobs_to_reconcile.insert(key.job);
     }
@@ -231,7 +245,8 @@ impl Peer {
         let PodArtifacts { usage, files, remark, result, .. } = left;
         let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
         self.write(now, key.job, |record, dot| {
-            let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, remark));
+            let cause = ending.cause;
+            let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, remark), cause);
             record.change_rank(dot, key.claim, number, |rank| {
                 rank.note_end(end);
                 (rank.reported, rank.files, rank.usage) = (Some(dot), files, usage);
@@ -244,9 +259,14 @@ impl Peer {
 
 /// Returns the outcome of an attempt whose executor's pod has the outcome `own`. For a round, also writes the end of rank 0
 /// and the use of all ranks.
-pub(super) fn conclude_attempt(record: &mut Job, claim: Dot, own: AttemptOutcome) -> AttemptOutcome {
+pub(super) fn conclude_attempt(
+    record: &mut Job,
+    claim: Dot,
+    own: AttemptOutcome,
+    cause: Option<EndCause>,
+) -> AttemptOutcome {
     record.change_rank(own.dot, claim, 0, |rank| {
-        let end = end_of_rank(&own);
+        let end = end_of_rank(&own, cause);
         // The rank has ended when its command did.
         let at = rank.end.as_ref().filter(|known| known.phase == end.phase).map_or(end.at, |known| known.at);
         rank.note_end(RankEnd { at, ..end });

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use flockwork_model::features::{UNCREATED_TASKS_LEVEL, lowest_level};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
@@ -43,9 +42,6 @@ const MAX_IDS_IN_HINT: usize = 4;
 
 /// A node accepts jobs with much input until they use the memory that it offers to jobs, divided by this number.
 const INPUT_MEMORY_DIVISOR: u64 = 4;
-
-/// People with the role `submit` may ask for this `ttl`, also if the retention time of the nodes is shorter.
-const ALWAYS_ALLOWED_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Where a request came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -291,13 +287,19 @@ impl Peer {
         let JobToCreate { id, submission, blob, imported } = job;
         let partition = self.records.partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
+        if submission.later().only_keeps {
+            return self.keep_on_request(now, id, &submission.spec);
+        }
+        let is_last_replica = || self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node);
         let takes = match self.status() {
             _ if self.is_part_time() => false,
             Status::Serving => self.ownership.is_caught_up(partition) || accept_without_ownership,
+            // The jobs that still run must be able to store their work.
+            Status::Draining if submission.file.is_some() && is_last_replica() => true,
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
             Status::Draining if self.records.get(id).is_some() => self.ownership.is_caught_up(partition),
-            Status::Draining if self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node) => {
+            Status::Draining if is_last_replica() => {
                 let refusal = RequestError::new(
                     ErrorCode::Unavailable,
                     "this node is draining, and no other node in reach accepts jobs",
@@ -350,12 +352,7 @@ impl Peer {
         let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
         if let Some(held) = self.records.get(id).filter(is_of_submitter) {
             let existed = held.record().submission != submission;
-            let revision = held.revision;
-            if !self.replication.is_spreading(id) {
-                let targets = self.targets(id);
-                self.replication.spread(now.moment, id, revision, targets);
-            }
-            return Ok(CreatedJob { id, revision, wanted, existed });
+            return Ok(self.existing_job(now, id, wanted, existed));
         }
         if submission.spec.key.is_some() {
             let (low, high) = id.key_range();
@@ -381,6 +378,16 @@ impl Peer {
         Ok(CreatedJob { id, revision, wanted, existed: false })
     }
 
+    /// Makes sure that the replicas confirm a stored record, so that a submit can wait for them.
+    pub(super) fn existing_job(&mut self, now: Now, id: ObjectId, wanted: u32, existed: bool) -> CreatedJob {
+        let revision = self.records.get(id).map_or(0, |held| held.revision);
+        if !self.replication.is_spreading(id) {
+            let targets = self.targets(id);
+            self.replication.spread(now.moment, id, revision, targets);
+        }
+        CreatedJob { id, revision, wanted, existed }
+    }
+
     /// Whether a new job or directory has much input, and such records already use their share of this node's memory.
     fn has_no_memory_for(&self, submission: &Submission) -> bool {
         // Zero means that the memory of the machine is not known.
@@ -400,11 +407,8 @@ impl Peer {
     fn refusal_by_quota(&self, submission: &Submission) -> Option<RequestError> {
         let of_person = Submitter::name_hash_of(&submission.spec).map(QuotaHolder::Person);
         let holder = if submission.file.is_some() { QuotaHolder::Files } else { of_person? };
-        // No command deletes an ended job, so its memory and its files would be lost to all others.
-        let max_ttl = self.config.retention.max(ALWAYS_ALLOWED_TTL);
-        if submission.spec.ttl.is_some_and(|ttl| ttl > max_ttl) {
-            let message = format!("must be at most {} with the role submit", humantime::format_duration(max_ttl));
-            return Some(InvalidField::new("ttl", message).into());
+        if let Err(refusal) = self.check_ttl(&submission.spec) {
+            return Some(refusal);
         }
         let exceeded = self.exceeded_quota(holder, false)?;
         let (node, person) = (&self.membership.me().name, submission.spec.submitted_by.as_deref().unwrap_or_default());

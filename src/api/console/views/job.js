@@ -192,6 +192,7 @@ export function Job({ id, filters }) {
         ${data.retry_of && html`<dt>retry of</dt><dd><${JobLink} id=${data.retry_of} /></dd>`}
         ${data.hook_of && html`<dt>hook of</dt><dd><${JobLink} id=${data.hook_of} /></dd>`}
         ${data.hooks?.map((hook) => html`<dt>hook</dt><dd><${JobLink} id=${hook} /></dd>`)}
+        ${data.kept_until && html`<dt>kept until</dt><dd>${new Date(data.kept_until).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })}</dd>`}
         ${data.checkpoint && html`<dt>checkpoint</dt><dd>${checkpointText(data.checkpoint)}</dd>`}
         <${Result} job=${data} />
         ${data.replicas && html`<dt>stored</dt><dd>on ${data.replicas.agree} of ${counted(data.replicas.of, "node")}${data.final ? "; its state is final" : ""}</dd>`}

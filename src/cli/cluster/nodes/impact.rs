@@ -1,10 +1,11 @@
 //! `flockwork impact` shows what would happen if a node stopped now.
 
 use std::io;
+use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::output::render::{Printer, Tone, printable};
+use crate::output::render::{Printer, Tone, printable, shortened, span};
 
 /// The answer to `GET /v1/nodes/{id}/impact`.
 #[derive(Debug, Deserialize)]
@@ -26,6 +27,16 @@ struct Jobs {
     stuck: u64,
     #[serde(default)]
     stuck_jobs: Vec<String>,
+    #[serde(default)]
+    unsaved: Vec<UnsavedWork>,
+}
+
+#[derive(Debug, Deserialize)]
+struct UnsavedWork {
+    job: String,
+    title: String,
+    submitted_by: Option<String>,
+    seconds: u64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -80,11 +91,23 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Resul
         ("no majority: jobs with --on-partition pause stop", Tone::Bad)
     };
     rows.push(row("nodes left alive", u64::from(report.members.alive), left.0, left.1));
-    let verdict = if report.safe {
+    let verdict = if report.safe && jobs.running > 0 {
+        printer.paint("its jobs would repeat unsaved work: drain it first", Tone::Bad)
+    } else if report.safe {
         printer.paint("safe to stop: nothing would be lost or wait for it", Tone::Good)
     } else {
         printer.paint("not safe to stop: drain it first", Tone::Bad)
     };
     printer.message(&format!("{} ({}), {}: {verdict}", printable(&report.name), report.node, report.state))?;
-    printer.table(&["IF IT STOPPED NOW", "COUNT", "RESULT"], &["RESULT"], rows)
+    printer.table(&["IF IT STOPPED NOW", "COUNT", "RESULT"], &["RESULT"], rows)?;
+    if jobs.unsaved.is_empty() {
+        return Ok(());
+    }
+    let rows = jobs.unsaved.iter().map(|work| {
+        let (id, task) = work.job.split_at(work.job.find('.').unwrap_or(work.job.len()));
+        let person = shortened(work.submitted_by.as_deref().unwrap_or("-"), 24);
+        vec![format!("{id:.8}{task}"), person, span(Duration::from_secs(work.seconds)), shortened(&work.title, 48)]
+    });
+    printer.line("")?;
+    printer.table(&["ID", "PERSON", "WOULD LOSE", "JOB"], &["PERSON", "JOB"], rows.collect())
 }

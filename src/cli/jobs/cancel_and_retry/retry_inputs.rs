@@ -55,9 +55,9 @@ impl RetryInputs {
         }
         let kept = old.iter().flat_map(input_names).filter(|name| !replaced.contains(&plain_path(name)));
         let mut remarks: Vec<String> = remark_of_old_files(&kept.collect()).into_iter().collect();
-        if has_checkpoint(client, old).await {
+        if body["resume"] != true && has_checkpoint(client, old).await {
             remarks
-                .push("the retry starts from the beginning: it does not get the checkpoint of the old job".to_owned());
+                .push("the retry starts from the beginning: `retry --resume` continues from the checkpoint".to_owned());
         }
         Ok(remarks)
     }
@@ -95,7 +95,7 @@ fn remark_of_old_files(kept: &BTreeSet<&str>) -> Option<String> {
 
 /// Whether one of the jobs, or of the first failed or cancelled tasks of the first array, has saved a checkpoint.
 async fn has_checkpoint(client: &Client, old: &[Job]) -> bool {
-    if old.iter().any(|job| job.checkpoint.is_some()) {
+    if old.iter().any(Job::can_resume) {
         return true;
     }
     let Some(array) = old.iter().find(|job| job.spec["array"].is_object()) else { return false };
@@ -125,7 +125,7 @@ pub(super) async fn read_samples(client: &Client, ids: &[String]) -> Vec<Job> {
 /// Nodes of version 0.2.0 refuse the fields for new files as unknown.
 pub(super) fn explain_old_node(failure: Failure) -> Failure {
     if !["`project`", "`files_in`"].iter().any(|field| failure.message.contains(&format!("unknown field {field}"))) {
-        return failure;
+        return failure.if_node_lacks(&["resume", "cpus", "memory", "gpus", "timeout", "total_timeout"]);
     }
     Failure::new(Kind::Refused, "the node is too old for `retry --project` and `retry --in`")
         .with_hint("upgrade it first")

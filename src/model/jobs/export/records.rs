@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::attempt::{Attempt, Phase};
 use crate::blob::{Blob, BlobRef};
 use crate::id::{Dot, KeyId, NodeId};
-use crate::job::{Job, Submission};
+use crate::job::{Job, JobState, Submission};
 use crate::kind::Kind;
 use crate::report::LogTails;
 use crate::spec::{InvalidField, Spec};
@@ -35,19 +35,29 @@ pub struct ExportedJob {
 impl ExportedJob {
     /// Copies a record without the data that no later attempt and no later job needs. The caller adds the blobs.
     ///
-    /// An unfinished job keeps its checkpoint. An ended job keeps the files and log tails of the attempt that counts.
+    /// A job keeps its checkpoint unless it has succeeded, and the files that it has left or will continue. An ended job
+    /// keeps the log tails of the attempt that counts.
     pub fn without_blobs(record: &Job) -> Self {
         let has_ended = record.state().is_terminal();
         let shown = record.representative_attempt().filter(|_| has_ended).map(Attempt::fence);
         let result = record.result().map(|(attempt, _)| attempt.fence());
+        let has_succeeded = record.state() == JobState::Succeeded;
+        let saver = record.checkpoint().filter(|_| !has_succeeded).and_then(|saved| record.attempts.get(&saved.claim));
+        let lasts = [record.attempt_with_files().filter(|_| has_ended), saver.map(|attempt| &**attempt)];
+        let with_files: BTreeSet<_> =
+            lasts.into_iter().flat_map(|last| record.continued_attempts(last)).map(Attempt::fence).collect();
         let mut record = record.clone();
-        record.checkpoint.take_if(|_| has_ended);
+        record.checkpoint.take_if(|_| has_succeeded);
         for attempt in record.attempts.values_mut() {
             let fence = Some(attempt.fence());
             attempt.result.take_if(|_| fence != result);
             attempt.round.iter_mut().flat_map(|round| &mut round.ranks).for_each(|rank| rank.files = None);
             if fence != shown {
-                (attempt.files, attempt.tails) = (None, LogTails::default());
+                attempt.tails = LogTails::default();
+            }
+            if !with_files.contains(&attempt.fence()) {
+                attempt.files = None;
+                attempt.update_later(|later| later.checkpoint_files = None);
             }
         }
         Self { record, blobs: Vec::new() }

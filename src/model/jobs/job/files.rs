@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Job;
+use super::{Job, JobState};
 use crate::blob::BlobRef;
 use crate::file::{FileContent, FileRef};
 
@@ -16,15 +16,19 @@ impl Job {
     pub fn files(&self) -> impl Iterator<Item = FileRef> + '_ {
         let parts = self.submission.file.iter().flat_map(|content| content.parts());
         let specs = std::iter::once(self.spec()).chain(self.spec().steps.iter().map(|step| &step.spec));
+        let resumed = specs.clone().flat_map(|spec| &spec.later().resume);
+        let resumed = resumed.flat_map(|work| work.files.iter().copied().chain([work.checkpoint]));
         let inputs = specs.flat_map(|spec| spec.files_in.values().copied());
-        // No attempt follows a final record, and a checkpoint can be very large.
-        let checkpoint = self.checkpoint().filter(|_| !self.is_final()).and_then(|checkpoint| checkpoint.stored);
+        // A checkpoint can be very large, and the work of a job that has succeeded is done.
+        let is_done = || self.is_final() && self.state() == JobState::Succeeded;
+        let checkpoint = self.checkpoint().filter(|_| !is_done()).and_then(|checkpoint| checkpoint.stored);
         let unmerged =
             self.attempts.values().filter(|attempt| attempt.is_live()).flat_map(|attempt| attempt.followers());
         parts
             .chain(inputs)
+            .chain(resumed)
             .chain(checkpoint.map(|stored| stored.content))
-            .chain(self.attempts.values().filter_map(|attempt| attempt.files))
+            .chain(self.attempts.values().flat_map(|attempt| attempt.file_layers()))
             .chain(unmerged.filter_map(|rank| rank.files))
     }
 

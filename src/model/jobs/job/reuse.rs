@@ -139,6 +139,10 @@ impl Job {
         let (origin, origin_task) = self.reuse_of(*claim).map_or(own, |reuse| (reuse.origin, reuse.origin_task));
         let mut attempt = Attempt { result: self.result().map(|(_, result)| result), ..shown.clone() };
         attempt.claim.queue_fence = None;
+        if shown.later().continues.is_some() {
+            let earlier = self.continued_attempts(Some(shown)).into_iter().skip(1).rev().flat_map(Attempt::file_layers);
+            attempt.update_later(|later| (later.continues, later.reused_files) = (None, earlier.collect()));
+        }
         let reuse = Reuse { claim: *claim, origin, origin_task, source: self.id, holder };
         Some(EqualJob { key, reuse, attempt })
     }

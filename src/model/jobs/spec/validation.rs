@@ -34,6 +34,7 @@ impl Spec {
             // job.
             return Ok(());
         }
+        crate::saved_work::validate(self)?;
         if !self.steps.is_empty() {
             return flow::validate(self);
         }

@@ -41,7 +41,10 @@ impl Peer {
         for (id, submission) in create {
             let dot = self.next_dot();
             let changes = self.arrays.changes_for_tasks(array).map(Box::new);
-            self.save_and_push(now, Job { changes, ..Job::new(id, Arc::new(submission), dot) });
+            self.save_and_push(
+                now,
+                Job { changes, kept_until: self.arrays.kept_until(array), ..Job::new(id, Arc::new(submission), dot) },
+            );
             // This node may have run the task for an earlier owner, whose records are out of reach.
             self.repeat_reported_outcomes(now, id);
             self.count_work(id);

@@ -94,17 +94,7 @@ impl Peer {
             self.save_and_push(now, record);
         }
         self.blobs.drop_unreferenced_content();
-        let revision = self.records.get(id).map_or(0, |held| held.revision);
-        if !self.replication.is_spreading(id) {
-            let targets = self.targets(id);
-            self.replication.spread(now.moment, id, revision, targets);
-        }
-        CreatedJob {
-            id,
-            revision,
-            wanted: self.copies_wanted(Durability::Majority, self.records.partition_of(id)),
-            existed,
-        }
+        self.existing_job(now, id, self.copies_wanted(Durability::Majority, self.records.partition_of(id)), existed)
     }
 
     /// Whether this is a piece of a file whose bytes are not on disk yet.

@@ -1,4 +1,4 @@
-//! `Peer` keeps ended jobs from expiring while other jobs need their outcomes or their files.
+//! `Peer` keeps ended jobs from expiring while other jobs need their outcomes or their files, or a client asks for it.
 //!
 //! - The owner of a job that has not ended names the jobs that it needs to their owners: at once, and then in each round.
 //!   A flow needs its steps.
@@ -14,10 +14,13 @@ use flockwork_model::dependency::Condition;
 use flockwork_model::features::FLOWS_LEVEL;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
-use flockwork_model::time::{Moment, Now};
+use flockwork_model::request::{RequestError, SubmitOutcome};
+use flockwork_model::spec::{Durability, InvalidField, Spec};
+use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
 use crate::lifecycle::waits_for_jobs;
+use crate::peer::serve::CreatedJob;
 use crate::peer::{MAX_WORK_PER_STEP, Peer};
 
 /// The time between two rounds. One message may be lost within the shortest retention.
@@ -25,6 +28,9 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(MIN_RETENTION.as_secs() * 2
 
 /// The shortest time for which a needed job is kept.
 const MIN_KEEP: Duration = Duration::from_secs(6 * 3_600);
+
+/// People with the role `submit` may ask for this `ttl`, also if the retention time of the nodes is shorter.
+const ALWAYS_ALLOWED_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// The jobs of this owner that need others, and its jobs that others need.
 #[derive(Debug, Default)]
@@ -34,6 +40,8 @@ pub(in crate::peer) struct NeededJobs {
     needing: BTreeSet<ObjectId>,
     /// The jobs that this node has yet to keep. The flag is true if their files are needed too.
     to_keep: BTreeSet<(ObjectId, bool)>,
+    /// See [`Peer::allow_ttl`].
+    allowed_ttl: Duration,
 }
 
 impl NeededJobs {
@@ -123,13 +131,57 @@ impl Peer {
             self.needed_jobs.to_keep.extend(expiring.map(|(task, _)| (task, false)));
             self.ask_to_keep(record.submission.retry_of.map(|earlier| (earlier, true)).into_iter().collect());
         }
-        if record.expires_hour().is_some_and(expires_soon) {
-            let mut record = Job::clone(&record);
-            record.postpone_expiry(self.next_dot(), until.hour());
-            self.save_and_push(now, record);
-        } else if !record.is_final() && retention < keep && record.kept_until < Some(half) {
-            self.write(now, job, |record, dot| record.keep_until(dot, until));
+        let lacks_time = !record.is_final() && retention < keep && record.kept_until < Some(half);
+        if record.expires_hour().is_some_and(expires_soon) || lacks_time {
+            self.keep_job(now, &record, until);
         }
         true
+    }
+
+    fn keep_job(&mut self, now: Now, record: &Job, until: Timestamp) {
+        match record.expires_hour() {
+            None => _ = self.write(now, record.id, |record, dot| record.keep_until(dot, until)),
+            Some(hour) if hour < until.hour() => {
+                let mut record = record.clone();
+                record.postpone_expiry(self.next_dot(), until.hour());
+                self.save_and_push(now, record);
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Keeps a job for the `ttl` of `request`, which also names the person who asks.
+    pub(in crate::peer) fn keep_on_request(
+        &mut self,
+        now: Now,
+        job: ObjectId,
+        request: &Spec,
+    ) -> Result<CreatedJob, SubmitOutcome> {
+        let partition = self.records.partition_of(job);
+        // The write of any other node could be lost to a seal.
+        if !self.ownership.is_caught_up(partition) {
+            return Err(SubmitOutcome::NotOwner);
+        }
+        self.check_ttl(request).map_err(SubmitOutcome::Refused)?;
+        let record = self.records.get(job).filter(|held| !held.summary.is_file()).map(|held| held.record());
+        let record = record.ok_or_else(|| SubmitOutcome::Refused(RequestError::no_such_job(job.into())))?;
+        self.keep_job(now, &record, now.wall + request.ttl.unwrap_or_default());
+        Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, partition), true))
+    }
+
+    /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
+    pub fn allow_ttl(&mut self, ttl: Duration) {
+        self.needed_jobs.allowed_ttl = ttl;
+    }
+
+    /// Limits the `ttl` of the role `submit`. No command deletes an ended job, so its space would be lost to all others.
+    pub(in crate::peer) fn check_ttl(&self, spec: &Spec) -> Result<(), RequestError> {
+        let most = self.config.retention.max(ALWAYS_ALLOWED_TTL).max(self.needed_jobs.allowed_ttl);
+        if spec.token_id.is_none() || spec.ttl <= Some(most) {
+            return Ok(());
+        }
+        let message = format!("must be at most {} with the role submit", humantime::format_duration(most));
+        let hint = "`flockwork update ID --ttl` can be repeated later, and the node option --max-ttl raises the limit";
+        Err(RequestError::from(InvalidField::new("ttl", message)).with_hint(hint))
     }
 }

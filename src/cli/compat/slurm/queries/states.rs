@@ -1,6 +1,7 @@
 //! Translates the states of jobs, and their reasons, into the words of Slurm.
 
 use flockwork_model::attempt::Phase;
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::job::JobState;
 
 use crate::client::answers::Job;
@@ -97,6 +98,10 @@ impl SlurmState {
 
     pub(crate) fn of(job: &Job) -> Self {
         let reason = job.reason.as_deref().unwrap_or_default();
+        let is_out_of_memory = match job.representative_attempt().and_then(|attempt| attempt.cause.as_deref()) {
+            Some(cause) => cause == "out_of_memory",
+            None => EndCause::of_reason(reason) == Some(EndCause::OutOfMemory),
+        };
         match job.state {
             JobState::Pending => Self::Pending,
             JobState::Running if reason.starts_with("stopping") => Self::Completing,
@@ -104,7 +109,7 @@ impl SlurmState {
             JobState::Succeeded => Self::Completed,
             JobState::Cancelled => Self::Cancelled,
             JobState::Failed if job.timed_out => Self::Timeout,
-            JobState::Failed if reason.contains("out of memory") => Self::OutOfMemory,
+            JobState::Failed if is_out_of_memory => Self::OutOfMemory,
             JobState::Failed => match job.representative_attempt() {
                 Some(attempt) if attempt.phase == Phase::Lost => Self::NodeFail,
                 Some(_) | None => Self::Failed,

@@ -1,4 +1,4 @@
-//! Gives the executor the logs, pods and files of the ranks on other nodes.
+//! Gives the executor the logs, pods and files of the ranks on other nodes, and the records of jobs.
 
 use std::sync::Arc;
 
@@ -7,15 +7,17 @@ use futures_util::future::BoxFuture;
 
 use super::files::ClusterFiles;
 use super::handle::Handle;
-use flockwork_executor::OtherRanks;
+use flockwork_executor::ClusterAccess;
 use flockwork_io::http_connection::Stream;
+use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
 use flockwork_model::file::{FileRef, Tree};
-use flockwork_model::id::NodeId;
+use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
+use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, RequestError};
-use flockwork_model::tunnel::TunnelRequest;
+use flockwork_model::tunnel::{FilesFor, StoredFiles, TunnelRequest};
 use flockwork_model::wire::{LogChunk, LogRequest};
 
-impl OtherRanks for Handle {
+impl ClusterAccess for Handle {
     fn read_log(&self, node: NodeId, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, RequestError>> {
         self.read_log_of_executor(node, request).boxed()
     }
@@ -26,6 +28,23 @@ impl OtherRanks for Handle {
         request: TunnelRequest,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, RequestError>> {
         async move { self.tunnels()?.open(node, &request).await }.boxed()
+    }
+
+    fn store_live_files(
+        &self,
+        node: NodeId,
+        key: AttemptKey,
+        purpose: FilesFor,
+    ) -> BoxFuture<'_, Result<StoredFiles, RequestError>> {
+        async move { self.tunnels()?.store_live_files(node, key, purpose).await }.boxed()
+    }
+
+    fn read_job(&self, job: ObjectId) -> BoxFuture<'_, Result<Arc<Job>, RequestError>> {
+        async move { Ok(self.job(job.into()).await?.record) }.boxed()
+    }
+
+    fn check_saved_work(&self) -> Result<(), RequestError> {
+        require_of_all(&self.snapshot().view, SAVED_WORK_LEVEL, "files at checkpoints")
     }
 
     fn read_tree(&self, directory: FileRef) -> BoxFuture<'_, Result<Arc<Tree>, RequestError>> {

@@ -1,0 +1,158 @@
+//! Finds the files that a client asks for: those that a job has left, those of one attempt, live ones, or a checkpoint.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flockwork_model::attempt::Attempt;
+use flockwork_model::blob::BlobRef;
+use flockwork_model::file::{FileContent, FileRef, Tree};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::report::StoredCheckpoint;
+use flockwork_model::request::ErrorCode;
+use flockwork_model::tunnel::FilesFor;
+
+use super::tunnels::running_attempt;
+use crate::app::{App, shutting_down};
+use crate::auth::requester::Requester;
+use crate::http::errors::ApiError;
+use crate::http::input::Query;
+
+/// The path of a checkpoint in a list of files.
+const CHECKPOINT_PATH: &str = "checkpoint";
+
+/// Which files of a job a request means.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Selection {
+    Left,
+    Attempt(u32),
+    Running,
+    Checkpoint,
+}
+
+/// The files of a [`Selection`].
+#[derive(Debug, Default)]
+pub(super) struct Selected {
+    pub(super) tree: Arc<Tree>,
+    /// The paths at which a later attempt has replaced a file.
+    pub(super) replaced: Arc<BTreeSet<String>>,
+    pub(super) notes: Vec<String>,
+}
+
+impl Selection {
+    /// Reads the parameter `attempt`.
+    pub(super) fn of_stored(query: &mut Query) -> Result<Self, ApiError> {
+        let number =
+            query.take("attempt", |text| text.parse().map_err(|_| format!("`{text}` is invalid: use a number")))?;
+        Ok(number.map_or(Self::Left, Self::Attempt))
+    }
+
+    /// Reads the parameters `attempt`, `running` and `checkpoint`.
+    pub(super) fn of_any(query: &mut Query) -> Result<Self, ApiError> {
+        match (Self::of_stored(query)?, query.take_flag("running")?, query.take_flag("checkpoint")?) {
+            (stored, false, false) => Ok(stored),
+            (Self::Left, true, false) => Ok(Self::Running),
+            (Self::Left, false, true) => Ok(Self::Checkpoint),
+            (_, true, _) => Err(ApiError::invalid("running", "must be absent with attempt or checkpoint")),
+            (_, false, true) => Err(ApiError::invalid("checkpoint", "must be absent with attempt")),
+        }
+    }
+
+    pub(super) async fn files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
+        let (layers, notes) = match self {
+            Self::Left => (job.file_layers(), gaps(&job.continued_attempts(job.attempt_with_files()))),
+            Self::Attempt(number) => {
+                // In a network partition, two attempts can get one number.
+                let all = job.attempt_with_files().into_iter().chain(job.attempts.values().map(|attempt| &**attempt));
+                let missing = || {
+                    ApiError::not_found(format!("job {} has no attempt {number}", job.shown_id())).with_field("attempt")
+                };
+                let attempt = { all }.find(|attempt| attempt.claim.number == number).ok_or_else(missing)?;
+                if attempt.is_live() {
+                    check_access(job)?;
+                }
+                (attempt.file_layers().collect(), gaps(&[attempt]))
+            }
+            Self::Running => live_layers(app, job).await?,
+            Self::Checkpoint => {
+                return Ok(Selected { tree: checkpoint_tree(app, job).await?.into(), ..Selected::default() });
+            }
+        };
+        let (tree, replaced) = app.answer(app.files().combined(layers)).await?;
+        Ok(Selected { tree, replaced, notes })
+    }
+}
+
+fn gaps(attempts: &[&Attempt]) -> Vec<String> {
+    let numbers = attempts.iter().filter(|attempt| attempt.lacks_files()).map(|attempt| attempt.claim.number);
+    numbers.map(|number| format!("some files of attempt {number} are missing, or older than its checkpoint")).collect()
+}
+
+/// Live files and checkpoints are for the submitter and for administrators.
+pub(super) fn check_access(job: &Job) -> Result<(), ApiError> {
+    let requester = Requester::current();
+    if requester.role() == Some(flockwork_model::roster::Role::Read) {
+        return Err(ApiError::forbidden("live files and checkpoints are only for the submitter and administrators"));
+    }
+    requester.check_entry(job.shown_id(), job.spec())
+}
+
+/// Returns the layers of the attempts that the running one continues, and its own files as they are now.
+async fn live_layers(app: &App, job: &Job) -> Result<(Vec<FileRef>, Vec<String>), ApiError> {
+    check_access(job)?;
+    let (id, state) = (job.shown_id(), job.state());
+    super::tunnels::check_kind(job)?;
+    if state != JobState::Running {
+        return Err(ApiError::conflict(format!("job {id} does not run: its state is {}", state.as_str()))
+            .with_hint(format!("`flockwork fetch {id}` copies the files that it has left")));
+    }
+    if job.spec().files_out.is_empty() {
+        return Err(ApiError::conflict(format!("job {id} was submitted without --out"))
+            .with_hint(format!("`flockwork exec {id} -- cat FILE` reads any of its files")));
+    }
+    let ((node, key), tunnels, _slot) = (running_attempt(job)?, app.handle().tunnels()?, app.long_slot()?);
+    let storing = app.stop().run_until_cancelled(tunnels.store_live_files(node, key, FilesFor::Client));
+    let stored = storing.await.ok_or_else(shutting_down)??;
+    let earlier = job.continued_attempts(job.attempts.get(&key.claim).map(|attempt| &**attempt)).get(1).copied();
+    Ok((job.file_layers_up_to(earlier).into_iter().chain(stored.directory).collect(), stored.notes))
+}
+
+/// Where the content of a checkpoint is.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum CheckpointContent {
+    InRecord(BlobRef),
+    Stored(StoredCheckpoint),
+}
+
+impl CheckpointContent {
+    /// The newest checkpoint of a job: its own, or the one with which it has begun.
+    pub(super) fn of(job: &Job) -> Option<Self> {
+        let own = job.checkpoint().map(|own| own.stored.map_or(Self::InRecord(own.blob), Self::Stored));
+        own.or_else(|| job.spec().resumed_work().map(|work| Self::Stored(work.stored_checkpoint())))
+    }
+
+    /// The same, after a check that the client may read it and that it still exists.
+    pub(super) async fn checked(app: &App, job: &Job) -> Result<Self, ApiError> {
+        check_access(job)?;
+        let id = job.shown_id();
+        let content = Self::of(job).ok_or_else(|| ApiError::not_found(format!("job {id} has saved no checkpoint")))?;
+        if let Self::Stored(stored) = content
+            && let Err(error) = app.files().content(stored.content).await
+        {
+            let expired = ApiError::not_found(format!("the checkpoint of job {id} has expired"))
+                .with_hint("after a success, a large checkpoint is kept for only a day");
+            return Err(if error.code == ErrorCode::NotFound { expired } else { error.into() });
+        }
+        Ok(content)
+    }
+}
+
+async fn checkpoint_tree(app: &App, job: &Job) -> Result<Tree, ApiError> {
+    let file = match CheckpointContent::checked(app, job).await? {
+        CheckpointContent::InRecord(blob) => FileContent::Piece(blob).reference(),
+        CheckpointContent::Stored(StoredCheckpoint { content, is_directory: false }) => content,
+        CheckpointContent::Stored(StoredCheckpoint { content, is_directory: true }) => {
+            return Ok(app.answer(app.files().combined(vec![content])).await?.0.moved_below(CHECKPOINT_PATH));
+        }
+    };
+    Ok(Tree { files: [(CHECKPOINT_PATH.to_owned(), file)].into(), ..Tree::default() })
+}

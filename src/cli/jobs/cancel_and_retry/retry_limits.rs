@@ -1,0 +1,57 @@
+//! Gives the jobs of `flockwork retry` other limits, and suggests such a retry for a job that has reached one.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde::Serialize;
+
+use crate::client::answers::Job;
+
+use flockwork_model::job::JobState;
+use flockwork_model::resources::{Cpus, Gpus, Memory};
+use flockwork_model::time::duration;
+
+/// The options of `retry` for new limits, with the names of the HTTP interface.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(super) struct RetryLimits {
+    /// Processors to reserve, instead of those of the old job
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    cpus: Option<Cpus>,
+    /// Memory to reserve, instead of that of the old job
+    #[arg(long = "mem", visible_alias = "memory", value_name = "SIZE", allow_negative_numbers = true)]
+    pub(super) memory: Option<Memory>,
+    /// GPUs to reserve, instead of those of the old job
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    gpus: Option<Gpus>,
+    /// New time limit for each attempt
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    #[serde(with = "duration::option")]
+    timeout: Option<Duration>,
+    /// New time limit for the whole job
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
+    #[serde(with = "duration::option")]
+    total_timeout: Option<Duration>,
+}
+
+/// Returns the command that runs a job again with twice the memory or time, if it has run out of these. `id` names the job
+/// or its array.
+pub(crate) fn retry_command(job: &Job, id: &str) -> Option<String> {
+    let attempt =
+        job.representative_attempt().filter(|_| job.state == JobState::Failed && job.spec["terminal"] != true)?;
+    let twice = |field: &str| {
+        let limit = duration::parse(job.spec[field].as_str()?).ok()?;
+        Some(humantime::format_duration(limit * 2).to_string().replace(' ', ""))
+    };
+    let option = match attempt.cause.as_deref()? {
+        "timeout" => format!("--timeout {}", twice("timeout")?),
+        "total_timeout" => format!("--total-timeout {}", twice("total_timeout")?),
+        "out_of_memory" => {
+            let limit = serde_json::from_value::<Memory>(job.spec["memory"].clone()).unwrap_or_default().bytes;
+            let reached =
+                if limit > 0 { limit } else { attempt.usage.as_ref()?.peak_memory_bytes?.next_multiple_of(1 << 20) };
+            format!("--mem {}", Memory { bytes: reached.saturating_mul(2) })
+        }
+        _ => return None,
+    };
+    Some(format!("flockwork retry {id} {option}{}", if job.can_resume() { " --resume" } else { "" }))
+}

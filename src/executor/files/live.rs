@@ -1,0 +1,105 @@
+//! Stores the files of `files_out` while a pod runs: before each checkpoint, and when a client asks for them.
+//!
+//! - The files are recorded before their checkpoint. So the next attempt skips no work whose files are lost.
+//! - Trouble with the files never fails the checkpoint. The record then says that they are behind.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::outputs::{Collected, NotStored, Occasion};
+use crate::Executor;
+use crate::context::Core;
+use crate::pod::Pod;
+use crate::registry::Notices;
+use flockwork_io::log::warn;
+use flockwork_model::id::AttemptKey;
+use flockwork_model::pod::PodNotice;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::tunnel::{FilesFor, StoredFiles};
+
+/// How long a checkpoint waits for the files, whose storing then goes on. Released clients give up after 90 s.
+const CHECKPOINT_DELAY: Duration = Duration::from_secs(45);
+
+/// The way from the pod API to [`keep_storing`].
+#[derive(Debug)]
+pub(crate) struct CheckpointHook {
+    requests: mpsc::UnboundedSender<oneshot::Sender<()>>,
+    notices: Notices,
+}
+
+/// The checkpoints that wait for the files of a pod.
+pub(crate) type Checkpoints = mpsc::UnboundedReceiver<oneshot::Sender<()>>;
+
+impl CheckpointHook {
+    pub(crate) fn new(notices: Notices) -> (Self, Checkpoints) {
+        let (requests, checkpoints) = mpsc::unbounded_channel();
+        (Self { requests, notices }, checkpoints)
+    }
+
+    /// Waits until the files are recorded. A pod that is `stopping` has no time for that, and its files follow at its end.
+    pub(crate) async fn await_files(&self, key: AttemptKey, stopping: &CancellationToken) {
+        let storing = async {
+            let (done, stored) = oneshot::channel();
+            self.requests.send(done).ok()?;
+            tokio::time::timeout(CHECKPOINT_DELAY, stored).await.ok()?.ok()
+        };
+        if stopping.run_until_cancelled(storing).await.flatten().is_none() {
+            self.notices.send(key, PodNotice::CheckpointFiles { directory: None, is_behind: true });
+        }
+    }
+}
+
+/// Stores the files of the pod for each of its checkpoints.
+pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Infallible {
+    let (mut checkpoints, mut waiting) = (pod.checkpoints.lock().take(), Vec::new());
+    while let Some(checkpoints) = &mut checkpoints
+        && checkpoints.recv_many(&mut waiting, usize::MAX).await > 0
+    {
+        match Box::pin(store(core, pod, key, FilesFor::Checkpoint)).await {
+            Ok(StoredFiles { directory, notes }) => {
+                let is_behind = !checkpoints.is_empty() || !notes.is_empty();
+                core.registry.notices.send(key, PodNotice::CheckpointFiles { directory, is_behind });
+                waiting.drain(..).for_each(|done| _ = done.send(()));
+            }
+            Err(error) => warn!(job = %key.job, error.reason, "a checkpoint lacks the newest files of --out"),
+        }
+        waiting.clear();
+    }
+    std::future::pending().await
+}
+
+async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: FilesFor) -> Result<StoredFiles, NotStored> {
+    let (store, cluster) =
+        core.files.get().zip(core.cluster.get()).ok_or(NotStored::lasting("this node has no store"))?;
+    if purpose == FilesFor::Checkpoint {
+        cluster.check_saved_work()?;
+    }
+    let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning).await?;
+    if let Some(rank) = &pod.rank {
+        rank.add_live_files(&mut collected, &**cluster, key, purpose).await?;
+    }
+    let stored = collected.store(&**store).await?;
+    if purpose == FilesFor::Checkpoint {
+        pod.outputs.note_recorded(&collected.tree);
+    }
+    Ok(stored)
+}
+
+impl Executor {
+    /// Stores the files of a running pod as they are now.
+    ///
+    /// # Errors
+    /// The pod does not run here, or its files cannot be stored.
+    #[doc(hidden)]
+    pub async fn store_live_files(&self, key: AttemptKey, purpose: FilesFor) -> Result<StoredFiles, RequestError> {
+        let refusal =
+            |why: &str| RequestError::new(ErrorCode::Conflict, format!("on node {}, {why}", self.core.node_name()));
+        let not_running = || refusal("the program of the job has not started yet, or has just ended");
+        let pod = self.core.registry.get(key).filter(|pod| pod.session.has_started()).ok_or_else(not_running)?;
+        let stored = pod.entrance.ended().run_until_cancelled(store(&self.core, &pod, key, purpose)).await;
+        stored.ok_or_else(not_running)?.map_err(|error| refusal(&error.reason))
+    }
+}

@@ -1,0 +1,368 @@
+//! Stores what a pod has written: the files of `files_out`, a large result, and the end of its output.
+//!
+//! - A file that was stored and has not changed is not read again.
+//! - While the pod runs, a file that changes during its read keeps its earlier version.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::fs::{File, Metadata};
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::access::{View, open_below, with_rights_of};
+use super::search::{Links, find_outputs};
+use super::{FileStore, MAX_PARALLEL_FILES};
+use crate::output::reader::log_reader;
+use crate::pod::Pod;
+use crate::sandbox::isolation::Isolation;
+use flockwork_io::clock;
+use flockwork_model::blob::MAX_RESULT_BYTES;
+use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree, listed, output_file};
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::spec::Spec;
+use flockwork_model::time::Timestamp;
+use flockwork_model::tunnel::StoredFiles;
+use flockwork_model::wire::Stream;
+
+/// The mode with which a result and an output are stored.
+const USUAL_MODE: u32 = 0o644;
+
+/// How long a stored file is trusted to exist without a record that refers to it. The cluster keeps it for a day.
+const KNOWN_FILE_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+
+/// The time after which a further change gives a file other time stamps, and the same for stamps in whole seconds.
+const STAMP_TICK: Duration = Duration::from_millis(20);
+const COARSE_STAMP_TICK: Duration = Duration::from_secs(2);
+
+/// How often a small file is read until it has stayed the same during a read.
+const MAX_READS: usize = 3;
+
+/// Why files were not stored.
+#[derive(Debug, Clone)]
+pub(crate) struct NotStored {
+    pub(crate) reason: String,
+    /// Whether a later try would fail too.
+    pub(crate) is_lasting: bool,
+}
+
+impl NotStored {
+    pub(crate) fn lasting(reason: impl Display) -> Self {
+        Self { reason: reason.to_string(), is_lasting: true }
+    }
+
+    fn of_file(self, path: &str) -> Self {
+        Self { reason: format!("`{path}` cannot be stored: {}", self.reason), ..self }
+    }
+}
+
+impl From<io::Error> for NotStored {
+    fn from(error: io::Error) -> Self {
+        Self::lasting(error)
+    }
+}
+
+impl From<RequestError> for NotStored {
+    fn from(error: RequestError) -> Self {
+        let passing = [ErrorCode::Full, ErrorCode::Unavailable, ErrorCode::SlowDown, ErrorCode::Internal];
+        Self { is_lasting: !passing.contains(&error.code), reason: error.to_string() }
+    }
+}
+
+/// When files are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    WhileRunning,
+    /// A job that has failed usually lacks its files, and its exit code says more than a note about them.
+    AtEnd {
+        expects_all: bool,
+    },
+}
+
+/// Tells two versions of a file apart: its inode, its size, and its time of modification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stamp(u64, u64, i64, i64);
+
+impl Stamp {
+    fn of(file: &Metadata) -> Self {
+        Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
+    }
+}
+
+/// A [`Stamp`] with the time of the last change, which no process can set back.
+type Version = (Stamp, i64, i64);
+
+fn version_of(file: &Metadata) -> Version {
+    (Stamp::of(file), file.ctime(), file.ctime_nsec())
+}
+
+/// The last stored version of a file.
+#[derive(Debug, Clone, Copy)]
+struct KnownFile {
+    /// `None` if the file may have changed without a new version.
+    version: Option<Version>,
+    file: FileRef,
+    mode: u32,
+    /// When the cluster was last told to keep the file.
+    kept_at: Timestamp,
+}
+
+/// Remembers which files of one pod are stored.
+#[derive(Debug, Default)]
+pub(crate) struct PodOutputs {
+    known: Mutex<BTreeMap<String, KnownFile>>,
+    /// The inputs that match `files_out`, if the pod continues an earlier attempt. They must not replace its newer files.
+    pub(crate) inputs: OnceLock<BTreeMap<String, Stamp>>,
+    large_file_turn: tokio::sync::Mutex<()>,
+}
+
+impl PodOutputs {
+    /// Notes the files in `dir`, before the pod starts.
+    pub(super) async fn note_inputs(&self, dir: PathBuf, spec: &Spec) {
+        let patterns = spec.files_out.clone();
+        if patterns.is_empty() {
+            return;
+        }
+        let stamps = with_rights_of(None, move || {
+            let found = find_outputs(&dir, &View::OfNode, &patterns, &CancellationToken::new())?;
+            let stamped = |(path, _): (String, Links)| dir.join(&path).metadata().map(|it| (path, Stamp::of(&it)));
+            std::thread::sleep(STAMP_TICK);
+            found.files.into_iter().map(stamped).collect()
+        });
+        let _ = self.inputs.set(stamps.await.unwrap_or_default());
+    }
+
+    /// Notes that the record of the job refers to the files of `tree`.
+    pub(super) fn note_recorded(&self, tree: &Tree) {
+        self.known.lock().retain(|path, known| {
+            known.kept_at = clock::wall();
+            tree.files.get(path).is_some_and(|file| file.id == known.file.id)
+        });
+    }
+}
+
+/// The stored contents for one directory, which is not stored yet itself.
+#[derive(Debug, Default)]
+pub(crate) struct Collected {
+    pub(crate) tree: Tree,
+    /// Notes for people about files that are missing.
+    pub(crate) notes: Vec<String>,
+}
+
+impl Collected {
+    /// Stores the files that match `files_out`.
+    pub(crate) async fn of_pod(store: &dyn FileStore, pod: &Pod, occasion: Occasion) -> Result<Self, NotStored> {
+        let patterns = pod.spec().files_out.clone();
+        // A rank that has not started has no directory.
+        let Some(dir) = pod.facts.cwd.get().filter(|_| !patterns.is_empty()) else { return Ok(Self::default()) };
+        let (searched, view, stop) = (dir.clone(), View::of(pod), CancellationToken::new());
+        // If nobody waits for the result any more, the search ends, too.
+        let _guard = stop.clone().drop_guard();
+        let found =
+            with_rights_of(pod.sandbox.rights(), move || find_outputs(&searched, &view, &patterns, &stop)).await?;
+        let unmatched = found.note_of_unmatched().filter(|_| occasion == Occasion::AtEnd { expects_all: true });
+        let mut notes: Vec<String> = unmatched.into_iter().chain(found.note_of_left_out()).collect();
+        let storing = found
+            .files
+            .into_iter()
+            .map(|(path, links)| async move { (store_file(store, pod, dir, &path, links, occasion).await, path) });
+        let mut stored = stream::iter(storing).buffer_unordered(MAX_PARALLEL_FILES);
+        let (mut tree, mut behind) = (Tree::default(), Vec::new());
+        while let Some((outcome, path)) = stored.next().await {
+            let known = match outcome {
+                Err(error) if error.is_lasting && occasion == Occasion::WhileRunning => {
+                    behind.push(format!("`{path}` ({})", error.reason));
+                    known_file(pod, &path)
+                }
+                outcome => outcome.map_err(|error| error.of_file(&path))?,
+            };
+            if let Some(KnownFile { file, mode, .. }) = known {
+                tree.add_file(path, file, mode);
+            }
+        }
+        notes.extend(listed(behind.iter().cloned(), behind.len()).map(|paths| format!("older or missing: {paths}")));
+        tree.attributes.links.extend(found.links);
+        tree.add_directories(found.directories);
+        Ok(Self { tree, notes })
+    }
+
+    /// Adds a result that is too large for the record, and the end of the output.
+    pub(crate) async fn add_result_and_log(&mut self, store: &dyn FileStore, pod: &Pod) -> Result<(), NotStored> {
+        if let Some(file) = large_result(pod).await {
+            let stored = store_content(store, pod, file).await.map_err(|error| error.of_file(RESULT_FILE))?;
+            self.tree.add_file(RESULT_FILE.to_owned(), stored, USUAL_MODE);
+        }
+        let kept = pod.spec().kept_output_bytes().unwrap_or_default();
+        for (stream, length) in Stream::BOTH.into_iter().zip(pod.log.lengths()) {
+            if pod.log.fits_into_tails() || length == 0 || kept == 0 {
+                continue;
+            }
+            match store.store(log_reader(Arc::clone(&pod.log), stream, length.saturating_sub(kept))).await {
+                Ok(stored) => self.tree.add_file(output_file(stream).to_owned(), stored, USUAL_MODE),
+                // Nobody asked for this copy of the output, so a full disk must not make the job fail.
+                Err(_) if pod.spec().keep_output.is_none() => {}
+                Err(error) => return Err(NotStored::from(error).of_file(output_file(stream))),
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the directory.
+    pub(crate) async fn store(&self, store: &dyn FileStore) -> Result<StoredFiles, NotStored> {
+        let mut notes = self.notes.clone();
+        let directory = match store.store_tree(&self.tree).await {
+            Err(refusal) if refusal.code == ErrorCode::Conflict => {
+                let paths = || self.tree.paths_that_need_attributes().map(|path| format!("`{path}`"));
+                notes.extend(listed(paths(), paths().count()).map(|paths| format!("{}: {paths}", refusal.message)));
+                store.store_directory(self.tree.files.clone()).await
+            }
+            stored => stored,
+        };
+        Ok(StoredFiles { directory: Some(directory?), notes })
+    }
+}
+
+fn known_file(pod: &Pod, path: &str) -> Option<KnownFile> {
+    pod.outputs.known.lock().get(path).copied().filter(|known| clock::wall().since(known.kept_at) < KNOWN_FILE_TIMEOUT)
+}
+
+/// A file that matches `files_out`.
+enum Opened {
+    /// The job does not see it, does not own it, or got it as an input.
+    NoOutput,
+    Unchanged,
+    /// A large file has no `content`. `is_settled` says that each further change gives it a new version.
+    Changed {
+        file: File,
+        found: Metadata,
+        content: Option<Vec<u8>>,
+        is_settled: bool,
+    },
+}
+
+/// Stores one file, unless it is no output.
+async fn store_file(
+    store: &dyn FileStore,
+    pod: &Pod,
+    dir: &Path,
+    path: &str,
+    links: Links,
+    occasion: Occasion,
+) -> Result<Option<KnownFile>, NotStored> {
+    let (known, is_running) = (known_file(pod, path), occasion == Occasion::WhileRunning);
+    let input = pod.outputs.inputs.get().and_then(|inputs| inputs.get(path).copied());
+    let own_user = pod.sandbox.user().filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
+    let (dir, name, view) = (dir.to_owned(), PathBuf::from(path), View::of(pod));
+    let open = move || {
+        let file = open_below(&dir, &name, links)?;
+        let found = file.metadata()?;
+        if own_user.is_some_and(|user| user.uid != found.uid())
+            || !view.shows(&file)
+            || input == Some(Stamp::of(&found))
+        {
+            return Ok(Opened::NoOutput);
+        }
+        // In a tmpfs, a write to a mapped file changes no time stamp.
+        let is_in_memory = || rustix::fs::fstatfs(&file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC);
+        if known.and_then(|known| known.version) == Some(version_of(&found)) && (is_running || !is_in_memory()) {
+            return Ok(Opened::Unchanged);
+        }
+        begin_read(file, is_running)
+    };
+    let (file, found, content, is_settled) = match with_rights_of(pod.sandbox.rights(), open).await? {
+        Opened::NoOutput => return Ok(None),
+        Opened::Unchanged => return Ok(known),
+        Opened::Changed { file, found, content, is_settled } => (file, found, content, is_settled),
+    };
+    let stored = match content {
+        Some(content) => store.store(Box::new(io::Cursor::new(content))).await?,
+        None => {
+            let stored = store_content(store, pod, file.try_clone()?).await?;
+            if is_running && version_of(&tokio::fs::File::from_std(file).metadata().await?) != version_of(&found) {
+                return Err(has_changed().into());
+            }
+            stored
+        }
+    };
+    let version = is_settled.then(|| version_of(&found));
+    let known = KnownFile { version, file: stored, mode: found.mode(), kept_at: clock::wall() };
+    pod.outputs.known.lock().insert(path.to_owned(), known);
+    Ok(Some(known))
+}
+
+/// Reads a small file at once, so that even a busy log has a whole version. Blocks.
+fn begin_read(mut file: File, is_running: bool) -> io::Result<Opened> {
+    if is_running {
+        // A write to a mapped page changes the time stamps only if the page was clean.
+        let _ = file.sync_data();
+        std::thread::sleep(time_until_settled(&file.metadata()?).min(STAMP_TICK));
+    }
+    for _ in 0..MAX_READS {
+        let found = file.metadata()?;
+        let is_settled = !is_running || time_until_settled(&found).is_zero();
+        file.rewind()?;
+        if found.len() > PIECE_BYTES as u64 {
+            return Ok(Opened::Changed { file, found, content: None, is_settled });
+        }
+        let mut content = Vec::with_capacity(found.len() as usize);
+        (&file).take(found.len()).read_to_end(&mut content)?;
+        if !is_running || version_of(&file.metadata()?) == version_of(&found) {
+            return Ok(Opened::Changed { file, found, content: Some(content), is_settled });
+        }
+    }
+    Err(has_changed())
+}
+
+fn has_changed() -> io::Error {
+    io::Error::other("it changed while it was read")
+}
+
+fn time_until_settled(file: &Metadata) -> Duration {
+    let changed_at = Timestamp((file.ctime() * 1_000 + file.ctime_nsec() / 1_000_000).max(0).cast_unsigned());
+    (changed_at + if file.ctime_nsec() == 0 { COARSE_STAMP_TICK } else { STAMP_TICK }).since(clock::wall())
+}
+
+async fn store_content(store: &dyn FileStore, pod: &Pod, file: File) -> Result<FileRef, NotStored> {
+    let file = tokio::fs::File::from_std(file);
+    check_size(&file.metadata().await?)?;
+    let _turn = pod.outputs.large_file_turn.lock().await;
+    Ok(store.store(Box::new(file)).await?)
+}
+
+/// Refuses a file that is too large before it is read: a file with holes can have any size.
+fn check_size(file: &Metadata) -> io::Result<()> {
+    if file.len() > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it has more than {} GiB", MAX_FILE_BYTES >> 30)));
+    }
+    Ok(())
+}
+
+/// The job's result file, if it is too large for the record.
+async fn large_result(pod: &Pod) -> Option<File> {
+    let path = pod.result_file()?;
+    let open = move || open_below(path.parent()?, Path::new(path.file_name()?), Links::Refuse).ok();
+    // A process of another user may hold the kernel's lock of the directory.
+    let file = if pod.sandbox.os_user().is_some() { tokio::task::spawn_blocking(open).await.ok()?? } else { open()? };
+    pod.sandbox.check_owner(&file).ok()?;
+    file.metadata().is_ok_and(|metadata| metadata.len() > MAX_RESULT_BYTES).then_some(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_large_file_is_refused_before_it_is_read() {
+        let open = |bytes| {
+            tempfile::tempfile().and_then(|file| file.set_len(bytes).and_then(|()| check_size(&file.metadata()?)))
+        };
+        assert_eq!([64 << 30, (64 << 30) + 1].map(|bytes| open(bytes).is_ok()), [true, false]);
+    }
+}

@@ -1,0 +1,233 @@
+//! Keeps the work directories whose files of `files_out` are not stored, also over a restart of the node.
+//!
+//! - Such a directory has a [`Manifest`] from the start of its pod on. No cleanup removes a directory that has one.
+//! - After a restart, the node stores the files and reports the attempt.
+//! - If the node has given up, the directory stays until its job has expired.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::Gid;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::access::View;
+use super::outputs::Stamp;
+use super::removal;
+use super::search::find_outputs;
+use super::work_dirs::{self, WorkDir};
+use crate::Executor;
+use crate::context::Core;
+use crate::launch::account::{Identity, Rights};
+use crate::output::log::AttemptLog;
+use crate::pod::Pod;
+use crate::sandbox::isolation::Isolation;
+use crate::supervision::ending;
+use flockwork_io::log::warn;
+use flockwork_io::private::{self, Access};
+use flockwork_model::attempt::Exit;
+use flockwork_model::id::{AttemptKey, Fence};
+use flockwork_model::job::Submission;
+use flockwork_model::pod::{PodEnd, PodStart};
+use flockwork_model::request::ErrorCode;
+use flockwork_model::spec::Spec;
+use flockwork_model::time::Timestamp;
+
+/// Has the manifest in its first line, and a [`Stage`] in each further one. Appending a line seldom needs free space.
+const MANIFEST_FILE: &str = "unstored.jsonl";
+
+/// All that a later start of the node needs to store the files of a pod.
+#[derive(Debug, Serialize, Deserialize)]
+struct Manifest {
+    key: AttemptKey,
+    /// The fields of the job's spec that concern its files.
+    spec: Spec,
+    cwd: PathBuf,
+    /// The ids of the pod's user, group and further groups.
+    user: Option<(u32, u32, Vec<u32>)>,
+    inputs: BTreeMap<String, Stamp>,
+    /// A rank above 0 can pass its files only to a running rank 0.
+    is_follower: bool,
+}
+
+/// How far the pod of a manifest has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stage {
+    Running,
+    Exited(Exit),
+    Stopped(Exit),
+    GivenUp,
+}
+
+impl Manifest {
+    fn of(pod: &Pod, key: AttemptKey) -> Self {
+        let Spec { files_out, keep_output, user, submitted_by, token_id, .. } = pod.spec().clone();
+        let ids = |it: &Rights| (it.identity.uid, it.identity.gid, it.groups.iter().map(|gid| gid.as_raw()).collect());
+        Self {
+            key,
+            spec: Spec { files_out, keep_output, user, submitted_by, token_id, ..Spec::default() },
+            cwd: pod.facts.cwd.get().cloned().unwrap_or_default(),
+            user: pod.sandbox.rights().map(ids),
+            inputs: pod.outputs.inputs.get().cloned().unwrap_or_default(),
+            is_follower: pod.rank.as_ref().is_some_and(|rank| rank.start.number > 0),
+        }
+    }
+
+    fn read(dir: &Path) -> Option<(Self, Stage)> {
+        let text = fs::read_to_string(dir.join(MANIFEST_FILE)).ok()?;
+        let mut lines = text.lines();
+        let manifest = serde_json::from_str(lines.next()?).ok()?;
+        Some((manifest, lines.rev().find_map(|line| serde_json::from_str(line).ok()).unwrap_or(Stage::Running)))
+    }
+
+    fn rights(&self) -> Option<Rights> {
+        let (uid, gid, groups) = self.user.clone()?;
+        Some(Rights { identity: Identity { uid, gid }, groups: groups.into_iter().map(Gid::from_raw).collect() })
+    }
+}
+
+/// Writes the manifest of a pod that has `files_out`, unless it exists, and adds a stage. Blocks.
+pub(crate) fn record(pod: &Pod, key: AttemptKey, stage: Stage) {
+    if pod.spec().files_out.is_empty() {
+        return;
+    }
+    let Some(dir) = pod.work_dir_path() else { return };
+    let write = || {
+        if matches!(stage, Stage::Exited(_) | Stage::Stopped(_)) {
+            // After a power failure, the job must not succeed with cut files.
+            rustix::fs::syncfs(File::open(pod.facts.cwd.get().unwrap_or(&dir))?)?;
+        }
+        let mut file = private::file_options().create(true).append(true).open(dir.join(MANIFEST_FILE))?;
+        let head =
+            if file.metadata()?.len() == 0 { serde_json::to_string(&Manifest::of(pod, key))? } else { String::new() };
+        file.write_all(format!("{head}\n{}", serde_json::to_string(&stage)?).as_bytes())?;
+        if stage == Stage::GivenUp && pod.sandbox.isolation() == Isolation::OwnUser {
+            // A later job gets the same OS user.
+            fs::set_permissions(&dir, fs::Permissions::from_mode(Access::Owner.mode()))?;
+        }
+        io::Result::Ok(())
+    };
+    write().unwrap_or_else(|error| warn!(job = %key.job, %error, "cannot note that a job has files to store"));
+}
+
+/// Lets cleanups remove a work directory, because its files are stored. Blocks.
+pub(crate) fn release(dir: &Path) {
+    // Without the file there is nothing to do.
+    let _ = fs::remove_file(dir.join(MANIFEST_FILE));
+}
+
+/// Whether a work directory must stay. Blocks.
+pub(crate) fn is_kept(dir: &Path) -> bool {
+    dir.join(MANIFEST_FILE).exists()
+}
+
+/// Removes what a kept directory has beside the files to store. Those other files may have filled the disk. Blocks.
+pub(crate) fn make_space(dir: &Path) {
+    let (Some((manifest, _)), work_dir) = (Manifest::read(dir), WorkDir::kept(dir.to_owned())) else { return };
+    let remove = || {
+        let found = find_outputs(&manifest.cwd, &View::OfNode, &manifest.spec.files_out, &CancellationToken::new());
+        if let Some(needed) = found.ok().and_then(|found| found.needed_paths(&manifest.cwd)) {
+            remove_all_but(&work_dir.own(), &needed);
+        }
+        remove_all_but(&work_dir.exchange(), &BTreeSet::from([work_dir.result_file()]));
+    };
+    match manifest.rights() {
+        Some(rights) => _ = rights.look_up(remove),
+        None => remove(),
+    }
+}
+
+fn remove_all_but(dir: &Path, needed: &BTreeSet<PathBuf>) {
+    if !dir.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        return;
+    }
+    for path in work_dirs::entries_of(dir).filter(|path| !needed.contains(path)) {
+        if needed.range(path.clone()..).next().is_some_and(|next| next.starts_with(&path)) {
+            remove_all_but(&path, needed);
+        } else {
+            // The rest goes with the directory.
+            let _ = fs::remove_file(&path).or_else(|_| removal::remove(&path));
+        }
+    }
+}
+
+/// The kept directories without a pod. Blocks.
+fn abandoned(core: &Core) -> Vec<(PathBuf, Manifest, Stage)> {
+    let pools = work_dirs::earlier_public_dirs(core.origin.directory).into_iter().chain([core.layout.work_dirs()]);
+    let dirs = pools.flat_map(|pool| work_dirs::entries_of(&pool));
+    let read = dirs.filter_map(|dir| Manifest::read(&dir).map(|(manifest, stage)| (dir, manifest, stage)));
+    read.filter(|(_, manifest, _)| !core.registry.contains(manifest.key)).collect()
+}
+
+/// Removes the kept directories that are older than `age`, and whose jobs have expired.
+pub(crate) async fn remove_expired(core: Arc<Core>, age: Duration) {
+    let Some(cluster) = core.cluster.get().cloned() else { return };
+    let is_old = move |dir: &Path| {
+        let written = dir.join(MANIFEST_FILE).metadata().and_then(|found| found.modified());
+        written.is_ok_and(|at| at.elapsed().is_ok_and(|passed| passed > age))
+    };
+    let search = move || abandoned(&core).into_iter().filter(|(dir, ..)| is_old(dir)).collect::<Vec<_>>();
+    for (dir, manifest, _) in tokio::task::spawn_blocking(search).await.unwrap_or_default() {
+        if cluster.read_job(manifest.key.job).await.is_err_and(|error| error.code == ErrorCode::NotFound) {
+            // After a failure, the next call or start removes the rest.
+            let _ = tokio::task::spawn_blocking(move || removal::remove(&dir)).await;
+        }
+    }
+}
+
+impl Executor {
+    /// Begins to store the files that the pods of earlier starts have left. Returns the attempts whose ends will be reported.
+    #[doc(hidden)]
+    pub async fn recover_pods(&self) -> Vec<AttemptKey> {
+        let core = Arc::clone(&self.core);
+        let all = move || {
+            abandoned(&core).into_iter().filter_map(|(dir, it, stage)| recover(&core, dir, it, stage)).collect()
+        };
+        tokio::task::spawn_blocking(all).await.unwrap_or_default()
+    }
+}
+
+/// Registers a pod without processes, and lets it end like any other. Blocks.
+fn recover(core: &Arc<Core>, dir: PathBuf, manifest: Manifest, stage: Stage) -> Option<AttemptKey> {
+    let (rights, Manifest { key, spec, cwd, inputs, is_follower, .. }) = (manifest.rights(), manifest);
+    let end = match if is_follower { Stage::GivenUp } else { stage } {
+        Stage::Running => PodEnd::KilledByGuard,
+        Stage::Exited(exit) => PodEnd::Exited(exit),
+        Stage::Stopped(exit) => PodEnd::Stopped(exit),
+        Stage::GivenUp => {
+            warn!(job = %key.job, dir = %cwd.display(), "files of --out are not stored, and stay until their job expires");
+            return None;
+        }
+    };
+    let (node, logs, limit) = (key.claim.actor.node, core.layout.attempt(key), core.config.log_limit_bytes);
+    // The files of a log that was never closed may lack what the record has.
+    let log = (stage != Stage::Running).then(|| AttemptLog::open_ended(logs.clone(), limit).ok()).flatten();
+    let log = log.unwrap_or_else(|| AttemptLog::of_job(logs.with_added_extension("recovered"), limit, &spec));
+    let submission = Arc::new(Submission::new(spec, Timestamp(0), node, Vec::new()));
+    let fence = Fence::new(0, node);
+    let start = PodStart {
+        key,
+        number: 0,
+        fence,
+        submission,
+        checkpoint: None,
+        stored_checkpoint: None,
+        gpus: None,
+        rank: None,
+    };
+    let (session, token) = core.pod_api.open_session(key, None);
+    let mut pod = Pod::new(&start, session, token, log, None);
+    pod.is_recovered = true;
+    (pod.facts.cwd, pod.outputs.inputs) = (cwd.into(), inputs.into());
+    rights.into_iter().for_each(|rights| pod.sandbox.set_user(rights));
+    pod.keep_work_dir(WorkDir::kept(dir));
+    let pod = core.registry.add(key, pod)?;
+    core.tasks.spawn(ending::end_pod(Arc::clone(core), pod, start, end));
+    Some(key)
+}

@@ -1,0 +1,198 @@
+//! Ends a pod whose processes are gone, for every cause and every driver: stores its files, cleans up, and reports.
+//!
+//! The work directory of a job with `files_out` is removed only after these files are stored.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use super::conclusion::Circumstances;
+use super::storing;
+use crate::context::Core;
+use crate::files;
+use crate::files::unstored::{self, Stage};
+use crate::files::work_dirs::WorkDirPool;
+use crate::launch::account;
+use crate::pod::Pod;
+use flockwork_io::log::warn;
+use flockwork_model::attempt::Exit;
+use flockwork_model::blob::{Blob, MAX_RESULT_BYTES};
+use flockwork_model::id::AttemptKey;
+use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodNotice, PodReport, PodStart};
+use flockwork_model::spec::Driver;
+use flockwork_model::tunnel::StoredFiles;
+
+pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end: PodEnd) {
+    let (key, spec) = (start.key, &start.submission.spec);
+    let driver = spec.driver;
+    pod.entrance.close().await;
+    pod.log.close();
+    if pod.is_recovered {
+        Box::pin(pod.log.load_tails()).await;
+    }
+    if !spec.serve.is_empty() {
+        core.registry.report(PodEvent::Reported { key, report: PodReport::Services(Vec::new()) });
+    }
+    let (has_files, keeps_files) = (pod.has_files(), !spec.files_out.is_empty());
+    let changed_data = has_changed_data(&pod).await;
+    let saved = if has_something_to_store(&pod, &end, has_files) {
+        // The next start of the node knows neither the other ranks nor the shared data.
+        let stage = if pod.rank.is_some() || changed_data { Stage::Running } else { stage_of(&end) };
+        Box::pin(storing::store_files(&core, &pod, key, &end, stage)).await
+    } else {
+        Ok(StoredFiles::default())
+    };
+    let keeps_directory = keeps_files && saved.is_err();
+    let (clearing, ended) = (Arc::clone(&core), Arc::clone(&pod));
+    let by_itself = match end {
+        PodEnd::Exited(exit) => Some(exit),
+        PodEnd::ResultLost
+        | PodEnd::Silent(_)
+        | PodEnd::Stopped(_)
+        | PodEnd::KilledByGuard
+        | PodEnd::CouldNotStart { .. }
+        | PodEnd::NodeCannotStart { .. } => None,
+    };
+    // If the job works in another directory, its own one holds only temporary files. Their deletion needs no note.
+    let works_in_own = driver == Driver::Process && (spec.cwd.is_none() || pod.facts.displaced.get().is_some());
+
+    let may_miss_checkpoint = end != PodEnd::Exited(Exit::Code(0))
+        && !pod.continues
+        && !pod.is_recovered
+        && !pod.session.has_sent_checkpoint();
+    let clear = move || {
+        let wrote_checkpoint = has_files && may_miss_checkpoint && ended.has_checkpoint_file();
+
+        let (left, mut known) = collect_artifacts(&clearing.work_dirs.private, &ended, key, has_files, keeps_directory);
+        known.wrote_checkpoint = wrote_checkpoint;
+        known.changed_data = changed_data;
+        known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
+        let kills = ended.facts.memory_kills.get().copied();
+        let seen = || by_itself.and_then(|exit| clearing.cgroups.oom_kills.remark(exit, kills));
+        let lack_of_memory = ended.facts.out_of_memory.get().cloned().or_else(seen);
+        if lack_of_memory.is_some() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
+            clearing.registry.notices.send(key, PodNotice::OutOfMemory);
+        }
+        known.remark = lack_of_memory.or_else(|| ended.facts.remark.get().cloned());
+        known.killed_processes = ended.facts.killed_processes.get().cloned();
+        known.displaced = ended.facts.displaced.get().cloned();
+        if by_itself.is_some_and(|exit| exit != Exit::Code(0))
+            && let (Some(user), Some(dir)) = (ended.sandbox.rights(), ended.facts.cwd.get())
+            && !account::may_write(user, dir)
+        {
+            known.read_only = Some(dir.display().to_string());
+        }
+        known.deleted_files = known.deleted_files.saturating_sub(ended.facts.input_files.get().copied().unwrap_or(0));
+        if !works_in_own || keeps_files || by_itself.is_none() {
+            known.deleted_files = 0;
+        }
+        (left, known)
+    };
+    // Cleaning up files blocks, so it needs a thread. A thread costs more than all other work for a job without files.
+    let cleared = if has_files { tokio::task::spawn_blocking(clear).await.unwrap_or_default() } else { clear() };
+    let (mut left, mut known) = cleared;
+    match saved {
+        Ok(saved) => (left.files, known.unkept_files) = (saved.directory, saved.notes),
+        Err(reason) => known.lost_files = Some(reason),
+    }
+    let (end, remark) = known.conclude(end);
+    left.remark = remark;
+    if driver != Driver::Handler {
+        core.reaping.escape_search.notify_one();
+    }
+    core.registry.retire(&pod, key, end, left);
+    if pod.swept.load(Ordering::Relaxed) {
+        core.remove_logs(key.job).await;
+    }
+}
+
+fn has_something_to_store(pod: &Pod, end: &PodEnd, has_files: bool) -> bool {
+    let spec = pod.spec();
+    // A stop does not wait for a copy of the output that nobody has asked for.
+    let is_wanted = matches!(end, PodEnd::Exited(_)) || !spec.files_out.is_empty() || spec.keep_output.is_some();
+    let has_run = pod.session.has_started() || pod.is_recovered;
+    pod.rank.is_some() || has_run && is_wanted && (has_files || !pod.log.fits_into_tails())
+}
+
+fn stage_of(end: &PodEnd) -> Stage {
+    match end {
+        PodEnd::Exited(exit) => Stage::Exited(*exit),
+        PodEnd::Stopped(exit) => Stage::Stopped(*exit),
+        PodEnd::ResultLost
+        | PodEnd::Silent(_)
+        | PodEnd::KilledByGuard
+        | PodEnd::CouldNotStart { .. }
+        | PodEnd::NodeCannotStart { .. } => Stage::Running,
+    }
+}
+
+/// Releases the shared data of the pod. Returns whether a process has written to it.
+async fn has_changed_data(pod: &Arc<Pod>) -> bool {
+    let (pod, has_data) = (Arc::clone(pod), !pod.linked_files.lock().is_empty());
+    has_data && tokio::task::spawn_blocking(move || files::release_data(&pod)).await.unwrap_or_default()
+}
+
+/// Collects the pod's result, log tails and usage, and deletes its other files. Blocks if there may be files.
+fn collect_artifacts(
+    pool: &WorkDirPool,
+    pod: &Pod,
+    key: AttemptKey,
+    has_files: bool,
+    keeps_directory: bool,
+) -> (PodArtifacts, Circumstances) {
+    let (progress, sent_result) = pod.session.revoke();
+    let usage = pod.facts.usage.get().map(|usage| pod.worker.own_part_of(*usage));
+    let (result, tails) = (sent_result.map(Blob::new), pod.log.tails());
+    let mut left = PodArtifacts { progress, result, tails, usage, files: None, remark: String::new() };
+    let mut known = Circumstances::default();
+    if !has_files {
+        let work_dir = pod.take_work_dir();
+        work_dir.into_iter().for_each(|work_dir| pool.give_back_untouched(work_dir));
+        known.lost_output = pod.log.loss();
+        return (left, known);
+    }
+    if !pod.log.fits_into_tails() {
+        pod.log.complete_files();
+    }
+    let work_dir = pod.take_work_dir();
+    if let Some(work_dir) = work_dir {
+        match read_result(pod, &work_dir.result_file()) {
+            Ok(Some(result)) => left.result = Some(Blob::new(result)),
+            Ok(None) => {}
+            Err(error) => known.lost_result = Some(error.to_string()),
+        }
+        if !keeps_directory && !pod.spec().files_out.is_empty() {
+            unstored::release(work_dir.path());
+        }
+        match if keeps_directory { Ok(0) } else { pool.give_back(work_dir) } {
+            Ok(deleted) => known.deleted_files = deleted,
+            Err(error) => warn!(job = %key.job, %error, "cannot remove the work directory of a pod"),
+        }
+    }
+    known.lost_output = pod.log.loss();
+    (left, known)
+}
+
+/// Reads the job's result file, if there is one. The job can have created anything at this path. Therefore the function
+/// does not follow links or wait for a writer, and accepts only a regular file.
+fn read_result(pod: &Pod, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = match rustix::fs::open(path, flags, Mode::empty()) {
+        Ok(file) => fs::File::from(file),
+        Err(Errno::NOENT) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("FLOCKWORK_RESULT_FILE is not a regular file"));
+    }
+    pod.sandbox.check_owner(&file)?;
+    let mut result = Vec::new();
+    file.take(MAX_RESULT_BYTES + 1).read_to_end(&mut result)?;
+    // A larger result was stored as a file.
+    Ok((result.len() as u64 <= MAX_RESULT_BYTES).then_some(result))
+}

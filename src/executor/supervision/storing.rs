@@ -1,0 +1,147 @@
+//! Stores the files of a pod whose processes have ended, and tries again while the cluster refuses them.
+//!
+//! The attempt runs on meanwhile, and keeps its capacity. So a full disk gets no further work whose files it cannot take.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::Executor;
+use crate::context::Core;
+use crate::files::outputs::{Collected, NotStored, Occasion};
+use crate::files::unstored::{self, Stage};
+use crate::pod::Pod;
+use flockwork_io::log::warn;
+use flockwork_io::node_options::DEFAULT_STORE_TIMEOUT;
+use flockwork_model::attempt::Exit;
+use flockwork_model::id::AttemptKey;
+use flockwork_model::pod::{PodEnd, PodNotice};
+use flockwork_model::tunnel::StoredFiles;
+
+/// How long a stopped or lost pod tries at most. A person, a job or the next attempt waits for it.
+const STOPPED_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pause before the second try, and the longest one.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_secs(4);
+
+/// The state that all pods share while they store their files.
+#[derive(Debug, Default)]
+pub(crate) struct Storing {
+    timeout: Mutex<Option<Duration>>,
+    first_tries: TaskTracker,
+    /// Cancelled when the node begins to leave. No pod gives up then, because the next start tries again.
+    leaving: CancellationToken,
+    /// Cancelled when the node can store nothing any more.
+    pub(crate) closed: CancellationToken,
+}
+
+impl Executor {
+    /// Sets how long the files of an ended pod may fail to be stored, before its attempt fails.
+    #[doc(hidden)]
+    pub fn set_store_timeout(&self, timeout: Duration) {
+        *self.core.storing.timeout.lock() = Some(timeout);
+    }
+
+    /// Leaves the files that cannot be stored to the next start of the node.
+    #[doc(hidden)]
+    pub fn begin_leaving(&self) {
+        self.core.storing.leaving.cancel();
+    }
+
+    /// Whether an ended pod stores its files, and has had no failure.
+    #[doc(hidden)]
+    pub fn is_storing(&self) -> bool {
+        !self.core.storing.first_tries.is_empty()
+    }
+}
+
+/// Stores what the pod has left. After an error, the caller must keep the work directory of a job with `files_out`.
+///
+/// `stage` is what the next start of the node may report, if this one does not get that far.
+pub(super) async fn store_files(
+    core: &Core,
+    pod: &Arc<Pod>,
+    key: AttemptKey,
+    end: &PodEnd,
+    stage: Stage,
+) -> Result<StoredFiles, String> {
+    let storing = &core.storing;
+    let try_once = async || {
+        let tried = storing.closed.run_until_cancelled(try_to_store(core, pod, key, end)).await;
+        tried.unwrap_or_else(|| Err(NotStored::lasting("the node has stopped")))
+    };
+    let mut error = match storing.first_tries.track_future(try_once()).await {
+        Ok(stored) => return Ok(stored),
+        Err(error) => error,
+    };
+
+    pod.session.report_start();
+    keep_directory(pod, key, stage).await;
+    warn!(job = %key.job, error.reason, "cannot store the files of a job yet");
+    if !error.is_lasting {
+        let why = format!("its program has ended, and the node keeps trying: {}", error.reason);
+        core.registry.notices.send(key, PodNotice::StoringDelayed(why));
+    }
+    let (failed_at, mut pause) = (Instant::now(), MIN_PAUSE);
+    let timeout = storing.timeout.lock().unwrap_or(DEFAULT_STORE_TIMEOUT);
+    let is_awaited = || pod.stop.is_cancelled() || matches!(end, PodEnd::Stopped(_) | PodEnd::KilledByGuard);
+    let has_time = || failed_at.elapsed() < if is_awaited() { timeout.min(STOPPED_TIMEOUT) } else { timeout };
+    while !error.is_lasting && (has_time() || storing.leaving.is_cancelled()) {
+        storing.closed.run_until_cancelled(sleep(pause)).await;
+        pause = MAX_PAUSE.min(pause * 2);
+        match try_once().await {
+            Ok(stored) => return Ok(stored),
+            Err(next) => error = next,
+        }
+    }
+    let Some(dir) = pod.facts.cwd.get().filter(|_| !pod.spec().files_out.is_empty()) else { return Err(error.reason) };
+    if !storing.closed.is_cancelled() {
+        keep_directory(pod, key, Stage::GivenUp).await;
+    }
+    warn!(job = %key.job, dir = %dir.display(), error.reason, "files of --out are not stored, and stay on this node");
+    Err(format!(
+        "its files stay on node {} in {} while the job is kept: {}",
+        core.node_name(),
+        dir.display(),
+        error.reason
+    ))
+}
+
+async fn keep_directory(pod: &Arc<Pod>, key: AttemptKey, stage: Stage) {
+    let pod = Arc::clone(pod);
+    let keep = move || {
+        pod.work_dir_path().iter().for_each(|dir| unstored::make_space(dir));
+        pod.log.write_to_files();
+        pod.log.complete_files();
+        unstored::record(&pod, key, stage);
+    };
+    // This fails only while the runtime ends.
+    let _ = tokio::task::spawn_blocking(keep).await;
+}
+
+async fn try_to_store(core: &Core, pod: &Pod, key: AttemptKey, end: &PodEnd) -> Result<StoredFiles, NotStored> {
+    let Some(store) = core.files.get() else { return Ok(StoredFiles::default()) };
+    let (store, cluster) = (store.for_outputs().unwrap_or_else(|| Arc::clone(store)), core.cluster.get());
+    if let Some(cluster) = cluster.filter(|_| pod.is_recovered)
+        && cluster.read_job(key.job).await?.is_final()
+    {
+        return Err(NotStored::lasting("the job became final while this node was away"));
+    }
+    let others_may_have_files = pod.continues || pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
+    let expects_all = *end == PodEnd::Exited(Exit::Code(0)) && !others_may_have_files;
+    let mut collected = Collected::of_pod(&*store, pod, Occasion::AtEnd { expects_all }).await?;
+    collected.add_result_and_log(&*store, pod).await?;
+    if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
+        rank.add_left_files(&mut collected, &**cluster).await?;
+    }
+    let replaces_files = pod.session.has_sent_checkpoint() && !pod.spec().files_out.is_empty();
+    if collected.tree.entries() == 0 && !replaces_files {
+        return Ok(StoredFiles { directory: None, notes: collected.notes });
+    }
+    collected.store(&*store).await
+}

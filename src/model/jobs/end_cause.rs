@@ -1,0 +1,82 @@
+//! `EndCause` says why an attempt has ended, for code that must tell the causes apart.
+//!
+//! An executor stores the cause only if the exit of the attempt does not imply it. So short jobs need no later field.
+
+use serde::{Deserialize, Serialize};
+
+use crate::attempt::{Attempt, Exit, Phase};
+
+/// Why an attempt has ended. Later versions may add causes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum EndCause {
+    Exit,
+    Signal,
+    Cancel,
+    Timeout,
+    TotalTimeout,
+    HeartbeatTimeout,
+    OutOfMemory,
+    Preemption,
+    Requeue,
+    Drain,
+    NodeStop,
+    /// The command of `--only-when` has failed.
+    NodeClosed,
+    NodeLost,
+    /// Another rank of the round has ended.
+    OtherRank,
+    /// Another attempt counts, or may run on the other side of a network partition.
+    Superseded,
+    NotStarted,
+}
+
+impl EndCause {
+    /// The reason of such an attempt, for people.
+    pub const fn reason(self) -> &'static str {
+        match self {
+            Self::Exit => "its program has exited",
+            Self::Signal => "a signal ended its program",
+            Self::Cancel | Self::TotalTimeout => "the job was stopped",
+            Self::Timeout => "ran longer than its `timeout`",
+            Self::HeartbeatTimeout => "no heartbeat",
+            Self::OutOfMemory => "out of memory",
+            Self::Preemption => "it was preempted by a job that is not preemptible",
+            Self::Requeue => "the job asked to begin again",
+            Self::Drain => "the node was drained with --now",
+            Self::NodeStop => "the node was shut down",
+            Self::NodeClosed => "the command of --only-when failed on its node",
+            Self::NodeLost => "the node was restarted",
+            Self::OtherRank => "stopped with the other ranks",
+            Self::Superseded => "another attempt superseded it",
+            Self::NotStarted => "it could not start",
+        }
+    }
+
+    /// Finds the cause in a reason of version 0.3.0, or of a rank above 0. Neither stores a cause.
+    pub fn of_reason(reason: &str) -> Option<Self> {
+        [Self::OutOfMemory, Self::Preemption].into_iter().find(|cause| reason.contains(cause.reason()))
+    }
+}
+
+impl Attempt {
+    /// Why the attempt has ended. `None` while it is live, or if an older node has not recorded that.
+    #[doc(hidden)]
+    pub fn end_cause(&self) -> Option<EndCause> {
+        let stored = self.later().cause;
+        match (self.phase(), self.outcome.exit) {
+            (Phase::Claimed | Phase::Running, _) => None,
+            (Phase::Succeeded, _) => Some(EndCause::Exit),
+            (Phase::Lost, _) => Some(EndCause::NodeLost),
+            _ if self.started_at.is_none() => Some(EndCause::NotStarted),
+            (Phase::Returned | Phase::Stopped, _) => stored.or_else(|| EndCause::of_reason(&self.outcome.reason)),
+            (Phase::Failed, Some(Exit::TimedOut)) => Some(EndCause::Timeout),
+            (Phase::Failed, None) => Some(EndCause::HeartbeatTimeout),
+            (Phase::Failed, Some(exit)) => {
+                let own = stored.filter(|cause| *cause == EndCause::OutOfMemory);
+                let usual = if matches!(exit, Exit::Signal(_)) { EndCause::Signal } else { EndCause::Exit };
+                own.or_else(|| EndCause::of_reason(&self.outcome.reason)).or(Some(usual))
+            }
+        }
+    }
+}
