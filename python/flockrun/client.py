@@ -31,13 +31,16 @@ from .project import PROJECT, Project, mode_of, plain_path
 from .settings import named_addresses, read_settings, store_token
 from .tokens import Token
 from .transport import Content, NoAnswer, Request, Response
-from .types import Attempt, Node, SpecArgs, State, StoredFile, Stream
+from .types import Attempt, Node, RetryArgs, SpecArgs, State, StoredFile, Stream
 from .uploads import Uploader
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
 Directory = str | os.PathLike[str]
+
+# How long a node may take to store live files or to copy checkpoints, in seconds.
+STORING_TIMEOUT = 3600
 
 # How long one request waits for the end of a job, in seconds. A node that no longer answers is noticed after this time.
 LONG_POLL = 10
@@ -77,6 +80,11 @@ class JobInfo:
     @property
     def exit_code(self) -> int | None:
         return self._answer.get("exit_code")
+
+    @property
+    def kept_until(self) -> str | None:
+        """The time after which the job and its files are deleted, once that is known."""
+        return self._answer.get("kept_until")
 
     @property
     def attempts(self) -> list[Attempt]:
@@ -121,21 +129,46 @@ class AsyncJob(JobInfo):
         """Returns what the job wrote to the file in `FLOCKWORK_RESULT_FILE`."""
         return (await self._client._request("GET", f"/v1/jobs/{self.id}/result")).content
 
-    async def files(self) -> list[str]:
-        """Returns the paths of the files that the job has left according to `files_out`."""
-        return [file["path"] for file in (await self._client._read("GET", f"/v1/jobs/{self.id}/files"))["files"]]
+    async def files(self, *, running: bool = False, checkpoint: bool = False, attempt: int | None = None) -> list[str]:
+        """Returns the paths of the files that the job has left according to `files_out`.
 
-    async def read_file(self, path: str) -> bytes:
+        `running` selects them as they are now, and `attempt` those of one attempt. `checkpoint` selects the newest
+        checkpoint instead, which has the path `checkpoint`.
+        """
+        return list(await self._file_ids(_selection(running, checkpoint, attempt)))
+
+    async def read_file(
+        self, path: str, *, running: bool = False, checkpoint: bool = False, attempt: int | None = None
+    ) -> bytes:
         """Returns the content of one of these files."""
-        name = quote(plain_path(path), safe="")
-        return (await self._client._request("GET", f"/v1/jobs/{self.id}/files/{name}")).content
+        path, params = plain_path(path), _selection(running, checkpoint, attempt)
+        route = f"/v1/jobs/{self.id}/files/{quote(path, safe='')}"
+        if running or checkpoint:
+            ids, params = await self._file_ids(params), {}
+            if path not in ids:
+                raise FlockworkError(f"the job has no file `{path}`")
+            is_whole = checkpoint and path == "checkpoint"
+            route = f"/v1/jobs/{self.id}/checkpoint" if is_whole else f"/v1/files/{ids[path]}"
+        return (await self._client._request("GET", route, params=params)).content
+
+    async def _file_ids(self, params: Mapping[str, int]) -> dict[str, str]:
+        timeout = STORING_TIMEOUT if "running" in params else 2 * LONG_POLL
+        answer = await self._client._read("GET", f"/v1/jobs/{self.id}/files", params=params, timeout=timeout)
+        return {file["path"]: file["id"] for file in answer["files"]}
+
+    async def update(self, *, ttl: str | float) -> None:
+        """Keeps the job and its files for at least `ttl` from now, such as "30days". The job may have ended."""
+        self._answer = await self._client._read("POST", f"/v1/jobs/{self.id}/update", json={"ttl": ttl})
 
     async def cancel(self, reason: str = "") -> None:
         params = {"reason": reason} if reason else {}
         self._answer = await self._client._read("DELETE", f"/v1/jobs/{self.id}", params=params)
 
-    async def retry(self) -> AsyncJob:
-        """Submits the ended job again, as a new one."""
+    async def retry(self, **changes: Unpack[RetryArgs]) -> AsyncJob:
+        """Submits the ended job again, as a new one. With `resume=True`, it continues from the old checkpoint."""
+        if changes:
+            options = {"json": {"jobs": [self.id], **changes}, "headers": _random_key(), "timeout": STORING_TIMEOUT}
+            return AsyncJob(self._client, (await self._client._read("POST", "/v1/jobs/retry", **options))["jobs"][0])
         answer = await self._client._read("POST", f"/v1/jobs/{self.id}/retry", headers=_random_key())
         return AsyncJob(self._client, answer)
 
@@ -159,22 +192,34 @@ class Job(JobInfo):
         """Returns what the job wrote to the file in `FLOCKWORK_RESULT_FILE`."""
         return run(self._async().result())
 
-    def files(self) -> list[str]:
-        """Returns the paths of the files that the job has left according to `files_out`."""
-        return run(self._async().files())
+    def files(self, *, running: bool = False, checkpoint: bool = False, attempt: int | None = None) -> list[str]:
+        """Returns the paths of the files that the job has left according to `files_out`.
 
-    def read_file(self, path: str) -> bytes:
+        `running` selects them as they are now, and `attempt` those of one attempt. `checkpoint` selects the newest
+        checkpoint instead, which has the path `checkpoint`.
+        """
+        return run(self._async().files(running=running, checkpoint=checkpoint, attempt=attempt))
+
+    def read_file(
+        self, path: str, *, running: bool = False, checkpoint: bool = False, attempt: int | None = None
+    ) -> bytes:
         """Returns the content of one of these files."""
-        return run(self._async().read_file(path))
+        return run(self._async().read_file(path, running=running, checkpoint=checkpoint, attempt=attempt))
+
+    def update(self, *, ttl: str | float) -> None:
+        """Keeps the job and its files for at least `ttl` from now, such as "30days". The job may have ended."""
+        job = self._async()
+        run(job.update(ttl=ttl))
+        self._answer = job._answer
 
     def cancel(self, reason: str = "") -> None:
         job = self._async()
         run(job.cancel(reason))
         self._answer = job._answer
 
-    def retry(self) -> Job:
-        """Submits the ended job again, as a new one."""
-        return Job(self._client, run(self._async().retry())._answer)
+    def retry(self, **changes: Unpack[RetryArgs]) -> Job:
+        """Submits the ended job again, as a new one. With `resume=True`, it continues from the old checkpoint."""
+        return Job(self._client, run(self._async().retry(**changes))._answer)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -498,6 +543,11 @@ def _body(command: Sequence[str], spec: SpecArgs) -> dict[str, Any]:
 def _is_in_job_directory() -> bool:
     """Whether this process is a job, in the directory that its node removes afterwards."""
     return os.getcwd().startswith(os.environ.get("FLOCKWORK_TMPDIR", "-"))
+
+
+def _selection(running: bool, checkpoint: bool, attempt: int | None) -> dict[str, int]:
+    flags = {name: 1 for name, is_set in [("running", running), ("checkpoint", checkpoint)] if is_set}
+    return flags if attempt is None else {**flags, "attempt": attempt}
 
 
 def _random_key() -> dict[str, str]:

@@ -106,7 +106,8 @@ class Connection:
 def message_of(response: Response) -> str:
     """Returns the error of an answer as text."""
     try:
-        error = response.json()["error"]
+        answer = response.json()
+        error = (answer["jobs"][0] if "jobs" in answer else answer)["error"]
         return f"{error['message']}\nhint: {error['hint']}" if error.get("hint") else str(error["message"])
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except (ValueError, LookupError, TypeError, AttributeError):
         return f"the node answered {response.status}"

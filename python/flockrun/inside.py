@@ -47,7 +47,7 @@ def _report(kind: str, content: bytes) -> None:
     # The address is on this machine, so no proxy is used.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        opener.open(urllib.request.Request(f"{url}?kind={kind}", content, headers), timeout=90).close()
+        opener.open(urllib.request.Request(f"{url}?kind={kind}", content, headers), timeout=120).close()
     except urllib.error.HTTPError as error:
         answer: Any = json.loads(error.read())
         raise RuntimeError(f"the node refused the {kind}: {answer['error']['message']}") from None

@@ -75,6 +75,19 @@ class SpecArgs(TypedDict, total=False):
     submitter_env: Mapping[str, str]
 
 
+class RetryArgs(TypedDict, total=False):
+    """What a retry changes. `project` and `files_in` take stored files."""
+
+    resume: bool
+    cpus: float
+    memory: str | int
+    gpus: float
+    timeout: str | float
+    total_timeout: str | float
+    project: Mapping[str, Any]
+    files_in: Mapping[str, Mapping[str, Any]]
+
+
 class Attempt(TypedDict):
     """One execution of a job."""
 
