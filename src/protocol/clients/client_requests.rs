@@ -9,6 +9,7 @@
 //! | for one node | about the node's own copies and events | the same node is asked again |
 //!
 //! - If the owner has no space for a job, the next active replica is asked to store it.
+//! - Just after a network partition, an owner may not know the jobs of the other side. Its "no such job" is asked again.
 //! - Each request has a deadline. After that the client gets the answers that have arrived, or an error.
 //! - Repeating a call is always safe. A submit carries the IDs of its jobs, so it creates the same jobs however often
 //!   it arrives.
@@ -78,6 +79,9 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
 const EQUAL_JOBS_PATIENCE: Duration = Duration::from_secs(3);
 /// How long to wait before asking again if no node is the owner yet.
 const NOT_OWNER_DELAY: Duration = Duration::from_millis(40);
+
+/// The time in which a member that was cut off learns of this node's side, and stops deciding until it has compared.
+const REJOIN_DELAY: Duration = Duration::from_secs(5);
 
 /// The hint for a submit that a node has received and not answered.
 const MAY_BE_STORED: &str = "the job may have been stored: submit it again with the same key to find out";
@@ -153,6 +157,10 @@ pub struct ClientRequests {
     resends: BTreeSet<(Moment, u64)>,
     to_send: VecDeque<(NodeId, u64, Request)>,
     replies: VecDeque<(Requester, Response)>,
+    /// The members that are down, with their starts.
+    silent: BTreeMap<NodeId, Generation>,
+    /// Until when a member that was silent may miss jobs.
+    rejoins_until: Option<Moment>,
     sabotage: Sabotage,
 }
 
@@ -198,6 +206,8 @@ impl ClientRequests {
             resends: BTreeSet::new(),
             to_send: VecDeque::new(),
             replies: VecDeque::new(),
+            silent: BTreeMap::new(),
+            rejoins_until: None,
             sabotage: Sabotage::default(),
         }
     }
@@ -256,6 +266,12 @@ impl ClientRequests {
     /// Handles a change of the members or of the ring: calls to nodes that are no longer alive are sent again, to other
     /// nodes if possible.
     pub fn handle_view_change(&mut self, now: Moment, routing: Routing<'_>) {
+        let down = routing.view.values().filter(|member| member.state == MemberState::Down);
+        let before = std::mem::replace(&mut self.silent, down.map(|it| (it.info.node, it.info.generation)).collect());
+        // A restarted node compares before it decides.
+        if routing.view.values().any(|it| it.is_live() && before.get(&it.info.node) == Some(&it.info.generation)) {
+            self.rejoins_until = Some(now + REJOIN_DELAY);
+        }
         let is_doubtful = |node| node != routing.me && !routing.is_alive(node);
         let doubtful: Vec<u64> =
             self.calls.iter().filter(|(_, call)| is_doubtful(call.asked)).map(|(call, _)| *call).collect();
@@ -280,6 +296,12 @@ impl ClientRequests {
         let Some(open) = self.open.get_mut(&requester) else {
             return;
         };
+        if let (Requester::Client(_), Part::Owner(_), Response::Refused(error)) = (requester, &part, &response)
+            && error.code == ErrorCode::NotFound
+            && self.rejoins_until.is_some_and(|until| now < until && until + self.resend_after < open.deadline)
+        {
+            return self.wait_for_owner(now, requester, part, routing);
+        }
         let is_merged = match (&part, &mut open.answer, response) {
             (Part::Owner(_) | Part::Node(_), _, response) => return self.reply(requester, response),
             (Part::Jobs(jobs), Some(Response::Submitted(outcomes)), Response::Submitted(new)) => {
@@ -295,7 +317,7 @@ impl ClientRequests {
                     }
                 }
                 if !without_owner.is_empty() {
-                    self.wait_for_owner(now, requester, without_owner, routing);
+                    self.wait_for_owner(now, requester, Part::Jobs(without_owner), routing);
                 }
                 if !without_space.is_empty() {
                     self.ask(now, requester, Part::Jobs(without_space), &unresponsive, routing);
@@ -450,9 +472,9 @@ impl ClientRequests {
         }
     }
 
-    /// Repeats the submit of these jobs after a short delay. The jobs then go to the nodes that own them by that time.
-    fn wait_for_owner(&mut self, now: Moment, requester: Requester, jobs: Vec<usize>, routing: Routing<'_>) {
-        let (part, unresponsive) = (Part::Jobs(jobs), BTreeSet::new());
+    /// Repeats a part after a short delay. It then goes to the nodes that own its jobs by that time.
+    fn wait_for_owner(&mut self, now: Moment, requester: Requester, part: Part, routing: Routing<'_>) {
+        let unresponsive = BTreeSet::new();
         self.add_call(Call { requester, part, asked: routing.me, unresponsive, resend_at: now + NOT_OWNER_DELAY });
     }
 

@@ -2,6 +2,7 @@
 
 use flockwork_model::job::JobState;
 use flockwork_model::member::MemberState;
+use flockwork_model::request::Request;
 use flockwork_model::spec::{Durability, OnPartition, Spec};
 
 use super::{SECOND, cluster, cluster_of};
@@ -97,4 +98,23 @@ fn one_way_network_fault_marks_no_node_down() {
     };
     assert!((0..4).all(sees_all), "other nodes confirm that n0 and n1 are alive");
     world.assert_recovers();
+}
+
+#[test]
+fn job_of_a_minority_is_found_while_the_network_partition_heals() {
+    for seed in 1..=10 {
+        let mut world = cluster_of(Options::new(seed, 5));
+        world.partition_network(&[0, 1]);
+        world.run_for(SECOND * 20);
+        let jobs: Vec<_> = (0..10).map(|_| world.submit(0, work(100, 0))).collect();
+        world.heal();
+        let mut requests = Vec::new();
+        for job in jobs.iter().cycle().take(1_000) {
+            requests.extend(world.ask(0, Request::Job((*job).into())));
+            world.run_for(SECOND / 200);
+        }
+        let errors: Vec<_> = requests.into_iter().filter_map(|request| world.answer(request).err()).collect();
+        assert_eq!(errors.first(), None, "seed {seed}: {} errors", errors.len());
+        world.assert_recovers();
+    }
 }
