@@ -558,7 +558,7 @@ fn full_disk_for_output_is_an_error() {
         assert_eq!(stderr.contains("the job is not affected"), arguments[0] == "run", "{stderr}");
     }
     // The standard error of the job is output, too.
-    assert_eq!(run(&["run", "x"]).stderr(full()).status().unwrap().code(), Some(125));
+    assert_eq!(run(&["run", "x"]).stderr(full()).output().unwrap().status.code(), Some(125));
     // A closed pipe is no error.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);

@@ -181,3 +181,12 @@ fn autoscaling_hooks_set_the_number_of_machines() {
     assert!(calls.contains("flockwork node --idle-exit 10m --part-time"), "{calls}");
     assert!(!hook_calls("slurm.sh", &["6"]).contains("sbatch"), "the nodes leave by themselves");
 }
+
+/// Tells a reader of the output of `cargo test` about the tests that it has not even built.
+#[test]
+fn simulator_is_left_to_ci() {
+    let command = "--test simulation";
+    assert!(include_str!("../.ci/run").contains(command));
+    let line = format!("\nleft out: the simulator: cargo test --release --features sabotage {command}\n");
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
+}

@@ -3,6 +3,8 @@
 #![allow(clippy::disallowed_methods, reason = "a test of sockets owns its clock")]
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flockwork::io::transport::{GossipFrame, Incoming, LinkEvent, LinkState, LinkStatus, Transport, TransportConfig};
@@ -257,10 +259,16 @@ async fn restarted_peer_replaces_its_earlier_run_which_is_then_refused() {
     assert_eq!(node.link(NodeId(2)).state, LinkState::Open);
 }
 
+/// Listens at a loopback address of its own. At 127.0.0.1, another test can get the port as soon as it is closed.
+async fn listener_to_close() -> TcpListener {
+    static HOST: AtomicU8 = AtomicU8::new(1);
+    TcpListener::bind((Ipv4Addr::new(127, 0, 9, HOST.fetch_add(1, Ordering::Relaxed)), 0)).await.unwrap()
+}
+
 #[tokio::test]
 async fn closed_port_is_reported_and_the_link_recovers_when_the_peer_returns() {
     let mut node = Node::start(1).await;
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let listener = listener_to_close().await;
     let (peer, addr) = (NodeId(2), listener.local_addr().unwrap());
     drop(listener);
     node.transport.send(peer, addr, &numbered(0));
@@ -285,7 +293,7 @@ async fn closed_port_is_reported_and_the_link_recovers_when_the_peer_returns() {
 #[tokio::test]
 async fn call_is_repeated_if_the_peer_closes_the_connection_before_the_greeting() {
     let mut node = Node::start(1).await;
-    let dying = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let dying = listener_to_close().await;
     let (peer, addr) = (NodeId(2), dying.local_addr().unwrap());
     node.transport.send(peer, addr, &numbered(0));
     let (socket, _) = dying.accept().await.unwrap();

@@ -19,9 +19,9 @@ async fn cluster_with_limits() -> Option<Cluster> {
     let log = cluster.node(0).log();
     let why = log
         .lines()
-        .find(|line| line.contains("cannot make control groups"))
+        .find_map(|line| Some(&line[line.find("cannot make control groups")?..]))
         .unwrap_or_else(|| panic!("no reason in the log: {log}"));
-    skip(format!("this node cannot make control groups: {why}"));
+    skip(format!("this node {why}"));
     None
 }
 

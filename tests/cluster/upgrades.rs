@@ -358,7 +358,9 @@ async fn key_finds_the_job_that_the_previous_release_created() {
     };
     let new = env!("CARGO_BIN_EXE_flockwork");
     let long = TempDir::new().unwrap();
-    let long = format!("{} --halt now,fail=2 true", crate::options::long_list(long.path()));
+    // Only version 0.2.0 accepts a rule that counts tasks for a list of several arrays.
+    let failures = if previous() == "0.2.0" { 2 } else { 1 };
+    let long = format!("{} --halt now,fail={failures} true", crate::options::long_list(long.path()));
     let with_braces = ["-a files --cwd {} true", "--array 1 --cwd a{} true", "--array 1 --cwd s{} true", &long];
     let others = ["--in d true", "--in own true", "-a files --in {} true", "-a blank true", "-f flow.toml --in d"];
     for options in others.into_iter().chain(with_braces) {

@@ -8,7 +8,7 @@ pub(crate) fn skip(reason: impl Display) {
     // The test runner names each thread after its test.
     let thread = std::thread::current();
     let reason = reason.to_string().trim().replace('\n', " ");
-    let line = format!("\nskipped: {}: {reason}\n", thread.name().unwrap_or("unnamed test"));
+    let line = format!("\nskipped: {}: {reason} (.ci/run runs it as root)\n", thread.name().unwrap_or("unnamed test"));
     // The test runner hides what a passing test prints with `eprintln!`, but not this. One write keeps the line whole.
     std::io::stderr().write_all(line.as_bytes()).expect("standard error is writable");
 }
