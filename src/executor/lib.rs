@@ -218,7 +218,9 @@ impl Executor {
         let omitted = attempts.len().saturating_sub(MAX_ACTIVE_ATTEMPTS);
         attempts.truncate(MAX_ACTIVE_ATTEMPTS);
         self.gpu_load.measure(attempts.iter_mut().flat_map(|attempt| &mut attempt.gpus).collect()).await;
-        NodeActivity { attempts, omitted }
+        let mut unstored = files::unstored::jobs(Arc::clone(&self.core)).await;
+        unstored.truncate(MAX_ACTIVE_ATTEMPTS);
+        NodeActivity { attempts, omitted, unstored }
     }
 
     /// Stops all pods and returns after all of them are reported as ended. Then the guard exits, and `tracker` counts

@@ -66,4 +66,8 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reused_files: Vec<FileRef>,
+    /// The executor has given up storing the files of `files_out`, and keeps their directory.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_unstored_files: bool,
 }

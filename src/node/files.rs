@@ -153,7 +153,7 @@ impl ClusterFiles {
         for _ in 0..if is_patient { PIECE_RETRIES } else { 0 } {
             match store().await {
                 Err(error) if matches!(error.code, ErrorCode::Full | ErrorCode::SlowDown) => {
-                    tokio::time::sleep(PIECE_RETRY_DELAY).await
+                    tokio::time::sleep(PIECE_RETRY_DELAY).await;
                 }
                 stored => return stored,
             }

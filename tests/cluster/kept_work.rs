@@ -98,7 +98,7 @@ async fn flow_resumes_its_step_from_a_directory_with_the_suggested_limit() {
     cluster.job_where(0, &step, |job| job["checkpoint"].is_object()).await;
     let script = format!(
         "flockwork update {step} --timeout 1s >&2; flockwork wait {flow} >&2 || :
-        flockwork wait {step} 2>&1 | grep -o -e '--timeout.*'; flockwork fetch {step} --checkpoint
+        flockwork wait {step} 2>&1 | sed -n 's/.*retry {flow:.12} //p'; flockwork fetch {step} --checkpoint
         flockwork retry {flow} --resume --timeout 1m --wait >&2; flockwork fetch last; cat model"
     );
     assert_eq!(
@@ -157,12 +157,16 @@ async fn assert_first_attempt_succeeds(cluster: &Cluster, id: &str) {
 }
 
 #[tokio::test]
-async fn draining_node_stores_the_files_of_its_last_job() {
-    let (cluster, dir) = (Cluster::of(1).await, tempfile::tempdir().unwrap());
-    let id = start_waiting_job(&cluster, dir.path()).await;
-    cluster.flockwork(&[0], &["drain", "node-0", "--no-wait"]).await.success();
-    std::fs::write(dir.path().join("go"), "").unwrap();
-    assert_first_attempt_succeeds(&cluster, &id).await;
+async fn files_are_stored_although_all_nodes_drain() {
+    for nodes in [1, 3] {
+        let (cluster, dir) = (Cluster::of(nodes).await, tempfile::tempdir().unwrap());
+        let id = start_waiting_job(&cluster, dir.path()).await;
+        for node in 0..nodes {
+            cluster.flockwork(&[node], &["drain", &format!("node-{node}"), "--no-wait"]).await.success();
+        }
+        std::fs::write(dir.path().join("go"), "").unwrap();
+        assert_first_attempt_succeeds(&cluster, &id).await;
+    }
 }
 
 #[tokio::test]
@@ -195,6 +199,37 @@ async fn files_that_cannot_be_stored_stay_at_the_named_path() {
     cluster.restart(&[0]).await;
     assert_eq!(std::fs::read_to_string(dir.join("model")).unwrap(), "1\n");
     assert!(job["state"] == "failed" && !dir.join("scratch").exists(), "{job}");
+    let script = format!("flockwork fetch {id} --running; cat model");
+    assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "model\n1\n");
+}
+
+#[tokio::test]
+async fn submitter_fetches_files_that_stay_on_a_node_and_a_drain_names_them() {
+    let cluster = Cluster::of(2).await;
+    let script = r#"
+        ana=$(flockwork token create ana -o id)
+        as_ana() { FLOCKWORK_TOKEN=$ana flockwork "$@"; }
+        as_ana submit --own-dir --array 1 --out out --wait -- bash -c "mkdir out; echo w > out/model; > out/$'\xff'" > id || :
+        task=$(cat id).1; node=$(flockwork job $task -o json | grep -o -m 1 'stay on node node-.' | head -n 1 | cut -d ' ' -f 4)
+        as_ana fetch $task 2>&1 | grep -o -e '--running` copies'
+        flockwork impact $node | grep -o 'not safe'; flockwork drain $node | grep -o 'only it has'
+        as_ana fetch $task --running; cat out/model
+    "#;
+    assert_eq!(
+        Desk::at(&cluster).shell(script).await.success(),
+        "--running` copies\nnot safe\nonly it has\nout/model\nw\n"
+    );
+}
+
+#[tokio::test]
+async fn resumed_job_says_that_files_of_the_old_one_are_missing() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"
+        then='truncate -s 65G out/huge; echo 2 | flockwork pod checkpoint -'
+        flockwork submit --in render --out out --env "THEN=$then" --wait -- sh render >&2 || :
+        for command in 'retry --resume --wait' job fetch; do flockwork $command last 2>&1 | grep -c 'some files of the'; done
+    "#;
+    assert_eq!(desk_with_render(&cluster).shell(script).await.success(), "1\n1\n1\n");
 }
 
 #[tokio::test]

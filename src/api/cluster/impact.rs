@@ -55,6 +55,10 @@ struct JobsAtStake {
     /// The work that would be repeated, the longest first. At most 1,000 jobs are listed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unsaved: Vec<UnsavedWork>,
+    /// IDs of jobs whose files could not be stored, and are only on the node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    unstored: Vec<ObjectId>,
 }
 
 /// The work of a running job since its start, or since its last checkpoint.
@@ -131,7 +135,7 @@ impl ImpactView {
             name,
             state,
             safe: only_here == 0 && stuck == 0 && unknown == 0,
-            jobs: JobsAtStake { running, stuck, stuck_jobs, unsaved: Vec::new() },
+            jobs: JobsAtStake { running, stuck, stuck_jobs, unsaved: Vec::new(), unstored: Vec::new() },
             partitions: PartitionsAtStake { total, owned: owned as u32, kept: kept as u32, unknown },
             records: RecordsAtStake { kept: held, below_majority: thin, only_here },
             members: MembersLeft { alive, majority: majority_in_reach(&left) },
@@ -162,5 +166,7 @@ pub(crate) async fn impact(
         view.jobs.unsaved.extend(running.iter().filter_map(|job| UnsavedWork::of(job, snapshot.now.wall)));
         view.jobs.unsaved.sort_by_key(|work| std::cmp::Reverse(work.seconds));
     }
+    view.jobs.unstored = crate::status::top::ask(&app, member, None).await.unwrap_or_default().unstored;
+    view.safe &= view.jobs.unstored.is_empty();
     Ok(Json(view))
 }

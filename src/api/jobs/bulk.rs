@@ -234,7 +234,10 @@ pub(crate) async fn retry(
         widen_later_arrays(&app, &mut drafts).await?;
     }
     NewInputs::new(project, files_in).give_to(&app, &mut drafts).await;
-    for JobDraft { spec, .. } in drafts.iter_mut().flatten() {
+    // In a flow, the new limits are for the steps that have failed, and not for those that wait for them.
+    let repeated: BTreeSet<ObjectId> = drafts.iter().flatten().filter_map(|draft| draft.retry_of).collect();
+    let only_follows = |draft: &JobDraft| flow && draft.spec.after.iter().any(|after| repeated.contains(&after.job));
+    for JobDraft { spec, .. } in drafts.iter_mut().flatten().filter(|draft| !only_follows(draft)) {
         (spec.cpus, spec.memory, spec.gpus) =
             (cpus.unwrap_or(spec.cpus), memory.unwrap_or(spec.memory), gpus.unwrap_or(spec.gpus));
         (spec.timeout, spec.total_timeout) = (timeout.or(spec.timeout), total_timeout.or(spec.total_timeout));

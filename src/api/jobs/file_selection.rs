@@ -6,6 +6,7 @@ use std::sync::Arc;
 use flockwork_model::attempt::Attempt;
 use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileContent, FileRef, Tree};
+use flockwork_model::id::AttemptKey;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::ErrorCode;
@@ -59,7 +60,7 @@ impl Selection {
 
     pub(super) async fn files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
         let (layers, notes) = match self {
-            Self::Left => (job.file_layers(), gaps(&job.continued_attempts(job.attempt_with_files()))),
+            Self::Left => (job.file_layers(), gaps_of_job(job)),
             Self::Attempt(number) => {
                 // In a network partition, two attempts can get one number.
                 let all = job.attempt_with_files().into_iter().chain(job.attempts.values().map(|attempt| &**attempt));
@@ -82,6 +83,20 @@ impl Selection {
     }
 }
 
+fn gaps_of_job(job: &Job) -> Vec<String> {
+    let mut notes = gaps(&job.continued_attempts(job.attempt_with_files()));
+    if job.spec().resumed_work().is_some_and(|work| work.lacks_files) {
+        notes.push("some files of the job that it resumed are missing, or older than the checkpoint".to_owned());
+    }
+    if let Some((_, attempt)) = job.attempt_with_unstored_files().filter(|_| job.state() != JobState::Running) {
+        let (number, id) = (attempt.claim.number, job.shown_id());
+        notes.push(format!(
+            "the files of attempt {number} are only on its node: `flockwork fetch {id} --running` copies them"
+        ));
+    }
+    notes
+}
+
 fn gaps(attempts: &[&Attempt]) -> Vec<String> {
     let numbers = attempts.iter().filter(|attempt| attempt.lacks_files()).map(|attempt| attempt.claim.number);
     numbers.map(|number| format!("some files of attempt {number} are missing, or older than its checkpoint")).collect()
@@ -96,12 +111,14 @@ pub(super) fn check_access(job: &Job) -> Result<(), ApiError> {
     requester.check_entry(job.shown_id(), job.spec())
 }
 
-/// Returns the layers of the attempts that the running one continues, and its own files as they are now.
+/// Returns the layers of the attempts that the running one continues, and its own files as they are now. If none runs, the
+/// same for an attempt whose files have stayed on its node.
 async fn live_layers(app: &App, job: &Job) -> Result<(Vec<FileRef>, Vec<String>), ApiError> {
     check_access(job)?;
     let (id, state) = (job.shown_id(), job.state());
     super::tunnels::check_kind(job)?;
-    if state != JobState::Running {
+    let kept = job.attempt_with_unstored_files().filter(|_| state != JobState::Running);
+    if state != JobState::Running && kept.is_none() {
         return Err(ApiError::conflict(format!("job {id} does not run: its state is {}", state.as_str()))
             .with_hint(format!("`flockwork fetch {id}` copies the files that it has left")));
     }
@@ -109,10 +126,20 @@ async fn live_layers(app: &App, job: &Job) -> Result<(Vec<FileRef>, Vec<String>)
         return Err(ApiError::conflict(format!("job {id} was submitted without --out"))
             .with_hint(format!("`flockwork exec {id} -- cat FILE` reads any of its files")));
     }
-    let ((node, key), tunnels, _slot) = (running_attempt(job)?, app.handle().tunnels()?, app.long_slot()?);
+    let (node, key) = match kept {
+        Some((claim, attempt)) => (attempt.claim.executor.node, AttemptKey { job: job.id, claim }),
+        None => running_attempt(job)?,
+    };
+    let attempt = job.attempts.get(&key.claim).map(|attempt| &**attempt);
+    let (tunnels, _slot) = (app.handle().tunnels()?, app.long_slot()?);
     let storing = app.stop().run_until_cancelled(tunnels.store_live_files(node, key, FilesFor::Client));
-    let stored = storing.await.ok_or_else(shutting_down)??;
-    let earlier = job.continued_attempts(job.attempts.get(&key.claim).map(|attempt| &**attempt)).get(1).copied();
+    let stored = storing.await.ok_or_else(shutting_down)?.map_err(|error| {
+        match attempt.and_then(Attempt::reason_for_stopping) {
+            Some(why) => error.with_hint(format!("`flockwork wait {id}` waits until its files are stored: {why}")),
+            None => error,
+        }
+    })?;
+    let earlier = job.continued_attempts(attempt).get(1).copied();
     Ok((job.file_layers_up_to(earlier).into_iter().chain(stored.directory).collect(), stored.notes))
 }
 

@@ -32,7 +32,7 @@ pub(super) fn kept_until(job: &Job, retention: Option<Duration>) -> Option<Times
 /// Keeps the job for at least `ttl` from now. The caller has checked that the client may change it.
 pub(super) async fn keep(app: &App, job: &Job, ttl: Duration) -> Result<(), ApiError> {
     if !(MIN_RETENTION..=MAX_DURATION).contains(&ttl) {
-        return Err(ApiError::invalid("ttl", "must be from 10 minutes to 100 years"));
+        return Err(ApiError::invalid("ttl", "must be from 10 minutes to 36500 days"));
     }
     require_of_all(&app.handle().snapshot().view, SAVED_WORK_LEVEL, "a new ttl")?;
     let refuse =

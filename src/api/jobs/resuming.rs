@@ -100,6 +100,9 @@ async fn work_of(app: &App, old: &JobSnapshot) -> Result<ResumedWork, ApiError> 
             }
         }
     };
-    let saver = record.checkpoint().and_then(|saved| record.attempts.get(&saved.claim));
-    Ok(ResumedWork::new(checkpoint, record.file_layers_up_to(saver.map(|attempt| &**attempt))))
+    let saver = record.checkpoint().and_then(|saved| record.attempts.get(&saved.claim)).map(|attempt| &**attempt);
+    let mut work = ResumedWork::new(checkpoint, record.file_layers_up_to(saver));
+    work.lacks_files = record.continued_attempts(saver).iter().any(|attempt| attempt.lacks_files())
+        || record.spec().resumed_work().is_some_and(|earlier| earlier.lacks_files);
+    Ok(work)
 }

@@ -211,7 +211,11 @@ pub(super) async fn retry_draft(
             old.shown_id(),
             state.as_str()
         ))
-        .with_hint("cancel it first, or wait until it ends"));
+        .with_hint(if old.stop.is_some() {
+            "it is stopping: `flockwork wait` waits for its end"
+        } else {
+            "cancel it first, or wait until it ends"
+        }));
     }
     // With `cache`, the retry of a job that has succeeded would reuse that job.
     let mut spec = Spec {

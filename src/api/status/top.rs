@@ -157,7 +157,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Jso
     for (member, answer) in members.into_iter().zip(answers) {
         let node = NodeRef::new(member.info.node, Names(&snapshot.view));
         match answer {
-            Ok(NodeActivity { attempts, omitted }) => {
+            Ok(NodeActivity { attempts, omitted, .. }) => {
                 view.attempts.extend(attempts.into_iter().map(|attempt| RunningView::new(attempt, node.clone())));
                 view.omitted = view.omitted.saturating_add(omitted);
             }
@@ -171,7 +171,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Jso
 }
 
 /// Returns the attempts of a member, or the reason why they are unknown.
-async fn ask(app: &App, member: &Member, job: Option<ObjectId>) -> Result<NodeActivity, String> {
+pub(crate) async fn ask(app: &App, member: &Member, job: Option<ObjectId>) -> Result<NodeActivity, String> {
     match member.state {
         MemberState::Left => Ok(NodeActivity::default()),
         MemberState::Down => Err("it is down".to_owned()),

@@ -336,6 +336,12 @@ pub(crate) fn short_id_of(id: &str, array: Option<&str>, number: Option<u32>) ->
 }
 
 impl Job {
+    /// A warning if the job, or one of its tasks, continues from a checkpoint whose files were not all stored.
+    pub(crate) fn gap_in_resumed_files(&self) -> Option<&'static str> {
+        let has_gap = self.spec["resume"].as_array()?.iter().any(|work| work["lacks_files"] == true);
+        has_gap.then_some("some files of the old job are missing here, or older than its checkpoint")
+    }
+
     /// Whether the job has a checkpoint: its own, or the one with which it has begun.
     pub(crate) fn can_resume(&self) -> bool {
         self.checkpoint.is_some() || self.spec["resume"].is_array()

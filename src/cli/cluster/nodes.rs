@@ -338,9 +338,11 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
             session.printer.message(&format!("{name} is draining: it {verb} its jobs and takes no new ones"))?;
         }
         OutputForm::Table | OutputForm::Wide => {
-            session
-                .printer
-                .message(&format!("{name} has drained: no job runs there, and other nodes have its data"))?;
+            let report =
+                itself.read::<impact::ImpactReport>(&Request::get(format!("/v1/nodes/{}/impact", node.id))).await;
+            let unstored = report.ok().and_then(|report| report.unstored_files());
+            let data = unstored.map_or("and other nodes have its data".to_owned(), |files| format!("but {files}"));
+            session.printer.message(&format!("{name} has drained: no job runs there, {data}"))?;
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&node.id)?,

@@ -32,7 +32,7 @@ use crate::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
 use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::json_array::JsonArrayOption;
-use crate::output::render::{OutputForm, Printer, add_bar, note};
+use crate::output::render::{OutputForm, Printer, add_bar, note, short_id};
 use crate::session::Session;
 
 /// The maximum number of jobs in one request.
@@ -297,6 +297,9 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if !is_selection {
         samples = retry_inputs::read_samples(&client, &ids).await;
     }
+    if let ([Job { flow: Some(flow), .. }], false) = (samples.as_slice(), is_flow) {
+        note(&format!("this is one step: `flockwork retry {}` continues its whole flow", short_id(flow)));
+    }
     let remarks = args.inputs.store(&client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;
     let (mut new, mut retried_before) = (Vec::new(), 0);
@@ -324,15 +327,17 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             }
         }
     }
+    if args.resume
+        && let Some(gap) = retry_inputs::read_samples(&client, &new).await.iter().find_map(Job::gap_in_resumed_files)
+    {
+        note(&format!("warning: {gap}"));
+    }
     let newest = new.last().cloned();
     remarks.iter().filter(|_| newest.is_some()).for_each(|remark| note(remark));
     if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
         && let Ok(flow) = flow_steps::flow_of(session, &client, step).await
     {
-        note(&format!(
-            "the new flow is {0}: `flockwork wait {0}` waits for it",
-            crate::output::render::short_id(&flow)
-        ));
+        note(&format!("the new flow is {0}: `flockwork wait {0}` waits for it", short_id(&flow)));
     }
     if retried_before > 0 {
         note(&format!(
@@ -378,6 +383,7 @@ fn cancelled_text(printer: Printer, job: &CancelledJob) -> String {
 /// Prints the new job, and returns its id.
 fn print_retried(session: &Session, new: &Submitted, raw: &Value) -> Result<Option<String>, Failure> {
     let id = new.id.clone().unwrap_or_default();
+    new.warning.iter().for_each(|warning| note(&format!("warning: {warning}")));
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide | OutputForm::Id => session.printer.line(&id)?,
         OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,

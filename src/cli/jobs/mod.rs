@@ -20,6 +20,7 @@ pub(super) mod usage;
 
 use std::time::Duration;
 
+use crate::submit::failure_summary::Failures;
 use clap::{Args, ValueEnum};
 use flockwork_model::array::Row;
 use flockwork_model::job::JobState;
@@ -438,6 +439,7 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         ("checkpoint", checkpoint.unwrap_or_default()),
         ("result", printable(&result).into_owned()),
         ("result of", result_of.map(|number| format!("attempt {number}")).unwrap_or_default()),
+        ("warning", job.gap_in_resumed_files().unwrap_or_default().to_owned()),
         ("kept until", time(job.kept_until)),
         ("try", retry_command(job, &job.short_id()).unwrap_or_default()),
         ("replicas", replicas),
@@ -583,6 +585,9 @@ async fn wait_and_report(client: &Client, ids: &[String]) -> Outcome {
     for (job, _) in &jobs {
         note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
         suggest_retry(job);
+        if job.state == JobState::Failed && job.tasks.is_some() {
+            Failures::of_array(client, &job.id).await?.explain(client, &job.short_id()).await;
+        }
     }
     Ok(exit_code_of(&jobs))
 }

@@ -4,7 +4,7 @@ pub(super) mod args;
 pub(super) mod context;
 pub(super) mod ctrl_c;
 mod earlier_specs;
-mod failure_summary;
+pub(crate) mod failure_summary;
 mod file_defaults;
 mod flow_file;
 mod flows;

@@ -78,11 +78,7 @@ pub(super) fn open_dir(dir: &Path) -> io::Result<OwnedFd> {
 pub(super) fn open_below(dir: &Path, path: &Path, links: Links) -> io::Result<File> {
     let dir = open_dir(dir)?;
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let resolve = match links {
-        Links::Refuse => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
-        Links::Follow => ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
-    };
-    let file = File::from(rustix::fs::openat2(dir, path, flags, Mode::empty(), resolve)?);
+    let file = File::from(rustix::fs::openat2(dir, path, flags, Mode::empty(), links.resolve())?);
     refuse_proc(&file)?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
 }

@@ -4,6 +4,7 @@
 //! - Trouble with the files never fails the checkpoint. The record then says that they are behind.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
@@ -89,7 +90,7 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: FilesFor) -> Re
 }
 
 impl Executor {
-    /// Stores the files of a running pod as they are now.
+    /// Stores the files of a running pod as they are now, or those that an ended pod could not store.
     ///
     /// # Errors
     /// The pod does not run here, or its files cannot be stored.
@@ -98,7 +99,15 @@ impl Executor {
         let refusal =
             |why: &str| RequestError::new(ErrorCode::Conflict, format!("on node {}, {why}", self.core.node_name()));
         let not_running = || refusal("the program of the job has not started yet, or has just ended");
-        let pod = self.core.registry.get(key).filter(|pod| pod.session.has_started()).ok_or_else(not_running)?;
+        let Some(pod) = self.core.registry.get(key) else {
+            let core = Arc::clone(&self.core);
+            let kept = tokio::task::spawn_blocking(move || super::unstored::reopen(&core, key)).await;
+            let pod = kept.ok().flatten().ok_or_else(not_running)?;
+            return store(&self.core, &pod, key, purpose).await.map_err(|error| refusal(&error.reason));
+        };
+        if !pod.session.has_started() {
+            return Err(not_running());
+        }
         let stored = pod.entrance.ended().run_until_cancelled(store(&self.core, &pod, key, purpose)).await;
         stored.ok_or_else(not_running)?.map_err(|error| refusal(&error.reason))
     }

@@ -169,6 +169,10 @@ impl Collected {
             with_rights_of(pod.sandbox.rights(), move || find_outputs(&searched, &view, &patterns, &stop)).await?;
         let unmatched = found.note_of_unmatched().filter(|_| occasion == Occasion::AtEnd { expects_all: true });
         let mut notes: Vec<String> = unmatched.into_iter().chain(found.note_of_left_out()).collect();
+        match found.bad_name {
+            Some(reason) if occasion != Occasion::WhileRunning => return Err(NotStored::lasting(reason)),
+            reason => notes.extend(reason),
+        }
         let storing = found
             .files
             .into_iter()
@@ -241,7 +245,7 @@ enum Opened {
     /// A large file has no `content`. `is_settled` says that each further change gives it a new version.
     Changed {
         file: File,
-        found: Metadata,
+        found: Box<Metadata>,
         content: Option<Vec<u8>>,
         is_settled: bool,
     },
@@ -305,7 +309,7 @@ fn begin_read(mut file: File, is_running: bool) -> io::Result<Opened> {
         std::thread::sleep(time_until_settled(&file.metadata()?).min(STAMP_TICK));
     }
     for _ in 0..MAX_READS {
-        let found = file.metadata()?;
+        let found = Box::new(file.metadata()?);
         let is_settled = !is_running || time_until_settled(&found).is_zero();
         file.rewind()?;
         if found.len() > PIECE_BYTES as u64 {

@@ -1,6 +1,7 @@
 //! Searches the working directory of a job for the files, links and directories that `files_out` names.
 //!
-//! - The search enters no link, because a job could use it to read files that only the node may read.
+//! - The search enters a link only if a pattern spells it, and if it stays in the working directory. A job could use
+//!   other links to read files that only the node may read.
 //! - A pattern also matches the path that equals its text, such as `song [live].txt`.
 //! - Each match that cannot be kept, and each pattern without a match, becomes a note for the user.
 
@@ -40,6 +41,8 @@ pub(super) struct Outputs {
     pub(super) directories: Vec<(String, u32)>,
     /// Matches that cannot be kept, each with the reason.
     left_out: Vec<String>,
+    /// Why the path of a match cannot be stored. The directory must stay then.
+    pub(super) bad_name: Option<String>,
     /// The patterns without a match.
     unmatched: Vec<String>,
     /// The files without a match whose paths begin most like a pattern.
@@ -53,6 +56,15 @@ pub(super) struct Outputs {
 pub(super) enum Links {
     Refuse,
     Follow,
+}
+
+impl Links {
+    pub(super) fn resolve(self) -> ResolveFlags {
+        match self {
+            Self::Refuse => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
+            Self::Follow => ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
+        }
+    }
 }
 
 impl Outputs {
@@ -73,8 +85,19 @@ impl Outputs {
     pub(super) fn needed_paths(&self, dir: &Path) -> Option<BTreeSet<PathBuf>> {
         let named = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
         let named = named.chain(self.directories.iter().map(|(path, _)| path));
-        let is_known = self.left_out.is_empty() && self.files.iter().all(|(_, links)| *links == Links::Refuse);
+        let is_known = self.left_out.is_empty()
+            && self.bad_name.is_none()
+            && self.files.iter().all(|(_, links)| *links == Links::Refuse);
         is_known.then(|| named.map(|path| dir.join(path)).collect())
+    }
+
+    fn text_of(&mut self, path: &Path) -> Option<String> {
+        self.bad_name = Some(match path.to_str().map(|text| check_path("files_out", text).map(|()| text)) {
+            Some(Ok(text)) => return Some(text.to_owned()),
+            Some(Err(invalid)) => invalid.to_string(),
+            None => format!("the name of `{}` is not UTF-8", path.display()),
+        });
+        None
     }
 
     fn add_other(&mut self, path: PathBuf, patterns: &[String]) {
@@ -90,16 +113,10 @@ impl Outputs {
 
     /// A link stays a link if its target is kept too, or does not exist. Otherwise its file is stored in its place.
     fn add_link(&mut self, top: &OwnedFd, path: String, patterns: &RegexSet) {
-        let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let open = |flags, resolve| rustix::fs::openat2(top, &path, flags, Mode::empty(), resolve);
-        let link = open(flags | OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
-        let target = link.and_then(|link| rustix::fs::readlinkat(link, "", Vec::new()));
-        let target = target.ok().and_then(|target| target.into_string().ok()).unwrap_or_default();
-        let found = open(flags, ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS).and_then(rustix::fs::fstat);
-        let is_kept = |destination: String| {
-            matches!(found, Err(Errno::NOENT))
-                || Path::new(&destination).ancestors().any(|part| patterns.is_match(part.as_os_str().as_bytes()))
-        };
+        let (target, flags) = (target_of(top, Path::new(&path)), OFlags::PATH | OFlags::CLOEXEC);
+        let found =
+            rustix::fs::openat2(top, &path, flags, Mode::empty(), Links::Follow.resolve()).and_then(rustix::fs::fstat);
+        let is_kept = |destination: String| matches!(found, Err(Errno::NOENT)) || is_matched(&destination, patterns);
         if link_destination(&path, &target).is_some_and(is_kept) {
             self.links.push((path, target));
         } else if found.is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::RegularFile) {
@@ -113,7 +130,7 @@ impl Outputs {
 /// Returns the entries below `dir` that match one of the patterns, or are in a directory that does. Blocks.
 ///
 /// # Errors
-/// There are too many files, the path of one cannot be stored, or `stop` was cancelled.
+/// There are too many files, or `stop` was cancelled.
 pub(super) fn find_outputs(
     dir: &Path,
     view: &View,
@@ -128,13 +145,16 @@ pub(super) fn find_outputs(
     };
     let automaton = patterns_of(patterns)?;
     let (mut found, mut seen, mut matched) = (Outputs::default(), 0, BTreeSet::new());
-    // The directories to read, and whether all entries in them match.
-    let mut unread = vec![(PathBuf::new(), automaton.is_match(b""))];
-    while let Some((below, all_match)) = unread.pop() {
-        let opened = open_subdirectory(&top, &below, view);
-        if all_match && !below.as_os_str().is_empty() {
+    // The directories to read, whether all entries in them match, and whether a link leads to them.
+    let mut unread = vec![(PathBuf::new(), automaton.is_match(b""), Links::Refuse)];
+    while let Some((below, all_match, links)) = unread.pop() {
+        let opened = open_subdirectory(&top, &below, view, links);
+        if all_match
+            && !below.as_os_str().is_empty()
+            && let Some(name) = found.text_of(&below)
+        {
             match opened.as_ref().and_then(|dir| dir.stat().ok()) {
-                Some(directory) => found.directories.push((text_of(below.clone())?, directory.st_mode)),
+                Some(directory) => found.directories.push((name, directory.st_mode)),
                 None => found.left_out.push(format!("`{}` (a directory that cannot be read)", below.display())),
             }
         }
@@ -151,13 +171,16 @@ pub(super) fn find_outputs(
             matched.extend(matching.iter());
             let matches = all_match || matching.matched_any();
             if kind == FileType::Directory {
-                unread.push((path, matches));
+                unread.push((path, matches, links));
+            } else if kind == FileType::Symlink && stands_for_directory(&top, &path, view, patterns, &automaton) {
+                unread.push((path, matches, Links::Follow));
             } else if !matches {
                 found.add_other(path, patterns);
             } else if kind == FileType::RegularFile {
-                found.files.push((text_of(path)?, Links::Refuse));
+                let name = found.text_of(&path);
+                found.files.extend(name.map(|name| (name, links)));
             } else if kind == FileType::Symlink {
-                found.add_link(&top, text_of(path)?, &automaton);
+                found.text_of(&path).into_iter().for_each(|name| found.add_link(&top, name, &automaton));
             } else {
                 found.left_out.push(format!("`{}` (a pipe, socket or device)", path.display()));
             }
@@ -176,17 +199,30 @@ pub(super) fn find_outputs(
     Ok(found)
 }
 
-fn text_of(path: PathBuf) -> io::Result<String> {
-    let not_text = |path: OsString| io::Error::other(format!("the name of `{}` is not UTF-8", path.display()));
-    let path = path.into_os_string().into_string().map_err(not_text)?;
-    check_path("files_out", &path).map_err(io::Error::other)?;
-    Ok(path)
+/// Whether a pattern spells this link, and the link leads to a directory that is not kept under its own name.
+fn stands_for_directory(top: &OwnedFd, link: &Path, view: &View, patterns: &[String], automaton: &RegexSet) -> bool {
+    let destination = || link_destination(link.to_str()?, &target_of(top, link));
+    patterns.iter().any(|pattern| Path::new(pattern).starts_with(link))
+        && destination().is_some_and(|destination| !is_matched(&destination, automaton))
+        && open_subdirectory(top, link, view, Links::Follow).is_some()
 }
 
-/// Opens a directory below `top`. Returns `None` if a link leads to the directory: a process of the job's owner may have
+fn is_matched(path: &str, patterns: &RegexSet) -> bool {
+    Path::new(path).ancestors().any(|part| patterns.is_match(part.as_os_str().as_bytes()))
+}
+
+/// Returns an empty text if the link cannot be read, or if another link leads to it.
+fn target_of(top: &OwnedFd, link: &Path) -> String {
+    let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+    let link = rustix::fs::openat2(top, link, flags, Mode::empty(), Links::Refuse.resolve());
+    let target = link.and_then(|link| rustix::fs::readlinkat(link, "", Vec::new()));
+    target.ok().and_then(|target| target.into_string().ok()).unwrap_or_default()
+}
+
+/// Opens a directory below `top`. Returns `None` if a refused link leads to it: a process of the job's owner may have
 /// put it there during the search.
-fn open_subdirectory(top: &OwnedFd, below: &Path, view: &View) -> Option<Dir> {
-    let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
+fn open_subdirectory(top: &OwnedFd, below: &Path, view: &View, links: Links) -> Option<Dir> {
+    let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, links.resolve());
     let opened = rustix::fs::openat2(top, Path::new(".").join(below), flags, Mode::empty(), resolve);
     opened.ok().filter(|dir| refuse_proc(dir).is_ok() && view.shows(dir)).and_then(|dir| Dir::new(dir).ok())
 }
@@ -238,6 +274,19 @@ mod tests {
         let mut found: Vec<String> = search(dir, patterns).files.into_iter().map(|(path, _)| path).collect();
         found.sort();
         found
+    }
+
+    #[test]
+    fn link_that_a_pattern_spells_stands_for_its_directory() {
+        let dir = dir_with(&["runs/3/weights", "runs/3/log", "runs/2/weights"]);
+        for (target, link) in
+            [("runs/3", "model"), (".", "runs/3/loop"), ("../2/weights", "runs/3/best"), ("/etc", "outside")]
+        {
+            symlink(target, dir.path().join(link)).unwrap();
+        }
+        assert_eq!(found(dir.path(), &["model", "outside"]), ["model/best", "model/log", "model/weights"]);
+        assert_eq!(found(dir.path(), &["model/w*"]), ["model/weights"]);
+        assert!(search(dir.path(), &["model", "runs"]).links.contains(&("model".to_owned(), "runs/3".to_owned())));
     }
 
     fn dir_with(files: &[&str]) -> tempfile::TempDir {
@@ -299,7 +348,9 @@ mod tests {
         assert!(outputs.files.is_empty() && outputs.links.is_empty());
         let note = outputs.note_of_left_out().unwrap();
         assert!(note.contains("`file` (a link") && note.contains("`dir` (a link"), "{note}");
-        assert!(open_subdirectory(&open_dir(dir.path()).unwrap(), Path::new("dir"), &View::OfNode).is_none());
+        assert!(
+            open_subdirectory(&open_dir(dir.path()).unwrap(), Path::new("dir"), &View::OfNode, Links::Refuse).is_none()
+        );
         for links in [Links::Refuse, Links::Follow] {
             assert!(open_below(dir.path(), Path::new("file"), links).is_err());
             assert!(open_below(dir.path(), Path::new("dir/secret"), links).is_err());

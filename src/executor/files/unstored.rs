@@ -2,7 +2,7 @@
 //!
 //! - Such a directory has a [`Manifest`] from the start of its pod on. No cleanup removes a directory that has one.
 //! - After a restart, the node stores the files and reports the attempt.
-//! - If the node has given up, the directory stays until its job has expired.
+//! - If the node has given up, the directory stays until its job has expired. A client can still ask for its files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Gid;
+use rustix::process::getegid;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -29,9 +30,9 @@ use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
 use crate::supervision::ending;
 use flockwork_io::log::warn;
-use flockwork_io::private::{self, Access};
+use flockwork_io::private::{self};
 use flockwork_model::attempt::Exit;
-use flockwork_model::id::{AttemptKey, Fence};
+use flockwork_model::id::{AttemptKey, Fence, ObjectId};
 use flockwork_model::job::Submission;
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::request::ErrorCode;
@@ -108,8 +109,9 @@ pub(crate) fn record(pod: &Pod, key: AttemptKey, stage: Stage) {
             if file.metadata()?.len() == 0 { serde_json::to_string(&Manifest::of(pod, key))? } else { String::new() };
         file.write_all(format!("{head}\n{}", serde_json::to_string(&stage)?).as_bytes())?;
         if stage == Stage::GivenUp && pod.sandbox.isolation() == Isolation::OwnUser {
-            // A later job gets the same OS user.
-            fs::set_permissions(&dir, fs::Permissions::from_mode(Access::Owner.mode()))?;
+            // A later job gets the same OS user, but never the group of the node.
+            std::os::unix::fs::chown(&dir, None, Some(getegid().as_raw()))?;
+            fs::set_permissions(&dir, fs::Permissions::from_mode(0o710))?;
         }
         io::Result::Ok(())
     };
@@ -165,6 +167,12 @@ fn abandoned(core: &Core) -> Vec<(PathBuf, Manifest, Stage)> {
     read.filter(|(_, manifest, _)| !core.registry.contains(manifest.key)).collect()
 }
 
+/// The jobs that have a kept directory without a pod.
+pub(crate) async fn jobs(core: Arc<Core>) -> Vec<ObjectId> {
+    let search = move || abandoned(&core).into_iter().map(|(_, manifest, _)| manifest.key.job).collect();
+    tokio::task::spawn_blocking(search).await.unwrap_or_default()
+}
+
 /// Removes the kept directories that are older than `age`, and whose jobs have expired.
 pub(crate) async fn remove_expired(core: Arc<Core>, age: Duration) {
     let Some(cluster) = core.cluster.get().cloned() else { return };
@@ -195,7 +203,7 @@ impl Executor {
 
 /// Registers a pod without processes, and lets it end like any other. Blocks.
 fn recover(core: &Arc<Core>, dir: PathBuf, manifest: Manifest, stage: Stage) -> Option<AttemptKey> {
-    let (rights, Manifest { key, spec, cwd, inputs, is_follower, .. }) = (manifest.rights(), manifest);
+    let Manifest { key, ref cwd, is_follower, .. } = manifest;
     let end = match if is_follower { Stage::GivenUp } else { stage } {
         Stage::Running => PodEnd::KilledByGuard,
         Stage::Exited(exit) => PodEnd::Exited(exit),
@@ -205,6 +213,26 @@ fn recover(core: &Arc<Core>, dir: PathBuf, manifest: Manifest, stage: Stage) -> 
             return None;
         }
     };
+    let (pod, start) = pod_of(core, dir, manifest, stage);
+    let pod = core.registry.add(key, pod)?;
+    core.tasks.spawn(ending::end_pod(Arc::clone(core), pod, start, end));
+    Some(key)
+}
+
+/// Returns a pod without processes for the kept directory of an attempt, to read its files with the job's rights. Blocks.
+pub(super) fn reopen(core: &Core, key: AttemptKey) -> Option<Pod> {
+    let (dir, mut manifest, stage) = abandoned(core).into_iter().find(|(_, manifest, _)| manifest.key == key)?;
+    if Isolation::of(&manifest.spec) == Isolation::OwnUser && manifest.cwd.starts_with(&dir) {
+        // Only this group may enter the directory. Files of other users are no outputs of such a job.
+        manifest.user.iter_mut().for_each(|(_, _, groups)| groups.push(getegid().as_raw()));
+    }
+    let (pod, _) = pod_of(core, dir, manifest, stage);
+    pod.session.revoke();
+    Some(pod)
+}
+
+fn pod_of(core: &Core, dir: PathBuf, manifest: Manifest, stage: Stage) -> (Pod, PodStart) {
+    let (rights, Manifest { key, spec, cwd, inputs, .. }) = (manifest.rights(), manifest);
     let (node, logs, limit) = (key.claim.actor.node, core.layout.attempt(key), core.config.log_limit_bytes);
     // The files of a log that was never closed may lack what the record has.
     let log = (stage != Stage::Running).then(|| AttemptLog::open_ended(logs.clone(), limit).ok()).flatten();
@@ -227,7 +255,5 @@ fn recover(core: &Arc<Core>, dir: PathBuf, manifest: Manifest, stage: Stage) -> 
     (pod.facts.cwd, pod.outputs.inputs) = (cwd.into(), inputs.into());
     rights.into_iter().for_each(|rights| pod.sandbox.set_user(rights));
     pod.keep_work_dir(WorkDir::kept(dir));
-    let pod = core.registry.add(key, pod)?;
-    core.tasks.spawn(ending::end_pod(Arc::clone(core), pod, start, end));
-    Some(key)
+    (pod, start)
 }

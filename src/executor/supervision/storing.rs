@@ -102,6 +102,7 @@ pub(super) async fn store_files(
     let Some(dir) = pod.facts.cwd.get().filter(|_| !pod.spec().files_out.is_empty()) else { return Err(error.reason) };
     if !storing.closed.is_cancelled() {
         keep_directory(pod, key, Stage::GivenUp).await;
+        core.registry.notices.send(key, PodNotice::StoringGivenUp);
     }
     warn!(job = %key.job, dir = %dir.display(), error.reason, "files of --out are not stored, and stay on this node");
     Err(format!(

@@ -25,6 +25,9 @@ pub struct NodeActivity {
     pub attempts: Vec<AttemptActivity>,
     /// The number of further attempts.
     pub omitted: usize,
+    /// The jobs whose files could not be stored, and stay on the node.
+    #[serde(default, deserialize_with = "at_most::<_, _, MAX_ACTIVE_ATTEMPTS>")]
+    pub unstored: Vec<ObjectId>,
 }
 
 /// A running attempt, and what it uses.

@@ -87,6 +87,8 @@ pub enum PodNotice {
     OutOfMemory,
     /// The processes have ended, and their files cannot be stored yet. The text is for people.
     StoringDelayed(String),
+    /// The executor no longer tries to store the files, and keeps their directory.
+    StoringGivenUp,
     /// The executor stores the files of a pod from before its restart, and will report the end of that pod. If the pod
     /// died with its node, that end is [`PodEnd::KilledByGuard`].
     Recovering,

@@ -44,11 +44,20 @@ pub struct ResumedWork {
     /// Stored directories, oldest first. The files that the job leaves are laid over them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<FileRef>,
+    /// True if some of these files are missing, or older than the checkpoint.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_files: bool,
 }
 
 impl ResumedWork {
     pub fn new(checkpoint: StoredCheckpoint, files: Vec<FileRef>) -> Self {
-        Self { task: None, checkpoint: checkpoint.content, is_directory: checkpoint.is_directory, files }
+        Self {
+            task: None,
+            checkpoint: checkpoint.content,
+            is_directory: checkpoint.is_directory,
+            files,
+            lacks_files: false,
+        }
     }
 
     pub fn stored_checkpoint(&self) -> StoredCheckpoint {
@@ -131,6 +140,13 @@ impl Job {
             return Some(shown);
         }
         self.attempts.values().map(|attempt| &**attempt).filter(has_files).max_by_key(|attempt| attempt.fence())
+    }
+
+    /// The newest attempt whose files are only in a directory on its node.
+    #[doc(hidden)]
+    pub fn attempt_with_unstored_files(&self) -> Option<(Dot, &Attempt)> {
+        let all = self.attempts.iter().map(|(claim, attempt)| (*claim, &**attempt));
+        all.filter(|(_, attempt)| attempt.later().has_unstored_files).max_by_key(|(_, attempt)| attempt.fence())
     }
 
     /// Returns `last` and the attempts that it continued, newest first.

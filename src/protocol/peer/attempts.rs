@@ -363,7 +363,7 @@ impl Peer {
         match follower {
             Some(number) => self.handle_end_of_follower(now, key, number, ending, left),
             None if ending.cause == Some(EndCause::NodeLost) && ending.end == PodEnd::KilledByGuard => {
-                self.report_lost_in_restart(now, key, left)
+                self.report_lost_in_restart(now, key, left);
             }
             None => self.handle_end(now, key, ending, left),
         }

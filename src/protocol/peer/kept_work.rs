@@ -24,6 +24,12 @@ impl Peer {
                 }
             }
             PodNotice::StoringDelayed(why) => self.announce_stop(now, key, &why),
+            PodNotice::StoringGivenUp if self.may_write_later_fields() => {
+                self.write(now, key.job, |record, dot| {
+                    record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
+                });
+            }
+            PodNotice::StoringGivenUp => {}
             PodNotice::CheckpointFiles { directory, is_behind } => {
                 self.write(now, key.job, |record, dot| {
                     record.update_attempt(dot, key.claim, |later| {

@@ -146,7 +146,7 @@ impl Peer {
                 let is_held = self.own_ranks.entry(now.moment, key).held.take().is_some();
                 match self.pods.state(claim) {
                     PodState::Ending => {
-                        self.cancel_start(now, key, self.pods.get(claim).map_or("", |pod| pod.ended_because))
+                        self.cancel_start(now, key, self.pods.get(claim).map_or("", |pod| pod.ended_because));
                     }
                     PodState::Running if !is_held => self.end_pod(now, key, EndCause::OtherRank),
                     PodState::Running | PodState::None => {

@@ -294,8 +294,10 @@ impl Peer {
         let takes = match self.status() {
             _ if self.is_part_time() => false,
             Status::Serving => self.ownership.is_caught_up(partition) || accept_without_ownership,
-            // The jobs that still run must be able to store their work.
-            Status::Draining if submission.file.is_some() && is_last_replica() => true,
+            // The jobs that still run must be able to store their work. If all nodes drain, they stay replicas.
+            Status::Draining if submission.file.is_some() && (is_last_replica() || self.ring.is_replica(partition)) => {
+                true
+            }
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
             Status::Draining if self.records.get(id).is_some() => self.ownership.is_caught_up(partition),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::output::render::{Printer, Tone, printable, shortened, span};
+use flockwork_model::file::listed;
 
 /// The answer to `GET /v1/nodes/{id}/impact`.
 #[derive(Debug, Deserialize)]
@@ -29,6 +30,8 @@ struct Jobs {
     stuck_jobs: Vec<String>,
     #[serde(default)]
     unsaved: Vec<UnsavedWork>,
+    #[serde(default)]
+    unstored: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -60,13 +63,23 @@ struct Members {
     majority: bool,
 }
 
+impl ImpactReport {
+    /// Names the jobs whose files are only on the node. No drain moves these.
+    pub(super) fn unstored_files(&self) -> Option<String> {
+        let jobs = listed(self.jobs.unstored.iter().cloned(), self.jobs.unstored.len())?;
+        Some(format!("only it has the files of {jobs}; `flockwork fetch ID --running` copies them"))
+    }
+}
+
 /// Prints one line for each kind of thing that depends on the node, with what would happen to it.
 pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Result<()> {
     let (jobs, records, partitions) = (&report.jobs, &report.records, &report.partitions);
     let bad = |count: u64| if count > 0 { Tone::Bad } else { Tone::Good };
     let row =
         |what: &str, count: u64, then: &str, tone| vec![what.to_owned(), count.to_string(), printer.paint(then, tone)];
-    let stuck = if jobs.stuck_jobs.is_empty() {
+    let stuck = if jobs.running == 0 && report.members.alive == 0 {
+        "it runs no job".to_owned()
+    } else if jobs.stuck_jobs.is_empty() {
         "other nodes can run all of its jobs".to_owned()
     } else {
         let named: Vec<String> = jobs.stuck_jobs.iter().map(|id| id.chars().take(8).collect()).collect();
@@ -91,8 +104,10 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Resul
         ("no majority: jobs with --on-partition pause stop", Tone::Bad)
     };
     rows.push(row("nodes left alive", u64::from(report.members.alive), left.0, left.1));
-    let verdict = if report.safe && jobs.running > 0 {
-        printer.paint("its jobs would repeat unsaved work: drain it first", Tone::Bad)
+    let verdict = if let Some(files) = report.unstored_files() {
+        printer.paint(&format!("not safe to remove: {files}"), Tone::Bad)
+    } else if report.safe && jobs.running > 0 {
+        printer.paint("its jobs would repeat unsaved work: `flockwork drain` waits for them", Tone::Bad)
     } else if report.safe {
         printer.paint("safe to stop: nothing would be lost or wait for it", Tone::Good)
     } else {

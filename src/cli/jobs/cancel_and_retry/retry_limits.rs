@@ -6,6 +6,7 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::client::answers::Job;
+use crate::output::render::short_id;
 
 use flockwork_model::job::JobState;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
@@ -34,7 +35,7 @@ pub(super) struct RetryLimits {
 }
 
 /// Returns the command that runs a job again with twice the memory or time, if it has run out of these. `id` names the job
-/// or its array.
+/// or its array. For a step the command names the flow, so that the later steps run too.
 pub(crate) fn retry_command(job: &Job, id: &str) -> Option<String> {
     let attempt =
         job.representative_attempt().filter(|_| job.state == JobState::Failed && job.spec["terminal"] != true)?;
@@ -53,5 +54,6 @@ pub(crate) fn retry_command(job: &Job, id: &str) -> Option<String> {
         }
         _ => return None,
     };
+    let id = job.flow.as_deref().map_or_else(|| id.to_owned(), short_id);
     Some(format!("flockwork retry {id} {option}{}", if job.can_resume() { " --resume" } else { "" }))
 }

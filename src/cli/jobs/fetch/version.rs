@@ -19,7 +19,7 @@ const LIVE_FILES_TIMEOUT: Duration = Duration::from_secs(3_600);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Args)]
 #[group(multiple = false)]
 pub(super) struct Version {
-    /// Copy the files of --out as they are now, while the job runs
+    /// Copy the files of --out as they are now on the node: while the job runs, or if they could not be stored
     #[arg(long)]
     pub(super) running: bool,
     /// Copy the newest checkpoint, as the file or directory `checkpoint`
@@ -78,6 +78,11 @@ impl Version {
             ("has left no such files", hint.to_owned())
         } else if job.state == JobState::Running && self.attempt.is_none() {
             ("still runs", format!("`flockwork fetch {short} --running` copies its files as they are now"))
+        } else if job.representative_attempt().is_some_and(|attempt| attempt.cause.as_deref() == Some("node_lost")) {
+            (
+                "has no such files stored",
+                "its node was lost, and stores the files that it has when it returns".to_owned(),
+            )
         } else if job.state == JobState::Pending {
             ("has no such files yet", format!("`flockwork wait {short}` waits for its end"))
         } else {
