@@ -25,6 +25,9 @@ pub mod protocol {
     pub use flockwork_protocol::snapshot;
     #[doc(hidden)]
     pub use flockwork_protocol::*;
+
+    #[doc(hidden)]
+    pub use crate::released::{reservations, scheduler};
 }
 
 /// Sockets, disks, clocks and processes.

@@ -57,6 +57,7 @@
 //! are stable.
 
 mod exports;
+mod released;
 
 #[cfg(feature = "node")]
 pub use crate::exports::{api, io, node};

@@ -28,6 +28,7 @@ class SpecArgs(TypedDict, total=False):
     memory: str | int
     slots: int
     gpus: float
+    gpu_memory: str | int
     resources: Mapping[str, int]
     require: Mapping[str, str]
     timeout: Duration

@@ -60,7 +60,7 @@ impl ExecutorConfig {
             generation: Generation(0),
             log_limit_bytes: 64 << 20,
             cache_limit_bytes: DEFAULT_CACHE_LIMIT_BYTES,
-            stop_grace: Duration::from_secs(5),
+            stop_grace: flockwork_model::sharing::DEFAULT_STOP_GRACE,
             slots: 1,
             handlers: Handlers::new(),
             guard: GuardProgram::default(),

@@ -223,6 +223,13 @@ impl Executor {
         NodeActivity { attempts, omitted, unstored }
     }
 
+    /// The GPUs that running pods have, as `CUDA_VISIBLE_DEVICES` names them.
+    #[doc(hidden)]
+    pub fn gpus_in_use(&self) -> std::collections::BTreeSet<String> {
+        let pods = self.core.registry.pods();
+        pods.iter().filter_map(|pod| pod.activity.describe(None)).flat_map(|it| it.gpus).map(|gpu| gpu.index).collect()
+    }
+
     /// Stops all pods and returns after all of them are reported as ended. Then the guard exits, and `tracker` counts
     /// it until then. Pods that are started later are reported as
     /// [`NodeCannotStart`](flockwork_model::pod::PodEnd::NodeCannotStart).

@@ -16,7 +16,7 @@ pub use self::limits::{isolated_users, per_client, polling};
 pub use self::net::http_connection;
 pub use self::net::{blob_exchange, datagram, gossip, reserved_ports, transport, tunnel};
 pub use self::os::{clock, gpus, machine};
-pub use self::os::{gpu_load, procfs};
+pub use self::os::{gpu_load, gpu_state, procfs};
 pub use self::os::{inherited, private, socket_user};
 pub use self::security::tls::FIRST_TLS_BYTE;
 pub use self::security::{credentials, https, keys};

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::end_cause::EndCause;
 use crate::file::FileRef;
 use crate::id::Dot;
+use crate::resources::Memory;
 use crate::saved_work::{CheckpointFiles, ResumedWork};
 
 #[cfg(doc)]
@@ -23,6 +24,10 @@ use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
 #[serde(default)]
 #[non_exhaustive]
 pub struct LaterSpec {
+    /// The memory that each GPU of the job must have at least, such as `24GiB`. Needs `gpus`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub gpu_memory: Option<Memory>,
     /// The work of an earlier job from which this one continues. A retry with `resume` sets it.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]

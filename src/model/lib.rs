@@ -23,6 +23,8 @@ mod version;
 #[expect(deprecated, reason = "exports the old name")]
 pub use self::deprecated::record;
 
+#[doc(hidden)]
+pub use self::capacity::bid;
 pub use self::capacity::{activity, sharing};
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::reach;

@@ -18,6 +18,7 @@ pub struct NodeBuilder {
     pub(crate) handlers: Handlers,
     pub(crate) guard: GuardProgram,
     pub(crate) store_timeout: Duration,
+    pub(crate) ignores_gpu_state: bool,
     pub(crate) max_ttl: Duration,
 }
 
@@ -28,6 +29,7 @@ impl NodeBuilder {
             handlers: Handlers::new(),
             guard: GuardProgram::default(),
             store_timeout: DEFAULT_STORE_TIMEOUT,
+            ignores_gpu_state: false,
             max_ttl: Duration::ZERO,
         }
     }
@@ -46,6 +48,11 @@ impl NodeBuilder {
     /// capacity meanwhile. Afterwards it fails, and its files stay on this node.
     pub fn store_timeout(self, store_timeout: Duration) -> Self {
         Self { store_timeout, ..self }
+    }
+
+    /// Gives out also the GPUs that other processes use heavily, or for which the driver reports an error.
+    pub fn ignore_gpu_state(self, ignores_gpu_state: bool) -> Self {
+        Self { ignores_gpu_state, ..self }
     }
 
     /// Raises the longest `ttl` of the role `submit`. By default that is the retention, and at least a day.

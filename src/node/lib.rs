@@ -14,6 +14,7 @@ mod cluster_access;
 pub mod counters;
 pub mod export;
 pub mod files;
+mod gpu_watch;
 pub mod handle;
 mod info_changes;
 mod joining;
@@ -48,6 +49,7 @@ use flockwork_io::clock::Clock;
 use flockwork_io::credentials::{Credentials, CredentialsError};
 use flockwork_io::datagram::Datagrams;
 use flockwork_io::gossip::{Gossip, GossipConfig, GossipError};
+use flockwork_io::gpu_state::GpuState;
 use flockwork_io::machine::{DiskSpace, Machine, hostname};
 use flockwork_io::node_options::NodeOptions;
 use flockwork_io::store::{CommitDone, Loaded, Store, StoreError, lock_dir};
@@ -225,7 +227,7 @@ impl Node {
     }
 
     async fn start_from(builder: NodeBuilder) -> Result<Self, StartError> {
-        let NodeBuilder { options, handlers, guard, store_timeout, max_ttl } = builder;
+        let NodeBuilder { options, handlers, guard, store_timeout, max_ttl, ignores_gpu_state } = builder;
         options.validate()?;
         let clock = Clock::with_faults(options.faults.clone());
         let (tcp, udp) = match bind(options.listen).await {
@@ -362,8 +364,11 @@ impl Node {
             config,
             node_info,
         };
+        let gpu_state = start.config.gpus.as_deref().filter(|_| !ignores_gpu_state).and_then(GpuState::of);
+        let withheld_gpus = gpu_watch::start(gpu_state, executor.clone(), &tracker).await;
         let now = clock.now();
         let mut peer = Peer::new(now, start);
+        peer.withhold_gpus(*withheld_gpus.borrow());
         peer.set_open(now, options.starts_open);
         peer.allow_ttl(max_ttl);
         executor.set_store_timeout(store_timeout);
@@ -400,6 +405,7 @@ impl Node {
             node_infos: gossip.shared_infos(),
             pods,
             pod_notices: services.executor.notices(),
+            withheld_gpus,
             fetched,
             damaged,
             commits_done,

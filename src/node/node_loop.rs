@@ -27,6 +27,7 @@ use flockwork_io::store::{CommitDone, CommitError, Store};
 use flockwork_io::transport::{Incoming, LinkEvent, RosterError, Transport};
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::{Blob, BlobId, BlobRef};
+use flockwork_model::gpu::WithheldGpus;
 use flockwork_model::id::{Actor, AttemptKey, KeyId, NodeId};
 use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
 use flockwork_model::part_time::full_time_members;
@@ -101,6 +102,7 @@ pub(super) struct Inputs {
     pub(super) node_infos: watch::Receiver<SharedInfos>,
     pub(super) pods: mpsc::UnboundedReceiver<PodEvent>,
     pub(super) pod_notices: mpsc::UnboundedReceiver<(AttemptKey, PodNotice)>,
+    pub(super) withheld_gpus: watch::Receiver<WithheldGpus>,
     pub(super) fetched: mpsc::UnboundedReceiver<(NodeId, BlobId, BlobFetchResult)>,
     pub(super) damaged: mpsc::UnboundedReceiver<BlobId>,
     pub(super) commits_done: mpsc::UnboundedReceiver<CommitDone>,
@@ -251,6 +253,7 @@ impl NodeLoop {
                 _ = machine.tick() => {
                     let load = self.services.machine.sample();
                     self.peer.handle_machine_load(load.cpu_permille, load.memory_available_bytes);
+                    self.peer.withhold_gpus(*inputs.withheld_gpus.borrow());
                     self.peer.handle_driver(PodDriver::Container, self.services.executor.has_containers());
                     if self.services.transport.has_had_submitters() {
                         self.services.store.keep_reserve();

@@ -65,7 +65,12 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     }
     let data_dir = options.data_dir.clone();
     let builder = Node::builder(options).guard(GuardProgram::ThisProgram);
-    let started = builder.max_ttl(plan.max_ttl.value).store_timeout(plan.store_timeout.value).start().await;
+    let started = builder
+        .max_ttl(plan.max_ttl.value)
+        .store_timeout(plan.store_timeout.value)
+        .ignore_gpu_state(plan.ignore_gpu_state.value)
+        .start()
+        .await;
     let node = started.map_err(|error| match error {
         StartError::Duplicate { .. }
         | StartError::NotAdmitted(_)

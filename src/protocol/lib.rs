@@ -12,21 +12,23 @@ pub mod effect;
 mod jobs;
 mod metrics;
 pub mod peer;
+pub mod placement;
 pub mod sabotage;
 pub mod snapshot;
 mod storage;
 pub mod storage_queue;
 
-pub use self::attempts::{pods, ranks, reported_outcomes, reservations};
+pub use self::attempts::{pods, ranks, reported_outcomes};
 pub use self::clients::{client_requests, event_follower, event_log, heavy_requests, long_polls, pending_submits};
 pub use self::cluster::{absences, failure_detector, membership, ownership, ring};
 pub use self::copies::{agreement, blobs, comparison, convergence, handoff, old_copies, replication, unlisted_holders};
 pub(crate) use self::jobs::hooks;
 pub use self::jobs::state_reason;
 pub use self::jobs::{
-    arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, gathering, lifecycle, order,
-    pending_reason, preemption, review_batch, scheduler, schedules, shares, task_plan,
+    arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, lifecycle, pending_reason,
+    review_batch, schedules, task_plan,
 };
 pub use self::metrics::counters;
 pub use self::metrics::{histogram, job_statistics};
+pub use self::placement::{order, preemption, shares};
 pub use self::storage::{chunked_sorted_set, heavy_records, queues, quotas, records};

@@ -139,18 +139,47 @@ impl Bug {
     ];
 }
 
+/// A rule of placement to break. [`Bug`] is released, so it can get no further variant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PlacementBug {
+    /// Every job may use held capacity.
+    IgnoreHolds,
+    /// No job may use held capacity, however soon it ends.
+    NeverBackfill,
+}
+
 /// The bug planted in a `Peer`, if any.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sabotage {
     #[cfg(feature = "sabotage")]
     planted: Option<Bug>,
+    #[cfg(feature = "sabotage")]
+    in_placement: Option<PlacementBug>,
 }
 
 impl Sabotage {
     /// Plants one bug, or none.
     #[cfg(feature = "sabotage")]
     pub fn new(planted: Option<Bug>) -> Self {
-        Self { planted }
+        Self { planted, in_placement: None }
+    }
+
+    /// Plants a bug of placement too.
+    #[cfg(feature = "sabotage")]
+    #[must_use]
+    pub fn with(self, in_placement: Option<PlacementBug>) -> Self {
+        Self { in_placement, ..self }
+    }
+
+    #[cfg(feature = "sabotage")]
+    pub(crate) fn has_in_placement(self, bug: PlacementBug) -> bool {
+        self.in_placement == Some(bug)
+    }
+
+    #[cfg(not(feature = "sabotage"))]
+    pub(crate) const fn has_in_placement(self, _bug: PlacementBug) -> bool {
+        false
     }
 
     #[cfg(feature = "sabotage")]

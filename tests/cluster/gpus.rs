@@ -139,3 +139,27 @@ async fn top_shows_the_use_of_the_gpus_of_a_job() {
     cluster.cancel(0, &id, "the test is over").await;
     cluster.ended(0, &id).await;
 }
+
+/// Four GPUs, of which the last two are large. The file `state` beside the script has their use, and `slow` blocks it.
+const CHANGING_GPUS: &str = r#"cd "$(dirname "$0")"; case $1 in
+    *utilization*) while [ -e slow ]; do touch asked; sleep 0.2; done; cat state || printf '%s, GPU-x, 0, 0\n' 0 1 2 3;;
+    *compute-apps*) ;;
+    *) printf '%s, GPU-%s, NVIDIA RTX, %s MiB\n' 0 a 8192 1 b 8192 2 c 24564 3 d 24564;;
+esac"#;
+
+#[tokio::test]
+async fn jobs_get_no_busy_broken_or_small_gpu_even_while_the_driver_is_slow() {
+    let (cluster, programs) = node_with(CHANGING_GPUS).await;
+    let script = r#"
+        gpu() { flockwork run "$@" -- printenv CUDA_VISIBLE_DEVICES; }
+        gpu --gpus 2 --gpu-mem 24G; flockwork submit --gpus 3 --gpu-mem 24G -- true 2>&1 | grep -o '2 GPUs with 24GiB'
+        printf '0, GPU-a, 0, 7000\n1, GPU-b, 3, 300\n2, GPU-c, [Unknown Error], 0\n3, GPU-d, 0, 0\n' > new; mv new state
+        until flockwork nodes 2>&1 | grep -o 'GPU . of.*'; do sleep 0.2; done
+        touch slow; until [ -e asked ]; do sleep 0.2; done
+        gpu --gpus 2; rm state slow; gpu --gpus 4
+    "#;
+    let expected = "2,3\n2 GPUs with 24GiB\nGPU 0 of node-0 is not given out: other processes use it\n\
+        GPU 2 of node-0 is not given out: the driver reports an error\n1,3\n0,1,2,3\n";
+    let script = format!("cd {}; {script}", programs.path().display());
+    assert_eq!(crate::files::Desk::at(&cluster).shell(&script).await.success(), expected);
+}

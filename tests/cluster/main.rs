@@ -61,6 +61,7 @@ mod parallel;
 mod part_time;
 mod partitions;
 mod peer_input;
+mod placement;
 mod projects;
 mod queues;
 mod random_flows;

@@ -468,3 +468,34 @@ async fn rolling_upgrade_from_version_0_1_0() {
         assert_eq!(job["spec"]["cwd_optional"], true, "{job}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs an earlier release; .ci/run runs it"]
+async fn old_and_new_nodes_hold_capacity_for_each_other() {
+    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 4").await;
+    cluster.leave(0).await;
+    cluster.use_program(0, None);
+    cluster.restart(&[0]).await;
+    cluster.agree().await;
+    let tasks =
+        cluster.flockwork(&[0], &["submit", "--array", "1-9999", "--", "sh", "-c", "sleep 1.$$"]).await.success();
+    let large = |at: usize| {
+        let mut spec = json!({"command": ["true"], "slots": 4, "priority": 10, "delay": "3s"});
+        match at % 3 {
+            2 => spec["nodes"] = json!(2),
+            node => spec["require"] = json!({"node": format!("node-{node}")}),
+        }
+        spec
+    };
+    // With so many jobs, both nodes own some.
+    let ids = cluster.submit_all(0, &(0..12).map(large).collect::<Vec<_>>(), false).await;
+    for id in ids {
+        let has_run = async || {
+            Some(cluster.job(0, &id).await)
+                .filter(|job| job["state"] != "succeeded")
+                .map_or(Ok(()), |job| Err(job.to_string()))
+        };
+        crate::eventually("the large job has run", crate::seconds(240), has_run).await;
+    }
+    assert_eq!(cluster.job(0, tasks.trim()).await["state"], "running");
+}

@@ -169,16 +169,14 @@ impl World {
         let open: BTreeSet<ObjectId> = peers().flat_map(|peer| peer.records().open().iter().copied()).collect();
         let waits_needlessly = |job: &ObjectId| {
             let record = self.merged(*job)?;
-            let failed_on = |node: NodeId| {
-                let mut failed = record.attempts.values().filter(|attempt| attempt.outcome.phase == Phase::Failed);
-                failed.any(|attempt| attempt.claim.executor.node == node)
-            };
+            let avoided = record.unsuitable_nodes();
             let (shape, wall) = (Shape::of_job(&record), self.local_now(self.up()[0]).wall);
             let can_run = |peer: &Peer| {
                 let view = peer.membership().view();
                 let info = peer.membership().me();
                 let reason = pending_reason(&record, view, wall, None)?;
-                let fits = view.get(&info.node).is_some_and(|member| shape.fits(member)) && !failed_on(info.node);
+                let fits =
+                    view.get(&info.node).is_some_and(|member| shape.fits(member)) && !avoided.contains(&info.node);
                 let is_free = info.capacity.minus(&info.load.used).fits(&shape.need);
                 let is_due = matches!(reason.waiting_for, WaitingFor::Resources | WaitingFor::Queue);
                 (is_due && fits && is_free).then_some(())

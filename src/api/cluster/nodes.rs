@@ -165,6 +165,10 @@ pub(crate) struct GpuView {
     /// The memory of the GPU, if the node knows it.
     #[schema(example = "143771MiB")]
     memory: Option<String>,
+    /// Why the node does not give this GPU out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, example = "other processes use it")]
+    withheld: Option<&'static str>,
     /// The part that no job has reserved, from 0 to 1.
     free: f64,
 }
@@ -225,6 +229,7 @@ impl NodeView {
         let free = member.info.free();
         let gpus = gpus.into_iter().enumerate().map(|(position, gpu)| GpuView {
             index: gpu.index,
+            withheld: member.info.load.sharing.as_ref().and_then(|sharing| sharing.withheld_gpus.reason(position)),
             model: gpu.model,
             memory: gpu.memory.map(|memory| memory.to_string()),
             free: f64::from(free.gpus.share(position).millis) / 1_000.0,

@@ -240,6 +240,9 @@ pub(crate) async fn retry(
     for JobDraft { spec, .. } in drafts.iter_mut().flatten().filter(|draft| !only_follows(draft)) {
         (spec.cpus, spec.memory, spec.gpus) =
             (cpus.unwrap_or(spec.cpus), memory.unwrap_or(spec.memory), gpus.unwrap_or(spec.gpus));
+        if gpus == Some(Gpus::default()) {
+            spec.update_later(|later| later.gpu_memory = None);
+        }
         (spec.timeout, spec.total_timeout) = (timeout.or(spec.timeout), total_timeout.or(spec.total_timeout));
     }
     if resume {

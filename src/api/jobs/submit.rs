@@ -23,10 +23,11 @@ use crate::limits::turns::Work;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::flow::Step;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
-use flockwork_model::job::JobState;
+use flockwork_model::job::{Job, JobState};
 use flockwork_model::kind::Kind;
 use flockwork_model::member::ClusterView;
 use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
+use flockwork_model::schedule::Overlap;
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
 
@@ -232,8 +233,24 @@ pub(super) async fn retry_draft(
             **array = array.filtered(|number| !succeeded.contains(&number))?;
         }
     }
+    spec.after.extend(runs_to_await(app, &old).await?);
     let spec = with_key(spec, key(old.id))?;
     Ok(JobDraft { spec, retry_of: Some(old.id) })
+}
+
+/// If `old` is a run of a schedule that allows no overlap, returns the runs that have not ended.
+async fn runs_to_await(app: &App, old: &Job) -> Result<Vec<Dependency>, ApiError> {
+    let Some(task) = old.submission.task_of else { return Ok(Vec::new()) };
+    let parent = app.job(task.array.into()).await.ok();
+    if parent.and_then(|it| Some(it.record.spec().schedule.as_ref()?.overlap)).is_none_or(|rule| rule == Overlap::Allow)
+    {
+        return Ok(Vec::new());
+    }
+    let end_of = |run: &Job| Some(Dependency { job: run.id, condition: Condition::Ended });
+    let mut runs = app.tasks(task.array, Some(JobState::Pending), end_of).await?;
+    runs.extend(app.tasks(task.array, Some(JobState::Running), end_of).await?);
+    runs.dedup();
+    Ok(runs)
 }
 
 pub(super) fn key_of(headers: &HeaderMap) -> Result<Option<String>, ApiError> {

@@ -16,6 +16,7 @@ use super::reason::{self, Names};
 use crate::auth::requester::Requester;
 use flockwork_model::array::{Row, TaskCounts};
 use flockwork_model::attempt::{Attempt, Exit, Phase};
+use flockwork_model::bid::latest_start;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{Clock, Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, Reuse, StopKind, Submission};
@@ -108,6 +109,10 @@ pub(crate) struct JobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = DateTime)]
     pub(super) kept_until: Option<Timestamp>,
+    /// The latest start of a waiting job, if nodes hold capacity for it and the time limits of their jobs imply one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub(super) starts_by: Option<Timestamp>,
     /// Exit code of the last attempt, if the job has ended. It is 124 if a time limit ended the attempt.
     pub(super) exit_code: Option<i32>,
     /// Number of the signal that ended the last attempt.
@@ -681,6 +686,7 @@ impl JobView {
             started_at: started_at(record),
             ended_at: record.ended_at(),
             kept_until: super::keeping::kept_until(record, None),
+            starts_by: (record.state() == JobState::Pending).then(|| latest_start(&snapshot.view, record.id)).flatten(),
             exit_code: exit.exit_code,
             signal: exit.signal,
             timed_out: ended && (exit.timed_out || ended_by_limit),

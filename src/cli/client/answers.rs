@@ -42,6 +42,8 @@ pub(crate) struct Job {
     pub(crate) state: JobState,
     #[serde(default)]
     pub(crate) kept_until: Option<Timestamp>,
+    #[serde(default)]
+    pub(crate) starts_by: Option<Timestamp>,
 
     #[serde(default)]
     pub(crate) name: Option<String>,

@@ -93,6 +93,8 @@ pub(crate) struct Node {
     #[serde(default)]
     backlog: u32,
     #[serde(default)]
+    gpus: Vec<Gpu>,
+    #[serde(default)]
     pub(crate) load: Load,
     #[serde(default)]
     pub(crate) capacity: Resources,
@@ -106,7 +108,20 @@ pub(crate) struct Node {
     part_time: bool,
 }
 
+#[derive(Debug, Clone, Deserialize)]
+struct Gpu {
+    index: String,
+    withheld: Option<String>,
+}
+
 impl Node {
+    fn withheld_gpus(&self) -> impl Iterator<Item = String> {
+        let sentence = |gpu: &Gpu| {
+            Some(format!("GPU {} of {} is not given out: {}", gpu.index, self.name, gpu.withheld.as_ref()?))
+        };
+        self.gpus.iter().filter(|_| self.is_live()).filter_map(sentence)
+    }
+
     /// True if the node is in the cluster now. Suspect nodes are.
     pub(crate) fn is_live(&self) -> bool {
         !matches!(self.state.as_str(), "down" | "left")
@@ -188,6 +203,7 @@ pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
     let printer = session.printer;
     let expected = nodes.iter().map(|(node, _)| node).filter(|node| node.state != "left");
     let failures: Vec<String> = expected.filter_map(|node| node.path.failure(&node.name)).collect();
+    let withheld: Vec<String> = nodes.iter().flat_map(|(node, _)| node.withheld_gpus()).collect();
     table(printer, nodes).print(printer)?;
     if form == OutputForm::Wide {
         failures.iter().try_for_each(|failure| printer.line(failure))?;
@@ -195,7 +211,7 @@ pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
         printer.line(&format!("\n{}", membership::format_members(printer, &report, now())))?;
     }
     if printer.is_for_people() {
-        warnings.iter().for_each(|warning| note(&format!("warning: {}", printable(warning))));
+        warnings.iter().chain(&withheld).for_each(|warning| note(&format!("warning: {}", printable(warning))));
     }
     Ok(exit::SUCCESS)
 }

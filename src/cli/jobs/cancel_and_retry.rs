@@ -313,7 +313,14 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         for ids in ids.chunks(chunk) {
             body["jobs"] = ids.into();
             let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body);
-            let request = if is_selection { request.with_key(SELECTION_KEY) } else { request.with_random_key() };
+            let request = if is_selection {
+                request.with_key(SELECTION_KEY)
+            } else if is_flow {
+                // Two commands at the same time choose the same steps, and must not run them twice.
+                request.with_key(&format!("{SELECTION_KEY}-{:.32}", blake3::hash(ids.concat().as_bytes()).to_hex()))
+            } else {
+                request.with_random_key()
+            };
             let asking = ask_for_many(&client, request, if args.resume { RESUME_TIMEOUT } else { ANSWER_TIMEOUT });
             for raw in with_spinner("submitting the new jobs", asking).await.map_err(retry_inputs::explain_old_node)? {
                 let submitted = Submitted::deserialize(&raw)?;

@@ -107,6 +107,9 @@ pub(crate) struct NodeFlags {
     /// all that nvidia-smi reports]
     #[arg(long, value_name = "LIST|none")]
     gpus: Option<GpuList>,
+    /// Give out also the GPUs that other processes use heavily, or for which the driver reports an error
+    #[arg(long)]
+    ignore_gpu_state: bool,
     /// Another resource that jobs can reserve, such as license=3. May be repeated
     #[arg(long = "resource", value_name = "NAME=N", value_parser = named_resource)]
     resources: Option<Vec<(String, u32)>>,
@@ -174,6 +177,7 @@ pub struct NodePlan {
     pub only_when: Setting<Option<String>>,
     pub(crate) part_time: Setting<bool>,
     pub gpus: Setting<Option<GpuList>>,
+    pub ignore_gpu_state: Setting<bool>,
     pub(crate) resources: Setting<BTreeMap<String, u32>>,
     pub(crate) labels: Setting<BTreeMap<String, String>>,
     pub(crate) profile: Setting<Profile>,
@@ -281,6 +285,12 @@ impl NodePlan {
             only_when: sources.settle("only_when", flags.only_when.map(Some), file.only_when.map(Some), None),
             part_time: sources.settle("part_time", flags.part_time.then_some(true), file.part_time, false),
             gpus: sources.settle("gpus", flags.gpus.map(Some), file.gpus.map(Some), None),
+            ignore_gpu_state: sources.settle(
+                "ignore_gpu_state",
+                flags.ignore_gpu_state.then_some(true),
+                file.ignore_gpu_state,
+                false,
+            ),
             resources: sources.settle(
                 "resources",
                 flags.resources.map(|resources| resources.into_iter().collect()),
@@ -453,6 +463,7 @@ impl NodePlan {
             entry("only_when", &self.only_when),
             entry("part_time", &self.part_time),
             entry("gpus", &self.gpus),
+            entry("ignore_gpu_state", &self.ignore_gpu_state),
             entry("resources", &self.resources),
             entry("labels", &self.labels),
             entry("profile", &self.profile),

@@ -68,6 +68,7 @@ pub(crate) struct NodeSettings {
     pub(crate) only_when: Option<String>,
     pub(crate) part_time: Option<bool>,
     pub(crate) gpus: Option<GpuList>,
+    pub(crate) ignore_gpu_state: Option<bool>,
     pub(crate) resources: Option<BTreeMap<String, u32>>,
     pub(crate) labels: Option<BTreeMap<String, String>>,
     pub(crate) profile: Option<Profile>,

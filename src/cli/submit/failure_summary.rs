@@ -35,11 +35,16 @@ pub(crate) struct Failures {
     listed: Vec<(String, String)>,
     /// The command for the first job that has run out of memory or time.
     retry: Option<String>,
+    /// The number of failed jobs on each node.
+    nodes: BTreeMap<String, usize>,
 }
 
 impl Failures {
     pub(crate) fn add(&mut self, job: &Job) {
         self.count += 1;
+        if let Some(attempt) = job.representative_attempt() {
+            *self.nodes.entry(attempt.node_name.as_ref().unwrap_or(&attempt.node).clone()).or_default() += 1;
+        }
         if self.retry.is_none() {
             self.retry = retry_command(job, &short_id(job.array.as_deref().unwrap_or(&job.id)));
         }
@@ -70,6 +75,10 @@ impl Failures {
         };
         let jobs = if *count == 1 { "1 job".to_owned() } else { format!("{count} jobs") };
         let mut text = format!("  most frequent reason ({jobs}): {}\n", shortened(reason, MAX_LINE_CHARS));
+        if let Some((node, there)) = self.nodes.iter().find(|(_, there)| **there > 1 && **there * 4 >= self.count * 3) {
+            let share = if *there == self.count { "all".to_owned() } else { format!("{there} of them") };
+            text.push_str(&format!("  {} failed, {share} on {}\n", self.count, printable(node)));
+        }
         if let Some(line) = last_line(client, example).await {
             text.push_str(&format!("  last output of {}: {}\n", short_example, shortened(&line, MAX_LINE_CHARS)));
         }

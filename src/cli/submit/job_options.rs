@@ -120,10 +120,13 @@ pub(crate) struct JobOptions {
     /// GPUs to reserve: whole ones, or a part of one such as 0.5, which the job then shares with others
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     gpus: Option<Gpus>,
+    /// Use only GPUs with at least this memory, such as 24G. Without --gpus, the job gets one
+    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
+    gpu_mem: Option<Memory>,
     /// Another resource to reserve, such as license=1; `flockwork node --resource` sets what a node has. May be repeated
     #[arg(long = "resource", value_name = "NAME=N", value_parser = named_resource)]
     resources: Vec<(String, u32)>,
-    /// Run only on nodes with this label. May be repeated
+    /// Run only on nodes with this label; with K!=V, only on nodes without it. May be repeated
     #[arg(long, value_name = "K=V", value_parser = key_value)]
     require: Vec<(String, String)>,
     /// Time limit for each attempt, such as 90 or 1m30s. Then the attempt gets SIGTERM, and SIGKILL if it has not ended
@@ -364,7 +367,7 @@ impl JobOptions {
             context = SubmitContext::default();
         }
         let SubmitContext { cwd, cwd_optional, submitter_env } = context;
-        Ok(Spec {
+        let mut spec = Spec {
             nodes: self.nodes,
             launcher: self.launcher || self.nodes.is_some() && is_mpi_launcher(&command),
             command,
@@ -382,9 +385,9 @@ impl JobOptions {
             cpus: self.cpus.unwrap_or_default(),
             memory: self.mem.unwrap_or_default(),
             slots: self.slots,
-            gpus: self.gpus.unwrap_or_default(),
+            gpus: self.gpus.or(self.gpu_mem.map(|_| Gpus { millis: 1_000 })).unwrap_or_default(),
             resources: self.resources.iter().cloned().collect(),
-            require: self.require.iter().cloned().collect::<BTreeMap<_, _>>(),
+            require: required_labels(&self.require),
             timeout: self.timeout,
             heartbeat_timeout: self.heartbeat_timeout,
             queue_timeout: self.queue_timeout,
@@ -422,7 +425,9 @@ impl JobOptions {
             keep_output: self.keep_output.clone(),
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
             ..self.hooks.set_in(Spec::default())
-        })
+        };
+        spec.update_later(|later| later.gpu_memory = self.gpu_mem);
+        Ok(spec)
     }
 }
 
@@ -440,6 +445,7 @@ pub(crate) fn check(spec: &Spec) -> Result<(), Failure> {
         "array" if field == "array.tasks_per_job" => "--tasks-per-job".to_owned(),
         "command" => "CMD".to_owned(),
         "memory" => "--mem".to_owned(),
+        "gpu_memory" => "--gpu-mem".to_owned(),
         "files_in" => "--in".to_owned(),
         "files_out" => "--out".to_owned(),
         "limits" => "--limit".to_owned(),
@@ -452,6 +458,16 @@ pub(crate) fn check(spec: &Spec) -> Result<(), Failure> {
         Some(_) | None => String::new(),
     };
     Err(Failure::usage(format!("{option}{value}: {message}")))
+}
+
+/// The values of several `K!=V` with one key add up.
+fn required_labels(pairs: &[(String, String)]) -> BTreeMap<String, String> {
+    let mut labels = BTreeMap::new();
+    for (label, value) in pairs {
+        let earlier = labels.remove(label).filter(|_| label.ends_with('!'));
+        labels.insert(label.clone(), earlier.map_or_else(|| value.clone(), |earlier| format!("{earlier},{value}")));
+    }
+    labels
 }
 
 /// Reads a job's standard input from a file, or from this command's standard input if `from` is `-`.

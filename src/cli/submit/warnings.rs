@@ -17,6 +17,7 @@ const MONTH_SECONDS: u64 = 2_630_016;
 /// Warns of the values of a spec.
 pub(super) fn of_spec(spec: &Spec) {
     of_memory("memory", spec.memory);
+    of_memory("gpu_memory", spec.later().gpu_memory.unwrap_or_default());
     for (name, time) in [
         ("timeout", spec.timeout),
         ("heartbeat_timeout", spec.heartbeat_timeout),

@@ -1,12 +1,11 @@
 //! Asks `nvidia-smi` how busy the GPUs of this machine are, at most once in two seconds.
 
-use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::gpu_state::{GPU_QUERY, ask};
 use flockwork_model::activity::GpuSample;
 
 /// How long an answer is used again. The absence of an answer is too.
@@ -40,10 +39,8 @@ impl GpuLoad {
 }
 
 async fn ask_nvidia_smi() -> Option<String> {
-    let mut command = Command::new("nvidia-smi");
-    command.args(["--query-gpu=index,uuid,utilization.gpu,memory.used", "--format=csv,noheader,nounits"]);
-    let output = timeout(ANSWER_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output()).await.ok()?.ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    let (has_succeeded, output) = timeout(ANSWER_TIMEOUT, ask(&[GPU_QUERY])).await.ok()??;
+    has_succeeded.then_some(output)
 }
 
 /// Finds the GPU in lines such as `0, GPU-8932f937, 87, 30512`. The last field counts MiB. Unknown values are `[N/A]`.

@@ -2,6 +2,7 @@
 
 pub mod clock;
 pub mod gpu_load;
+pub mod gpu_state;
 pub mod gpus;
 pub mod inherited;
 pub mod machine;

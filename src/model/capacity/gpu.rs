@@ -33,7 +33,38 @@ pub struct Gpu {
     pub memory: Option<Memory>,
 }
 
+/// The GPUs that a node does not give out. Each field has one bit for each position.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WithheldGpus {
+    /// Processes outside of flockwork use them.
+    pub foreign: u64,
+    /// The driver reports an error.
+    pub faulty: u64,
+    /// The driver has not yet told their state.
+    pub unchecked: u64,
+}
+
+impl WithheldGpus {
+    /// Why the GPU at this position is not given out.
+    pub fn reason(self, position: usize) -> Option<&'static str> {
+        let reasons = [
+            (self.faulty, "the driver reports an error"),
+            (self.foreign, "other processes use it"),
+            (self.unchecked, "nvidia-smi has not answered yet"),
+        ];
+        reasons.into_iter().find(|(bits, _)| position < MAX_GPUS && bits >> position & 1 == 1).map(|(_, why)| why)
+    }
+}
+
 impl Gpu {
+    /// Whether the GPU has at least this memory. Its size is rounded up to GiB: a card that is sold with 24 reports 23.99.
+    #[doc(hidden)]
+    pub fn has_memory(&self, wanted: Memory) -> bool {
+        self.memory.is_some_and(|own| own.bytes.div_ceil(1 << 30) >= wanted.bytes.div_ceil(1 << 30))
+    }
+
     /// The value of the label `gpu.model`, for example `h200` for an `NVIDIA H200`. Jobs can require it.
     pub fn model_label(&self) -> Option<String> {
         let model = self.model.as_deref()?.to_ascii_lowercase();
@@ -54,6 +85,14 @@ impl GpuShares {
     /// All of `number` GPUs.
     pub fn whole(number: usize) -> Self {
         Self(vec![WHOLE; number.min(MAX_GPUS)])
+    }
+
+    /// These shares, but none of the GPUs whose positions are not `wanted`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn only(mut self, wanted: impl Fn(usize) -> bool) -> Self {
+        self.0.iter_mut().enumerate().filter(|(position, _)| !wanted(*position)).for_each(|(_, share)| *share = 0);
+        self
     }
 
     /// The need of a job that asks for `gpus`: a part of one GPU, or whole GPUs. More than that is rounded up.
@@ -98,7 +137,7 @@ impl GpuShares {
     /// Chooses a GPU for each share of `need` out of these free shares, and returns the shares at their positions.
     ///
     /// If no GPU has enough free capacity for a share, the one with the most is chosen. The result then exceeds the free
-    /// shares. A growing reservation needs this: it keeps the GPUs that will probably be free first.
+    /// shares. A hold needs this: it keeps the GPUs that will probably be free first.
     #[must_use]
     pub fn choose(&self, need: &Self) -> Self {
         let mut chosen = vec![0; self.len().max(need.len())];

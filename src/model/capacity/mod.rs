@@ -1,6 +1,8 @@
 //! Describes what nodes offer and jobs need, and tests whether the two fit.
 
 pub mod activity;
+#[doc(hidden)]
+pub mod bid;
 pub mod gpu;
 pub mod ports;
 pub mod resources;

@@ -10,7 +10,11 @@ use super::resources::Resources;
 use crate::features::{CHANGES_LEVEL, HOOKS_LEVEL, required_level};
 use crate::job::Job;
 use crate::member::{ClusterView, Member, MemberState, NodeInfo, Status};
+use crate::resources::Memory;
 use crate::spec::{Driver, Spec};
+
+/// The label by which a shape asks for `gpu_memory`.
+const GPU_MEMORY_LABEL: &str = "gpu.memory>";
 
 /// The requirements of a job on the node that runs it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,9 +49,10 @@ impl Shape {
     pub fn of(spec: &Spec) -> Self {
         let is_common = |text: &str| spec.array.is_none() || !crate::array::has_placeholder(text);
         let require = spec.require.iter().filter(|(label, value)| is_common(label) && is_common(value));
+        let gpu_memory = spec.later().gpu_memory.map(|memory| (GPU_MEMORY_LABEL.to_owned(), memory.to_string()));
         Self {
             driver: spec.driver,
-            require: require.map(|(label, value)| (label.clone(), value.clone())).collect(),
+            require: require.map(|(label, value)| (label.clone(), value.clone())).chain(gpu_memory).collect(),
             need: spec.need(),
             feature_level: required_level(spec),
         }
@@ -71,6 +76,15 @@ impl Shape {
             && info.capacity.fits(&self.need)
             && info.drivers.contains(&self.driver)
             && self.require.iter().all(|(label, value)| has_label(info, label, value))
+            && self.lack_of_large_gpus(info).is_none()
+    }
+
+    fn lack_of_large_gpus(&self, info: &NodeInfo) -> Option<Obstacle> {
+        let wanted: Memory = self.require.get(GPU_MEMORY_LABEL)?.parse().ok()?;
+        let (large, needed) = (info.gpus.iter().filter(|gpu| gpu.has_memory(wanted)).count(), self.need.gpus.len());
+        let plural = if large == 1 { "" } else { "s" };
+        (large < needed)
+            .then(|| Obstacle::Capacity(format!("{large} GPU{plural} with {}", wanted.rounded()), needed.to_string()))
     }
 
     /// Whether `member` could be one of the job's `nodes`. The ranks must be able to dial each other.
@@ -104,6 +118,9 @@ impl Shape {
         }
         if !info.drivers.contains(&self.driver) {
             return Some(Obstacle::Driver(self.driver));
+        }
+        if let Some(lack) = self.lack_of_large_gpus(info) {
+            return Some(lack);
         }
         if let Some((label, value)) = self.require.iter().find(|(label, value)| !has_label(info, label, value)) {
             return Some(Obstacle::Label(format!("{label}={value}")));
@@ -176,9 +193,24 @@ impl Shape {
 }
 
 /// Whether the node has a label with this value. Each node also has the label `node`, with its name and with its id. For
-/// `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`.
+/// `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`. A label that ends with `!` excludes the values
+/// between its commas.
 #[doc(hidden)]
 pub fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
+    if let Some(excluded) = label.strip_suffix('!').filter(|_| !info.labels.contains_key(label)) {
+        // A node with several models has no label for them.
+        let models = || info.gpus.iter().filter(|_| excluded == "gpu.model").filter_map(|gpu| gpu.model_label());
+        let has = |value: &str| {
+            has_value(info, excluded, value)
+                || models().any(|model| model == value || model.split('-').any(|word| word == value))
+        };
+        return !value.split(',').map(str::trim).chain([value]).any(has);
+    }
+    // The GPUs are counted with the capacity.
+    label == GPU_MEMORY_LABEL || has_value(info, label, value)
+}
+
+fn has_value(info: &NodeInfo, label: &str, value: &str) -> bool {
     info.labels.get(label).is_some_and(|own| own == value)
         || label == "gpu.model" && info.labels.get(label).is_some_and(|own| own.split('-').any(|word| word == value))
         || label == "node" && (info.name == value || info.node.to_string() == value)
@@ -195,6 +227,7 @@ impl Obstacle {
                 format!("{runs} {version}, which is too old for this job")
             }
             Self::Driver(driver) => format!("{has} no {} driver", driver.as_str()),
+            Self::Label(label) if label.contains("!=") => format!("{is} excluded by {label}"),
             Self::Label(label) => format!("{has} no label {label}"),
             Self::Capacity(capacity, need) => format!("{has} {capacity}, and the job takes {need}"),
         }

@@ -10,14 +10,26 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::resources::Resources;
+use crate::bid::Bid;
 use crate::encoding::{at_most, is_default};
+use crate::gpu::WithheldGpus;
+use crate::id::NodeId;
+use crate::job::Job;
 use crate::jobs::driver::Driver;
+use crate::member::NodeInfo;
+use crate::resources::Memory;
 use crate::time::Timestamp;
 
 /// The time after which past use counts half.
 pub const HALF_LIFE: Duration = Duration::from_secs(24 * 3_600);
+/// The time between SIGTERM and SIGKILL for a job without `stop_grace`.
+pub const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(5);
+
 /// The maximum number of waiting jobs that a node names.
 pub const MAX_HEADS: usize = 12;
+/// The maximum number of avoided nodes that are named for one job.
+pub const MAX_AVOIDED_NODES: usize = 8;
+
 /// The maximum number of people whose use a node names.
 pub const MAX_PEOPLE: usize = 32;
 /// The maximum size of [`Sharing`] as JSON, in bytes. It must fit into one gossip value beside the rest of the load.
@@ -38,18 +50,64 @@ pub struct Lane {
     pub person: String,
 }
 
-/// The place of a waiting job in the order of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The place of a waiting job in the order of the cluster, and what a node must know to let it start.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ticket {
     /// The lane of the job.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lane: Lane,
     /// Since when the job has waited, minus a minute for each step of its priority, in seconds since 1970.
     pub rank: i64,
+    /// The time limit of an attempt with its grace, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<u32>,
+    /// The number of nodes on which the job runs at once, less one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub other_nodes: u32,
+    /// The memory that each GPU of the job must have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_memory: Option<Memory>,
+}
+
+impl Ticket {
+    /// The ticket of a job with this rank.
+    pub fn of(record: &Job, rank: i64) -> Self {
+        let spec = record.spec();
+        let time = record.timeout().map(|limit| limit + spec.stop_grace.unwrap_or(DEFAULT_STOP_GRACE));
+        Self {
+            lane: record.lane(),
+            rank,
+            seconds: time.map(|time| time.as_secs_f64().ceil() as u32),
+            other_nodes: spec.nodes.unwrap_or(1).saturating_sub(1),
+            gpu_memory: spec.later().gpu_memory,
+        }
+    }
+
+    /// The longest time for which an attempt has its capacity.
+    pub fn time(&self) -> Option<Duration> {
+        self.seconds.map(|seconds| Duration::from_secs(seconds.into()))
+    }
+
+    /// Returns `resources` of a node without the GPUs that are too small for the job.
+    pub fn usable(&self, resources: Resources, node: &NodeInfo) -> Resources {
+        let Some(wanted) = self.gpu_memory else { return resources };
+        Resources {
+            gpus: resources.gpus.only(|at| node.gpus.get(at).is_some_and(|gpu| gpu.has_memory(wanted))),
+            ..resources
+        }
+    }
+
+    /// Whether this job comes before `other`, however much their users have used.
+    pub fn outranks(&self, other: &Self) -> bool {
+        if self.lane.preemptible != other.lane.preemptible {
+            return other.lane.preemptible;
+        }
+        (self.lane.urgent || self.lane.person == other.lane.person) && self.rank < other.rank
+    }
 }
 
 /// The first of some jobs that wait on one owner, and that have the same lane and the same requirements.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// The place of the job.
     pub ticket: Ticket,
@@ -61,6 +119,12 @@ pub struct Head {
     /// The labels that a node must have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub require: BTreeMap<String, String>,
+    /// Whether no node is to hold capacity for the job, because its last hold has lapsed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_passive: bool,
+    /// Some of the nodes that the job avoids now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "at_most::<_, _, MAX_AVOIDED_NODES>")]
+    pub avoids: Vec<NodeId>,
 }
 
 impl Head {
@@ -113,6 +177,18 @@ pub struct Sharing {
     /// Absent if no job on the node can be preempted now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reclaimable: Option<Reclaimable>,
+    /// When the node could start the job that is first for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bid: Option<Bid>,
+    /// The most nodes that one of the waiting jobs needs at once, if that is more than one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub widest: u32,
+    /// Whether the last jobs with GPUs have all failed on the node. Packing then fills other nodes first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub fails_gpu_jobs: bool,
+    /// The GPUs that the node does not give out.
+    #[serde(skip_serializing_if = "is_default")]
+    pub withheld_gpus: WithheldGpus,
 }
 
 impl Sharing {
@@ -171,9 +247,9 @@ mod tests {
 
     #[test]
     fn long_names_and_labels_fit_into_gossip() {
-        let ticket = Ticket { lane: Lane::default(), rank: 0 };
+        let ticket = Ticket::default();
         let require = [("label".to_owned(), "x".repeat(300))].into();
-        let heads = vec![Head { ticket, need: Resources::default(), driver: None, require }; MAX_HEADS];
+        let heads = vec![Head { ticket, require, ..Head::default() }; MAX_HEADS];
         let people = vec![PersonUse { person: "y".repeat(64), ..PersonUse::default() }; MAX_PEOPLE];
         let mut sharing = Sharing { heads, people, ..Sharing::default() };
         sharing.shrink();

@@ -19,6 +19,14 @@ pub const UNKNOWN_FIELDS_LEVEL: u16 = 1;
 #[doc(hidden)]
 pub const SAVED_WORK_LEVEL: u16 = 3;
 
+/// The lowest feature level of nodes that gossip [bids](crate::bid), and say when a job fits into the capacity that they hold.
+#[doc(hidden)]
+pub const HOLDS_LEVEL: u16 = 3;
+
+/// The lowest feature level of nodes that know `!=` in `require`.
+#[doc(hidden)]
+pub const EXCLUSION_LEVEL: u16 = 3;
+
 /// The lowest feature level of nodes that keep the order in which an attempt wrote its two outputs.
 pub const OUTPUT_ORDER_LEVEL: u16 = 1;
 
@@ -69,6 +77,13 @@ const FEATURES: &[Feature] = &[
     Feature { level: 1, name: "files_in", is_used: |spec| !spec.files_in.is_empty(), leave_out: None },
     Feature { level: 1, name: "files_out", is_used: |spec| !spec.files_out.is_empty(), leave_out: None },
     Feature { level: 1, name: "gpus", is_used: |spec| spec.gpus.millis > 0, leave_out: None },
+    Feature { level: 3, name: "gpu_memory", is_used: |spec| spec.later().gpu_memory.is_some(), leave_out: None },
+    Feature {
+        level: EXCLUSION_LEVEL,
+        name: "`!=` in require",
+        is_used: |spec| spec.require.keys().any(|label| label.ends_with('!')),
+        leave_out: None,
+    },
     Feature { level: 2, name: "hold", is_used: |spec| spec.hold, leave_out: None },
     Feature { level: 2, name: "preemptible", is_used: |spec| spec.preemptible, leave_out: None },
     Feature { level: 2, name: "stop_grace", is_used: |spec| spec.stop_grace.is_some(), leave_out: None },

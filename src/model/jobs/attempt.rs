@@ -320,6 +320,14 @@ impl Attempt {
         self.outcome.reason.strip_prefix(STOPPING_PREFIX).filter(|_| self.is_live())
     }
 
+    /// Whether the program could not start, and the attempt was returned so that another node tries.
+    #[doc(hidden)]
+    pub fn has_failed_to_start(&self) -> bool {
+        self.outcome.phase == Phase::Returned
+            && self.started_at.is_none()
+            && matches!(self.outcome.exit, Some(Exit::Code(1..)))
+    }
+
     /// The fencing token. It grows with each attempt.
     pub fn fence(&self) -> Fence {
         Fence::new(self.claim.number, self.claim.executor.node)

@@ -67,7 +67,8 @@ impl Job {
     }
 
     /// The attempt that ran last: the newest one, unless an earlier attempt continued beside it and outlasted it.
-    pub(super) fn last_attempt(&self) -> Option<&Attempt> {
+    #[doc(hidden)]
+    pub fn last_attempt(&self) -> Option<&Attempt> {
         let survivors: Vec<&Attempt> = self.marked().filter(|attempt| attempt.was_revived()).collect();
         let is_outlasted = |attempt: &Attempt| {
             survivors.iter().any(|survivor| ran_beside(survivor, attempt) && survivor.outcome.at >= attempt.outcome.at)

@@ -433,9 +433,9 @@ pub enum Message {
     RequestTurn {
         /// The free capacity.
         free: Resources,
-        /// The lane of the jobs, and their worst rank.
+        /// The lane of the jobs, their worst rank, and their longest time limit.
         until: Ticket,
-        /// The maximum number of jobs.
+        /// The maximum number of jobs. With 0, the sender only says that the job for which it holds capacity fits.
         jobs: u32,
     },
     /// Answers a `RequestTurn` with the jobs that still wait. Gossip would bring this later.
@@ -448,7 +448,8 @@ pub enum Message {
         #[serde(deserialize_with = "at_most::<_, _, MAX_HEADS>")]
         heads: Vec<Head>,
     },
-    /// Asks the receiver to keep the capacity that becomes free for one rank of a job. The owner repeats this every second.
+    /// Asks the receiver to keep the capacity that becomes free for a job. The owner repeats this every second, and
+    /// ends it with a need of nothing.
     KeepCapacity {
         /// The id of the job.
         job: ObjectId,

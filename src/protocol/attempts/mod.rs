@@ -1,6 +1,5 @@
-//! Tracks the attempts that this node executes, and the capacity that they take.
+//! Tracks the attempts that this node executes.
 
 pub mod pods;
 pub mod ranks;
 pub mod reported_outcomes;
-pub mod reservations;

@@ -67,7 +67,7 @@ pub fn summarize_waiting_jobs<'a>(
 
 /// Whether a new node could probably run jobs of this shape: most of the present nodes could. A job that requires a
 /// certain node cannot run on a new one.
-fn would_fit_new_node(shape: &Shape, view: &ClusterView) -> bool {
+pub(crate) fn would_fit_new_node(shape: &Shape, view: &ClusterView) -> bool {
     let (fitting, others): (Vec<&Member>, Vec<&Member>) =
         view.values().filter(|member| member.takes_work()).partition(|member| shape.fits(member));
     !shape.require.contains_key("node") && fitting.len() > others.len()
@@ -151,6 +151,12 @@ pub fn plan_scaling(
     } else {
         format!("the jobs fill {in_use} of {nodes} node{}", if nodes == 1 { "" } else { "s" })
     };
+    let widest =
+        live().filter_map(|member| Some(member.info.load.sharing.as_ref()?.widest as usize)).max().unwrap_or(0);
+    if widest > needed {
+        reason = format!("a job waits for {widest} nodes at once");
+    }
+    let needed = needed.max(widest);
     let suspect = view.values().find(|member| member.state == MemberState::Suspect);
     if let Some(suspect) = suspect.filter(|_| needed < nodes) {
         reason.push_str(&format!("; none is removed while {} does not answer", suspect.info.name));

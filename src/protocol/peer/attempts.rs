@@ -61,7 +61,7 @@ impl Peer {
     pub(super) fn reconcile_own_attempts(&mut self, now: Now, job: ObjectId) {
         // If every executor has reported its outcome, only a pod or reserved capacity can be left. Most records need
         // not be unpacked for this check.
-        let is_at_work = || self.reservations.holds_any_of(job) || self.pods.runs(job);
+        let is_at_work = || self.dispatcher.reservations().holds_any_of(job) || self.pods.runs(job);
         let concerns =
             |held: &Held<'_>| held.summary.has_attempts() && (held.summary.has_unreported_attempts() || is_at_work());
         let Some(record) = self.records.get(job).filter(concerns).map(|held| held.record()) else {
@@ -80,7 +80,7 @@ impl Peer {
                 continue;
             }
             if !attempt.is_live() && self.pods.get(*claim).is_none() {
-                self.scheduler.is_due |= self.reservations.release(*claim);
+                self.dispatcher.release_capacity(*claim);
                 if attempt.claim.executor == self.me && attempt.lost_mark().is_none() {
                     continue;
                 }
@@ -191,7 +191,7 @@ impl Peer {
             return None;
         }
         if !self.takes_jobs() {
-            self.reservations.release(claim);
+            self.dispatcher.release_capacity(claim);
             self.return_attempt(now, job, claim, NO_NEW_WORK);
             return None;
         }
@@ -221,7 +221,7 @@ impl Peer {
             pod.rank = record.round(claim).and_then(|round| round.rank_on(self.me.node)).unwrap_or(0);
         }
         self.update_pod_timeout(record, claim);
-        self.count_use(now, job, record.spec().submitted_by.as_deref().unwrap_or_default(), &record.need());
+        self.dispatch(now, |dispatcher, cx| dispatcher.handle_start(cx, record));
         let start = PodStart {
             key,
             number: attempt.claim.number,
@@ -243,7 +243,7 @@ impl Peer {
     /// Returns the GPUs that an attempt may use, or `None` if this node does not assign GPUs.
     fn gpus_of(&self, claim: Dot) -> Option<Vec<String>> {
         let gpus = self.config.gpus.as_ref()?;
-        let used = self.reservations.gpus_of(claim).filter_map(|position| gpus.get(position));
+        let used = self.dispatcher.reservations().gpus_of(claim).filter_map(|position| gpus.get(position));
         Some(used.map(|gpu| gpu.index.clone()).collect())
     }
 
@@ -275,6 +275,7 @@ impl Peer {
             && pod.changed_timeout.unwrap_or(record.spec().timeout) != timeout
         {
             pod.changed_timeout = Some(timeout);
+            self.dispatcher.handle_time_limit(record);
             self.storage_queue.send(Effect::SetPodTimeout { key: AttemptKey { job: record.id, claim }, timeout });
         }
     }
@@ -321,6 +322,7 @@ impl Peer {
             PodEvent::Postponed { key } => self.handle_postponed_pod(now, key),
             PodEvent::Started { key, at } => {
                 self.counters.started += 1;
+                self.dispatcher.handle_program_start(now.moment, key.job);
                 self.release_start_checkpoint(key);
                 if self.follower_number(key).is_none() {
                     let remark = self.pods.start_note(key.claim);
@@ -351,10 +353,10 @@ impl Peer {
         let follower = self.follower_number(key);
         let pod = self.pods.remove(key.claim);
         if ending.cause != Some(EndCause::NodeLost) {
-            self.shares.end(now.moment, key.job);
+            self.dispatcher.end_use(now.moment, key.job);
         }
         self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
-        self.scheduler.is_due |= self.reservations.release(key.claim);
+        self.dispatcher.release_capacity(key.claim);
         if self.sabotage.has(Bug::IgnoreLateReports)
             && self.records.get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
         {

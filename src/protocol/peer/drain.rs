@@ -72,7 +72,7 @@ impl Peer {
         self.closed_drivers = (!is_open).then(|| self.membership.me().drivers.clone());
         self.membership.update_own(|info| info.drivers = drivers);
         self.gossip_urgently = true;
-        self.scheduler.handle_view_change();
+        self.dispatcher.handle_view_change();
         if !is_open {
             self.return_pods(now, EndCause::NodeClosed);
         }

@@ -41,18 +41,19 @@ impl Peer {
         let view = self.membership.view();
         let member = view.get(&node).filter(|member| member.state == MemberState::Alive)?;
         let (job, _) = self.next_early_task(now).filter(|(job, of)| {
-            *of == array
-                && self.scheduler.may_run_on(now.moment, *job, node, view)
-                && (node != self.me.node || self.reservations.passes_on_to(*job))
+            *of == array && self.dispatcher.may_claim_early(&self.placement_context(now), *job, node)
         })?;
         let executor = Actor { node, generation: member.info.generation };
         self.task_rates.handle_claim(array, node);
-        Some(self.write_claim(now, job, executor))
+        Some(self.write_claim(now, &self.records.get(job)?.record(), executor, Vec::new()))
     }
 
     /// Returns the first waiting job and its array, if the job may be claimed early. So no task overtakes another job.
     fn next_early_task(&self, now: Now) -> Option<(ObjectId, ObjectId)> {
-        let job = self.own_next_in_order(now).filter(|job| !self.jobs_to_reconcile.contains(job))?;
+        let job = self
+            .dispatcher
+            .own_next_in_order(&self.placement_context(now))
+            .filter(|job| !self.jobs_to_reconcile.contains(job))?;
         let held = self.records.get(job).filter(|held| !held.summary.has_attempts())?;
         Some((job, group_of_eligible(&held.record())?))
     }
@@ -66,7 +67,7 @@ impl Peer {
     pub(super) fn take_or_await_capacity(&mut self, now: Now, record: &Job, claim: Dot) -> bool {
         let job = record.id;
         if self.early_claims.contains(claim)
-            || self.reservations.take(job, claim, &record.need())
+            || self.dispatch(now, |dispatcher, cx| dispatcher.take_capacity(cx, record, claim))
             || self.sabotage.has(Bug::ExceedCapacity)
         {
             return true;
@@ -84,7 +85,7 @@ impl Peer {
                 self.early_claims.remove(claim);
                 continue;
             };
-            if !self.reservations.take(job, claim, &record.need()) {
+            if !self.dispatch(now, |dispatcher, cx| dispatcher.take_capacity(cx, &record, claim)) {
                 break;
             }
             progress = true;
@@ -114,14 +115,14 @@ impl Peer {
             && self.is_ready_for_sequence(key)
         {
             self.early_claims.remove(claim);
-            self.reservations.share(job, claim, first.key.claim);
+            self.dispatcher.share_capacity(job, claim, first.key.claim);
             match self.prepare_pod(now, job, claim) {
                 Some(start) => {
                     // The first pod counts for the whole sequence.
-                    self.shares.end(now.moment, job);
+                    self.dispatcher.end_use(now.moment, job);
                     followers.push(start);
                 }
-                None => _ = self.reservations.release(claim),
+                None => self.dispatcher.release_capacity(claim),
             }
         }
         followers
@@ -141,8 +142,8 @@ impl Peer {
             return self.cancel_start(now, key, reason);
         }
         self.pods.remove(key.claim);
-        self.reservations.release(key.claim);
-        self.scheduler.is_due = true;
+        self.dispatcher.release_capacity(key.claim);
+        self.dispatcher.wake();
         self.jobs_to_reconcile.insert(key.job);
         if let Some(record) = self.record_if_claimed(key) {
             self.early_claims.put_back(now.moment, key, group_of(&record));
@@ -155,6 +156,7 @@ impl Peer {
         if let Some(attempt) = record.attempts.get(&key.claim) {
             let group = group_of(&record);
             self.task_rates.handle_end(now.moment, group, attempt);
+            self.dispatcher.handle_outcome(now.moment, &record, attempt);
             self.early_claims.handle_run_time(group, run_time(attempt).unwrap_or(Duration::MAX));
         }
     }

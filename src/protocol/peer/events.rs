@@ -65,8 +65,8 @@ impl Peer {
             held: self.records.len() as u64,
             open: self.records.open().len() as u64,
             owned: owned.map(|partition| u64::from(self.records.open_in(partition))).sum(),
-            waiting: (self.scheduler.backlog() + self.gathering.waiting()) as u64,
-            impossible: self.scheduler.unplaceable() as u64,
+            waiting: self.dispatcher.queue().backlog() as u64,
+            impossible: self.dispatcher.queue().unplaceable() as u64,
             pods: self.pods.iter().count() as u64,
         };
         let not_ready = self.membership.conflict().or_else(|| match self.status() {

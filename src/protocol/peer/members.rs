@@ -12,12 +12,12 @@ use std::time::Duration;
 use rand::Rng;
 
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::member::{Load, Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
+use flockwork_model::member::{Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::request::{ErrorCode, EventKind, Request, RequestError};
 use flockwork_model::service::MAX_SERVICES_OF_NODE;
 use flockwork_model::spec::Driver;
-use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::time::Now;
 use flockwork_model::wire::{Message, Probe};
 
 use super::super::autoscale::summarize_waiting_jobs;
@@ -39,7 +39,7 @@ impl Peer {
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
         let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
         self.membership.handle_node_infos(now, node_infos);
-        nodes.into_iter().for_each(|node| self.read_sharing_of(node));
+        nodes.into_iter().for_each(|node| self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node)));
     }
 
     pub fn handle_probe(&mut self, now: Now, from: SocketAddr, probe: Probe, by_link: bool) {
@@ -102,7 +102,7 @@ impl Peer {
             }
         });
         // Jobs that wait on this node may need this driver. Jobs on other nodes arrive when this node requests work.
-        self.scheduler.is_due = true;
+        self.dispatcher.wake();
     }
 
     /// Forgets a member that is down or has left, before `forget_after` has passed. An operator does this if the member
@@ -181,7 +181,7 @@ impl Peer {
                             self.handle_node_down(node);
                         } else if was.is_none_or(|was| matches!(was, MemberState::Down | MemberState::Left)) {
                             self.blobs.handle_node_returned(node);
-                            self.read_sharing_of(node);
+                            self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
                         }
                         self.publish_event(now, kind);
                     }
@@ -263,9 +263,8 @@ impl Peer {
     fn handle_node_down(&mut self, node: NodeId) {
         self.replication.handle_node_down(node);
         self.comparison.handle_node_down(node);
-        self.other_owners.remove(node);
-        self.preemption_requests.executors.remove(&node);
-        self.jobs_to_reconcile.extend(self.scheduler.handle_node_down(node));
+
+        self.jobs_to_reconcile.extend(self.dispatcher.handle_node_down(node));
     }
 
     /// Returns the partitions of which this node holds records, or may hold some after a restart. On a full disk,
@@ -284,9 +283,10 @@ impl Peer {
         if !due && !self.gossip_urgently {
             return false;
         }
-        let (mut load, held, ring) = (self.load(), self.held_or_on_disk(), self.ring.fingerprint());
+        let (mut load, held, ring) =
+            (self.dispatcher.load(&self.placement_context(now)), self.held_or_on_disk(), self.ring.fingerprint());
         let (departed, dismissed) = (self.membership.departed(), self.membership.dismissed());
-        let idle_since = self.idle_since(now);
+        let idle_since = self.dispatch(now, |dispatcher, cx| dispatcher.idle_since(cx));
         let known = self.membership.me();
         let waiting = if load.backlog.min(known.load.backlog) > 0 && now.moment < self.next_backlog_update {
             load.backlog = known.load.backlog;
@@ -295,7 +295,7 @@ impl Peer {
             self.next_backlog_update = now.moment + BACKLOG_UPDATE_INTERVAL;
             self.waiting_demands(now)
         };
-        load.sharing = self.sharing_to_gossip(now, &load);
+        load.sharing = self.dispatch(now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
         let awaited = self.old_copies.to_gossip();
         self.membership.update_own(|info| {
@@ -313,9 +313,6 @@ impl Peer {
         let changed = self.published.as_ref().is_none_or(|(_, published)| *published != info);
         let urgent = std::mem::take(&mut self.gossip_urgently);
         if due {
-            self.help_starved_jobs(now);
-            self.preempt(now);
-            self.ask_for_work(now);
             if self.save_members_at.take_if(|at| *at <= now.moment).is_some() {
                 self.save_changed_members();
             }
@@ -337,30 +334,13 @@ impl Peer {
         changed || due
     }
 
-    /// Returns the capacity in use and the number of jobs that wait. Only gossip adds `sharing`.
-    pub(super) fn load(&self) -> Load {
-        Load {
-            used: self.reservations.used(),
-            backlog: u32::try_from(self.scheduler.backlog()).unwrap_or(u32::MAX),
-            sharing: None,
-            ..self.membership.me().load
-        }
-    }
-
     /// Returns the resources for which jobs wait that this node owns. The tasks that an array has not created yet are
     /// included, because an array creates only as many as the present nodes can run.
     fn waiting_demands(&self, now: Now) -> Vec<WaitingDemand> {
         let tasks = |array| self.records.task_counts(array);
-        let waiting = self.scheduler.waiting_jobs(now).chain(self.arrays.uncreated_tasks(tasks));
-        summarize_waiting_jobs(waiting, self.membership.view(), |queue| self.free_places(now, queue))
-    }
-
-    /// Returns since when no job has run on this node, or `None` while one runs.
-    fn idle_since(&mut self, now: Now) -> Option<Timestamp> {
-        let has_run_job = self.reservations.take_activity();
-        let known = self.membership.me().idle_since.filter(|_| !has_run_job);
-        // A hook takes only a port.
-        let used = self.reservations.used();
-        (used.is_zero() && used.ports.is_empty()).then(|| known.unwrap_or(now.wall))
+        let waiting = self.dispatcher.queue().waiting_jobs(now).chain(self.arrays.uncreated_tasks(tasks));
+        summarize_waiting_jobs(waiting, self.membership.view(), |queue| {
+            self.dispatcher.free_places(&self.placement_context(now), queue)
+        })
     }
 }

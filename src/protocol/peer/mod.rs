@@ -23,10 +23,7 @@
 //! | [`Agreement`] | which ended records can be sealed |
 //! | [`UnlistedHolders`] | which nodes hold records, although gossip does not say so yet |
 //! | [`Handoff`] | which nodes have the same records as this node, while it leaves |
-//! | [`Scheduler`], [`Reservations`] | which jobs wait, and which node has free capacity for them |
-//! | [`Gathering`] | which jobs wait for several nodes at once |
-//! | [`OtherOwners`], [`Shares`] | which jobs wait on other nodes, and how much each person has used |
-//! | [`PreemptionRequests`], [`Promises`] | for which waiting jobs preemptible ones are stopped |
+//! | [`Dispatcher`] | which waiting job starts on which nodes, and who has the capacity of this node |
 //! | [`TaskRates`], [`EarlyClaims`] | how many short tasks are claimed early, and which wait for a slot of this node |
 //! | [`Pods`] | the attempts that run on this node |
 //! | [`Arrays`] | which tasks of an array exist, and how far it is |
@@ -43,7 +40,6 @@ mod drain;
 mod early_claims;
 mod events;
 mod full_disk;
-mod gathering;
 mod imports;
 mod kept_work;
 mod kinds;
@@ -53,12 +49,10 @@ mod newer_checkpoints;
 mod node_impact;
 mod placing;
 mod pod_reports;
-mod preempting;
 mod ranks;
 mod reconcile;
 mod ring_changes;
 mod serve;
-mod sharing;
 mod updates;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -85,7 +79,6 @@ use self::kinds::files::KeptFiles;
 use self::kinds::needed_jobs::NeededJobs;
 use self::newer_checkpoints::NewerCheckpoint;
 use self::ranks::OwnRanks;
-use self::sharing::SharingReport;
 use super::absences::Absences;
 use super::agreement::Agreement;
 use super::arrays::Arrays;
@@ -100,7 +93,6 @@ use super::effect::Effect;
 use super::event_follower::EventFollower;
 use super::event_log::EventLog;
 use super::flows::Flows;
-use super::gathering::Gathering;
 use super::handoff::Handoff;
 use super::heavy_requests::HeavyRequests;
 use super::hooks::FailureSearches;
@@ -108,20 +100,16 @@ use super::job_statistics::JobStatistics;
 use super::long_polls::LongPolls;
 use super::membership::Membership;
 use super::old_copies::{HoldBack, OldCopies};
-use super::order::OtherOwners;
 use super::ownership::Ownership;
 use super::pending_submits::PendingSubmits;
+use super::placement::dispatcher::Dispatcher;
 use super::pods::Pods;
-use super::preemption::{PreemptionRequests, Promises};
 use super::records::Records;
 use super::replication::Replication;
 use super::reported_outcomes::ReportedOutcomes;
-use super::reservations::Reservations;
 use super::review_batch::ReviewBatch;
 use super::ring::Ring;
 use super::sabotage::Sabotage;
-use super::scheduler::Scheduler;
-use super::shares::Shares;
 use super::storage_queue::{Outgoing, StorageQueue};
 use super::unlisted_holders::UnlistedHolders;
 use flockwork_model::previous_run::PreviousRunOutcomes;
@@ -177,16 +165,7 @@ pub struct Peer {
     storage_queue: StorageQueue,
     replication: Replication<CopyWaiter>,
     comparison: Comparison,
-    scheduler: Scheduler,
-    gathering: Gathering,
-    reservations: Reservations,
-    other_owners: OtherOwners,
-    /// Whether this node has kept capacity for a job of another owner, and must ask for it.
-    has_kept_capacity: bool,
-    shares: Shares,
-    sharing_report: SharingReport,
-    preemption_requests: PreemptionRequests,
-    promises: Promises,
+    dispatcher: Dispatcher,
     /// The drivers of this node, while it is closed to jobs.
     closed_drivers: Option<BTreeSet<Driver>>,
     task_rates: TaskRates,
@@ -249,8 +228,6 @@ pub struct Peer {
     next_backlog_update: Moment,
     /// When the members are saved, if they have changed in a large cluster.
     save_members_at: Option<Moment>,
-    /// When this node last asked for work, and the number of free slots that it had then.
-    asked_for_work: Option<(Moment, u32)>,
     full_disk: FullDisk,
     /// The progress of the handoff, while this node shuts down.
     leaving: Option<Handoff>,
@@ -324,7 +301,7 @@ impl Peer {
         let outlasting = members.iter().find(|member| member.node == me.node).and_then(|own| own.awaited.clone());
         let old_copies = OldCopies::new(outlasting.unwrap_or_default(), moment + timing.repair_after);
         node_info.awaited = old_copies.to_gossip();
-        let shares = Shares::new(moment, node_info.load.sharing.iter().flat_map(|saved| saved.people_at(now.wall)));
+        let dispatcher = Dispatcher::new(now, config.capacity.clone(), node_info.load.sharing.as_deref(), !seed);
         let membership = Membership::new(now, &config, node_info, members, rng.next_u64());
         Self {
             me,
@@ -339,16 +316,8 @@ impl Peer {
             blobs,
             replication: Replication::new(me.generation, timing.resend_after),
             comparison: Comparison::new(me.generation, timing.resend_after * 4),
-            scheduler: Scheduler::default(),
-            gathering: Gathering::default(),
-            other_owners: OtherOwners::default(),
-            has_kept_capacity: false,
-            shares,
-            sharing_report: SharingReport::default(),
-            preemption_requests: PreemptionRequests::default(),
-            promises: Promises::default(),
+            dispatcher,
             closed_drivers: None,
-            reservations: Reservations::new(config.capacity.clone()),
             task_rates: TaskRates::default(),
             early_claims: EarlyClaims::default(),
             arrays: Arrays::default(),
@@ -386,7 +355,6 @@ impl Peer {
             gossip_urgently: true,
             next_backlog_update: moment,
             save_members_at: None,
-            asked_for_work: None,
             full_disk: FullDisk::default(),
             leaving: None,
             counters: PeerCounters::default(),
@@ -409,7 +377,7 @@ impl Peer {
     pub fn plant(&mut self, sabotage: Sabotage) {
         self.sabotage = sabotage;
         self.client_requests.plant(sabotage);
-        self.scheduler.plant(sabotage);
+        self.dispatcher.plant(sabotage);
         self.arrays.plant(sabotage);
     }
 
@@ -501,33 +469,21 @@ impl Peer {
             Message::Checked { round, same } => self.handle_checked(now, from, round, &same),
             Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
             Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
-            Message::Offer { job, need, grow, ticket } => {
-                let accepted = self.reserve_for_offer(now, from, job, need, grow, ticket.as_ref());
-                self.send(from, Message::OfferAnswer { job, accepted, load: self.load() });
-            }
-            Message::OfferAnswer { job, accepted, load } => self.handle_offer_answer(now, from, job, accepted, load),
-            Message::CancelOffer { job } => {
-                self.reservations.cancel(job);
-                self.scheduler.is_due = true;
-            }
+            Message::Offer { .. }
+            | Message::OfferAnswer { .. }
+            | Message::CancelOffer { .. }
+            | Message::RequestWork { .. }
+            | Message::RequestTurn { .. }
+            | Message::Heads { .. }
+            | Message::KeepCapacity { .. }
+            | Message::Preempt { .. }
+            | Message::CannotPreempt { .. } => self.handle_placement_message(now, from, message),
             Message::Start { record, claim } => {
                 let job = record.id;
                 if self.absorb(now, from, record).is_some() {
                     self.start_pod(now, job, claim);
                 }
             }
-            Message::RequestWork { free } => self.handle_request_work(now, from, free),
-            Message::RequestTurn { free, until, jobs } => self.handle_request_turn(now, from, free, &until, jobs),
-            Message::Heads { has_offered, revision, heads } => {
-                self.handle_heads(now, from, has_offered, revision, &heads);
-            }
-            Message::KeepCapacity { job, need, ticket } => self.keep_capacity(now, from, job, need, &ticket),
-            Message::Preempt { job, need } => {
-                if !self.make_room(now, job, need) {
-                    self.send(from, Message::CannotPreempt { job });
-                }
-            }
-            Message::CannotPreempt { job } => self.preemption_requests.handle_refusal(now.moment, from, job),
             Message::Request { call, request } => self.serve(now, Caller::Peer { node: from, call }, request),
             Message::Response { call, response } => self.handle_response(now, from, call, response),
         }
@@ -592,7 +548,7 @@ impl Peer {
                         && self.storage_queue.is_stored(job)
                         && self.replication.is_complete(job)
                 });
-                let has_work = self.heavy_requests.end_step() | self.scheduler.end_step()
+                let has_work = self.heavy_requests.end_step() | self.dispatcher.end_step()
                     || !self.jobs_to_reconcile.is_empty()
                     || !self.fetches.is_empty()
                     || self.kept_files.has_work()
@@ -616,11 +572,8 @@ impl Peer {
             self.membership.poll_timeout(),
             self.replication.poll_timeout(),
             self.comparison.poll_timeout(),
-            self.scheduler.poll_timeout(),
-            self.gathering.poll_timeout(),
+            self.dispatcher.poll_timeout(),
             self.own_ranks.poll_timeout(),
-            self.other_owners.poll_timeout(),
-            self.reservations.poll_timeout(),
             self.early_claims.poll_timeout(),
             self.storage_queue.poll_timeout(),
             self.client_requests.poll_timeout(),
@@ -650,16 +603,8 @@ impl Peer {
         }
         self.comparison.handle_timeout(moment);
         self.storage_queue.handle_timeout(moment);
-        for (job, node) in self.scheduler.handle_timeout(moment) {
-            self.send(node, Message::CancelOffer { job });
-            self.jobs_to_reconcile.insert(job);
-        }
-        if let Some((job, nodes)) = self.gathering.handle_timeout(moment) {
-            self.cancel_offers(job, &nodes);
-        }
+        self.dispatch(now, Dispatcher::handle_timeout);
         self.review_ranks(now);
-        self.scheduler.is_due |= self.reservations.handle_timeout(moment);
-        self.scheduler.is_due |= self.other_owners.handle_timeout(moment);
         self.return_overdue_early_claims(now);
         self.client_requests.handle_timeout(moment, self.ring.routing(self.membership.view()));
         for partition in self.ownership.handle_timeout(moment) {
@@ -749,14 +694,7 @@ impl Peer {
         }
         progress |= self.run_changed_arrays(now);
         progress |= self.look_up_equal_jobs(now);
-        self.gathering.is_due |= self.scheduler.is_due;
-        progress |= self.gather(now);
-        if self.scheduler.wants_pass() || self.has_kept_capacity && self.other_owners.awaited().is_none() {
-            progress |= self.start_early_claims(now);
-            progress |= self.place_hooks(now);
-            progress |= self.schedule(now);
-            progress |= self.claim_early(now);
-        }
+        progress |= self.place(now);
         while let Some((to, message)) = self.replication.poll_push(now.moment, &self.records, &mut self.blobs) {
             progress = true;
             self.send(to, message);

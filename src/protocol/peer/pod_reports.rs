@@ -6,11 +6,14 @@
 //! - Nothing of these is stored for a person who has used up the quota of the disk.
 //! - When a pod ends, its outcome and everything it leaves behind are written in one change.
 
+use crate::placement::scheduler::tries_another_node;
+use flockwork_model::attempt::Phase;
 use flockwork_model::blob::Blob;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::MemberState;
+use flockwork_model::pod::PodEnd;
 use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
 use flockwork_model::request::Receipt;
 use flockwork_model::time::{Now, Timestamp};
@@ -189,6 +192,11 @@ impl Peer {
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
         self.keep_own_blobs(now, result.into_iter().chain(contents.into_blobs()));
         let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.may_write_later_fields());
+        let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
+            && self
+                .records
+                .get(key.job)
+                .is_some_and(|held| tries_another_node(&held.record(), self.me.node, self.membership.view()));
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
         self.write(now, key.job, |record, dot| {
@@ -203,7 +211,10 @@ impl Peer {
             if let Some(files) = files {
                 record.save_files(dot, key.claim, files);
             }
-            let outcome = attempt_outcome(record, key.claim, dot, ending, remark);
+            let mut outcome = attempt_outcome(record, key.claim, dot, ending, remark);
+            if moves_on {
+                outcome.phase = Phase::Returned;
+            }
             if cause.is_some() {
                 record.update_attempt(dot, key.claim, |later| later.cause = cause);
             }

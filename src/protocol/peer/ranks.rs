@@ -71,7 +71,7 @@ impl Peer {
                 self.storage_queue.send(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
             }
             if !is_known && self.pods.get(claim).is_none() {
-                self.scheduler.is_due |= self.reservations.release(claim);
+                self.dispatcher.release_capacity(claim);
             }
         }
         self.own_ranks.review_at = (!self.own_ranks.ranks.is_empty()).then_some(now.moment + REVIEW_INTERVAL);
@@ -89,7 +89,9 @@ impl Peer {
         let (key, rank, pod) = (AttemptKey { job, claim }, &round.ranks[number], self.pods.state(claim));
         if pod == PodState::None && (number == 0 || rank.reported.is_some() || record.is_final()) {
             self.own_ranks.ranks.remove(&claim);
-            self.scheduler.is_due |= number > 0 && self.reservations.release(claim);
+            if number > 0 {
+                self.dispatcher.release_capacity(claim);
+            }
             return;
         }
         if rank.executor != self.me {

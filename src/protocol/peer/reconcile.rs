@@ -102,16 +102,16 @@ impl Peer {
         self.update_blob_references(job, &record);
         self.handle_task_change(&record);
         self.note_new_files(&record);
-        let queue = record.spec().queue.as_ref().map(|queue| queue.name.clone());
+
         let is_running = record.attempts.values().any(|attempt| attempt.is_live());
         // Pods wait until their claims and checkpoints are on disk.
         let is_urgent = record.submission.task_of.is_none()
             || record.checkpoint.is_some()
             || record.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Claimed);
-        let put = self.records.put(now.moment, record);
-        if let Some(queue) = queue.filter(|_| !is_running) {
-            self.scheduler.handle_free_place(&queue);
+        if !is_running {
+            self.jobs_to_reconcile.extend(self.dispatcher.handle_rest(now.moment, &record));
         }
+        let put = self.records.put(now.moment, record);
         self.update_missing_blobs(job);
         if is_urgent {
             self.storage_queue.save(job);
@@ -288,7 +288,7 @@ impl Peer {
         let does =
             self.sabotaged(now, &record, owner_decides(now.moment, &record, &self.owner_context(now.moment, &held)));
         if does != OwnerAction::Place {
-            self.unqueue(job);
+            self.unqueue(now, job);
             self.cache_lookups.remove(job);
         }
         if !matches!(does, OwnerAction::AwaitJobs(_)) {
@@ -338,20 +338,16 @@ impl Peer {
                     return;
                 }
                 if let Some(until) = self.expects_checkpoint_until(now.moment, job) {
-                    self.unqueue(job);
+                    self.unqueue(now, job);
                     return self.records.schedule_review(job, Some(until));
                 }
                 if record.submission.task_of.is_some_and(|task| self.arrays.is_surplus(task.array, job)) {
-                    self.unqueue(job);
+                    self.unqueue(now, job);
                 } else if let Some(due_since) =
                     self.records.get(job).map(|held| due_at(&record, &self.owner_context(now.moment, &held)))
                 {
                     let waiting_since = self.waiting_since(now, &record);
-                    if record.spec().nodes.is_some() {
-                        self.gathering.enqueue(&record, waiting_since, due_since);
-                    } else {
-                        self.scheduler.enqueue(&record, waiting_since, due_since);
-                    }
+                    self.dispatcher.enqueue(&record, waiting_since, due_since);
                 }
                 let spec = record.spec();
                 let limits = [record.total_timeout(), spec.queue_timeout].into_iter().flatten();
@@ -430,7 +426,7 @@ impl Peer {
 
     fn stop_deciding(&mut self, job: ObjectId) {
         self.failure_searches.remove(job);
-        self.unqueue(job);
+        self.dispatcher.forget(self.me.node, job);
         self.arrays.remove(job);
         self.flows.remove(job);
         self.task_rates.remove_array(job);

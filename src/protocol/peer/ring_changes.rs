@@ -30,7 +30,7 @@ impl Peer {
         let has_run = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.summary.has_attempts());
         let is_concerned = |job: &ObjectId| change.has_majority_changed || has_run(job);
         self.jobs_to_reconcile.extend(self.records.open().iter().copied().filter(is_concerned));
-        self.scheduler.handle_view_change();
+        self.dispatcher.handle_view_change();
         self.comparison.set_scale(self.membership.scale());
         if let Some(former) = change.former {
             self.handle_ring_change(now, &former);

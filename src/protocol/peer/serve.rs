@@ -562,13 +562,12 @@ impl Peer {
             state: held.state(),
             reason: [self.reason_for_state(now, &held, due_at)]
                 .into_iter()
-                .chain(self.explain_order(now, &record))
-                .chain(self.explain_keeping(job))
+                .chain(self.dispatcher.explain(&self.placement_context(now), &record))
                 .collect::<Vec<_>>()
                 .join("; "),
             owner: self.me.node,
             due_at,
-            ahead: self.scheduler.ahead_of(job),
+            ahead: self.dispatcher.queue().ahead_of(job),
             nodes,
         })
     }

@@ -191,13 +191,16 @@ fn early_claims_of_a_dead_executor_run_elsewhere() {
 
 #[test]
 fn early_claims_delay_other_jobs_only_briefly() {
-    let mut world = cluster_of(Options { slots: 2, ..Options::new(1, 3) });
-    world.submit(0, array(2_000, 100));
-    for node in [0, 1, 2, 0, 1, 2] {
-        wait_for_early_claims(&mut world, node);
-        let (begun, job) = (world.now, world.submit(node, work(1, 0)));
-        world.wait_for(job, JobState::Succeeded);
-        assert!((world.now - begun).as_secs_f64() < 2.5, "{:?}", world.now - begun);
+    // A clock that is ahead would give the job a later rank than the next tasks.
+    for seed in 1..=4 {
+        let mut world = cluster_of(Options { slots: 2, skew_ms: 1, ..Options::new(seed, 3) });
+        world.submit(0, array(2_000, 100));
+        for node in [0, 1, 2, 0, 1, 2] {
+            wait_for_early_claims(&mut world, node);
+            let (begun, job) = (world.now, world.submit(node, work(1, 0)));
+            world.wait_for(job, JobState::Succeeded);
+            assert!((world.now - begun).as_secs_f64() < 2.5, "{:?}", world.now - begun);
+        }
     }
 }
 

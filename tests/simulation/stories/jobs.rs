@@ -273,10 +273,10 @@ fn stream_of_small_jobs_does_not_starve_a_large_one() {
     let large = world.submit(0, Spec { slots: 4, ..work(1_000, 0) });
     let submitted = world.now;
     while world.pods(large) == 0 {
-        assert!(world.now < submitted + SECOND * 90, "the large job starves");
+        assert!(world.now < submitted + SECOND * 15, "the large job starves");
         submit_some(&mut world);
         world.run_for(SECOND / 2);
     }
-    assert!(world.now > submitted + SECOND * 30, "small jobs used all nodes until then");
+    assert!(world.now > submitted + SECOND, "small jobs used all nodes until then");
     world.assert_recovers();
 }

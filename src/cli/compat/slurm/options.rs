@@ -73,6 +73,8 @@ pub(super) struct JobFlags {
     pub(super) constraint: Option<String>,
     #[arg(short = 'w', long)]
     pub(super) nodelist: Option<String>,
+    #[arg(short = 'x', long)]
+    pub(super) exclude: Option<String>,
     #[arg(short = 'G', long, overrides_with = "gpus_per_node")]
     pub(super) gpus: Option<String>,
     #[arg(long, alias = "gpus-per-socket")]

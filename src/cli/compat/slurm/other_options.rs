@@ -25,7 +25,7 @@ pub(super) const SHARED: &[OptionGroup] = &[
     without_effect(
         "A,account= q,qos= M,clusters= cluster-constraint= reservation= wckey= comment= extra= mcs-label= \
          acctg-freq= profile= mail-type= mail-user= nice? priority= time-min= kill-on-invalid-dep= k,no-kill? \
-         oom-kill-step? x,exclude= exclusive? s,oversubscribe prefer= tmp= mem-update= contiguous spread-job \
+         oom-kill-step? exclusive? s,oversubscribe prefer= tmp= mem-update= contiguous spread-job \
          use-min-nodes switches= network= segment= consolidate-segments spread-segments m,distribution= hint= \
          B,extra-node-info= sockets-per-node= cores-per-socket= threads-per-core= ntasks-per-core= \
          ntasks-per-socket= S,core-spec= thread-spec= mem-bind= gpu-bind= tres-bind= gres-flags= cpu-freq= \

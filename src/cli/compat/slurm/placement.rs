@@ -9,8 +9,11 @@ use std::collections::BTreeMap;
 use super::allocation::Allocation;
 use super::names::DEFAULT_PARTITION;
 use super::options::JobFlags;
+use super::queries::host_lists::host_names;
 use crate::client::{Client, Request};
 use crate::output::error::Failure;
+use crate::output::render::note;
+use flockwork_model::features::EXCLUSION_LEVEL;
 
 const PARTITION: &str = "partition";
 const ANY_PARTITION: &str = "*";
@@ -24,6 +27,8 @@ pub(super) struct Candidate {
     id: String,
     pub(super) name: String,
     state: String,
+    #[serde(default)]
+    feature_level: u16,
     labels: Labels,
     slots: crate::cluster::nodes::Slots,
     capacity: Capacity,
@@ -40,6 +45,9 @@ struct Capacity {
 
 impl Candidate {
     fn has(&self, label: &str, value: &str) -> bool {
+        if let Some(excluded) = label.strip_suffix('!') {
+            return !value.split(',').any(|value| self.has(excluded, value));
+        }
         let own = self.labels.get(label).map(String::as_str);
         own == Some(value)
             || label == "gpu.model" && own.is_some_and(|model| model.split('-').any(|word| word == value))
@@ -78,7 +86,11 @@ pub(super) struct Placement {
 impl Placement {
     /// Whether [`Self::choose`] needs the nodes for this job.
     pub(super) fn depends_on_nodes(flags: &JobFlags, need: &Allocation) -> bool {
-        flags.partition.is_some() || flags.constraint.is_some() || need.gpu_model.is_some() || !need.named.is_empty()
+        flags.partition.is_some()
+            || flags.exclude.is_some()
+            || flags.constraint.is_some()
+            || need.gpu_model.is_some()
+            || !need.named.is_empty()
     }
 
     /// Chooses the partition and features with the most free slots. Among equal ones, the first one wins.
@@ -95,6 +107,13 @@ impl Placement {
                     .with_hint("give the nodes a label NAME=yes, and ask with --constraint=NAME"));
             }
             fixed.insert("node".to_owned(), node.clone());
+        }
+        if let Some(list) = flags.exclude.as_deref().filter(|list| !list.is_empty()) {
+            if nodes.iter().all(|node| node.feature_level >= EXCLUSION_LEVEL) {
+                fixed.insert("node!".to_owned(), host_names(list)?.join(","));
+            } else {
+                note("warning: --exclude is ignored until all nodes are upgraded");
+            }
         }
         let partitions = flags.partition.as_deref().filter(|list| !list.is_empty()).unwrap_or(DEFAULT_PARTITION);
         let features = feature_sets(flags.constraint.as_deref().unwrap_or_default())?;

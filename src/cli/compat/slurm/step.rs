@@ -61,7 +61,8 @@ fn choose_nodes(flags: &mut JobFlags, job: Option<&JobNodes>) -> Result<Vec<usiz
         if let Some(list) = &flags.nodelist {
             ranks = job.ranks_of("--nodelist", list)?;
         }
-        let excluded = ignored("exclude").map(|list| job.ranks_of("--exclude", list)).transpose()?.unwrap_or_default();
+        let excluded =
+            flags.exclude.as_deref().map(|list| job.ranks_of("--exclude", list)).transpose()?.unwrap_or_default();
         let first =
             ignored("relative").map(|text| text.parse().map_err(|_| Failure::usage("--relative needs a number")));
         let first: usize = first.transpose()?.unwrap_or(0);

@@ -211,6 +211,9 @@ impl Spec {
 
     fn validate_sharing(&self) -> Result<(), InvalidField> {
         let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
+        if self.later().gpu_memory.is_some() && self.gpus.millis == 0 {
+            return wrong("gpu_memory", "needs gpus above 0");
+        }
         if self.stop_grace > Some(MAX_STOP_GRACE) {
             return wrong("stop_grace", "must be at most 1h");
         }

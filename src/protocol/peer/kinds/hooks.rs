@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::hook::Trigger;
-use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, Submission};
 use flockwork_model::request::Response;
-use flockwork_model::resources::Resources;
 use flockwork_model::time::Now;
 
 use crate::client_requests::Requester;
@@ -86,34 +85,5 @@ impl Peer {
         }
         // The search continues in the next step. Hundreds of decisions about a job in one step count as a fault.
         self.records.schedule_review(job, Some(if has_news { now.moment } else { now.moment + RETRY_DELAY }));
-    }
-
-    /// Claims or offers waiting hooks while a node has its slot for hooks free. Returns whether there were any.
-    pub(in crate::peer) fn place_hooks(&mut self, now: Now) -> bool {
-        let mut progress = false;
-        while let Some((hook, node)) =
-            self.scheduler.next_hooks().find_map(|hook| Some((hook, self.executor_of_hook(now, hook)?)))
-        {
-            progress = true;
-            self.scheduler.end_turn_of(hook);
-            if node == self.me.node {
-                self.claim(now, hook, self.me);
-            } else {
-                self.offer(now, hook, node, Resources::hook_slot(), false);
-            }
-        }
-        progress
-    }
-
-    fn executor_of_hook(&self, now: Now, hook: ObjectId) -> Option<NodeId> {
-        if self.jobs_to_reconcile.contains(&hook) {
-            // The hook has changed since it was queued, and may be stopped.
-            return None;
-        }
-        let (me, view) = (self.me.node, self.membership.view());
-        let is_free = self.takes_jobs() && self.reservations.free().fits(&Resources::hook_slot());
-        let others = self.ring.walk_lazily(hook).filter(|node| *node != me && self.scheduler.takes_hook(*node, view));
-        let mut free = is_free.then_some(me).into_iter().chain(others);
-        free.find(|node| self.scheduler.may_run_on(now.moment, hook, *node, view))
     }
 }

@@ -158,7 +158,7 @@ fn job_lines(row: &JobRow) -> Vec<String> {
         format!("Requeue={requeue} Restarts={} ExitCode={}:{}", row.restarts, row.exit_code, row.signal),
         format!("RunTime={} TimeLimit={limit}", clock_text(row.elapsed())),
         format!("SubmitTime={}", time(row.submitted_at)),
-        format!("StartTime={} EndTime={}", time(row.started_at), time(row.expected_end())),
+        format!("StartTime={} EndTime={}", time(row.started_at.or(row.starts_by)), time(row.expected_end())),
         format!("Partition={}", row.partition),
         format!("NodeList={}", row.nodes),
     ];

@@ -178,7 +178,7 @@ const FIELDS: &[Field<JobRow>] = &[
     field('Q', "PriorityLong", "PRIORITY", |row| row.priority.to_string()),
     field('p', "Priority", "PRIORITY", |row| row.priority.to_string()),
     field('V', "SubmitTime", "SUBMIT_TIME", |row| time_text(row.submitted_at, "N/A")),
-    field('S', "StartTime", "START_TIME", |row| time_text(row.started_at, "N/A")),
+    field('S', "StartTime", "START_TIME", |row| time_text(row.started_at.or(row.starts_by), "N/A")),
     field('e', "EndTime", "END_TIME", |row| time_text(row.expected_end(), "N/A")),
     field('Z', "WorkDir", "WORK_DIR", |row| row.dir.clone()),
     field(' ', "RestartCnt", "RESTART_COUNT", |row| row.restarts.to_string()),

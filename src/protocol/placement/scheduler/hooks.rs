@@ -3,9 +3,7 @@
 //! People take turns, so a thousand hooks of one person do not delay the hook of another.
 
 use super::{Position, Scheduler};
-use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::member::ClusterView;
-use flockwork_model::resources::Resources;
+use flockwork_model::id::ObjectId;
 
 impl Scheduler {
     /// The first waiting hook of each class, beginning with the person whose turn it is.
@@ -20,11 +18,5 @@ impl Scheduler {
         if let Some(waiting) = self.waiting.get(&hook) {
             self.last_hook_lane = waiting.position.lane;
         }
-    }
-
-    /// Whether another node seems to have its slot for hooks free.
-    pub(crate) fn takes_hook(&self, node: NodeId, view: &ClusterView) -> bool {
-        !self.declined.contains_key(&node)
-            && view.get(&node).is_some_and(|member| self.free_on(member).fits(&Resources::hook_slot()))
     }
 }

@@ -1,19 +1,15 @@
-//! Chooses nodes for the due jobs of the partitions that this node owns.
+//! Queues the due jobs of the partitions that this node owns, and tracks their offers.
 //!
 //! - Jobs with equal requirements form one [`JobClass`]. If the first job of a class fits nowhere, its whole class is
 //!   skipped. So jobs that do not fit never block other jobs, and the cost of a pass depends on the number of classes,
 //!   not of jobs.
 //! - One pass tries a limited number of classes. Further passes follow in the next steps, until all classes were tried.
 //! - A class whose queue already runs as many jobs as it may is skipped until a place in the queue becomes free.
-//! - The owner runs a job itself if it has free capacity. Otherwise it walks the ring from the job's position and
-//!   offers the job to the first node that fits and has at most (1+ε) of the mean load (Mirrokni, Thorup and
-//!   Zadimoghaddam, "Consistent Hashing with Bounded Loads", SODA 2018). The other node accepts or declines.
-//! - A retry avoids the nodes on which the job has failed, or that could not start it, for at most [`PATIENCE`].
-//! - A job that has been due for [`PATIENCE`] gets a *growing reservation* on one node, so that a stream of small jobs
-//!   cannot starve a large one. See [`Scheduler::poll_reservation`].
 
+mod avoiding;
 mod hooks;
 mod lanes;
+mod offers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -22,35 +18,27 @@ use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
-use flockwork_model::member::{ClusterView, Member};
+use flockwork_model::member::ClusterView;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
-use flockwork_model::sharing::Lane;
+use flockwork_model::sharing::{Lane, Ticket};
 use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
+use self::avoiding::Avoidance;
+pub use self::avoiding::PATIENCE;
+pub(crate) use self::avoiding::tries_another_node;
 use self::lanes::{Heads, hash_of};
-use super::autoscale::WaitingJobs;
+pub use self::offers::Answer;
+use self::offers::Offer;
+use super::failing_nodes::{FailingNodes, Group};
+use crate::autoscale::{WaitingJobs, would_fit_new_node};
 use crate::sabotage::{Bug, Sabotage};
 
-/// ε: how far above the mean load a node may be after it accepts another offer, in percent.
-const EPSILON_PERCENT: u64 = 25;
-/// How long an offer may go unanswered.
-pub(super) const OFFER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long a node that declined an offer gets no other one.
-const DECLINED_DELAY: Duration = Duration::from_millis(300);
 /// How many classes one pass tries. The next pass continues behind them.
 const MAX_CLASSES_PER_PASS: usize = 256;
 /// How many jobs a node gets offered at once when it asks for work.
 const MAX_JOBS_PER_REQUEST: usize = 256;
-/// How long a due job waits before its owner asks for a growing reservation, or lets it run on a node where it has
-/// failed before. Lower values make other jobs wait more often.
-pub const PATIENCE: Duration = Duration::from_secs(60);
-/// How often an owner repeats its request for a growing reservation, and so learns whether the job fits.
-pub(super) const RESERVATION_INTERVAL: Duration = Duration::from_secs(1);
-/// How long one growing reservation may last, and how long its owner then waits before it asks for another. This bounds
-/// the resources that stay idle beside a long job.
-pub(super) const MAX_RESERVATION: Duration = Duration::from_secs(600);
 
 /// By how much each step of priority moves a job ahead, as if it had waited for so much longer. So a low priority
 /// delays a job, but never starves it.
@@ -85,13 +73,25 @@ pub struct JobClass {
     pub unsuitable: BTreeSet<NodeId>,
     /// The queue that limits how many of the jobs run at once.
     pub queue: Option<Queue>,
-    /// The lane in which the jobs wait.
-    pub lane: Lane,
+    /// The ticket of the jobs, with a rank of 0.
+    pub(super) ticket: Ticket,
+    avoidance: Avoidance,
+    /// The group of the jobs, if they keep failing on a node. So other jobs still get that node.
+    failing_group: Option<Group>,
 }
 
 impl JobClass {
+    /// The number of nodes on which each job runs at once.
+    pub(super) fn width(&self) -> usize {
+        self.ticket.other_nodes as usize + 1
+    }
+
+    fn fits_cluster(&self, view: &ClusterView) -> bool {
+        view.values().filter(|member| self.shape.fits_rank(self.width(), member)).nth(self.width() - 1).is_some()
+    }
+
     /// Whether the jobs are hooks. Each other job takes at least one slot.
-    fn is_of_hooks(&self) -> bool {
+    pub(super) fn is_of_hooks(&self) -> bool {
         self.shape.need.slots == 0
     }
 }
@@ -101,6 +101,7 @@ impl JobClass {
 struct WaitingJob {
     position: Position,
     due_since: CoarseMoment,
+    group: Group,
     class: Arc<JobClass>,
 }
 
@@ -150,25 +151,8 @@ pub struct Scheduler {
     wraps: bool,
     offers: BTreeMap<ObjectId, Offer>,
     declined: BTreeMap<NodeId, Moment>,
-    reservation: Option<Reservation>,
-    no_reservation_until: Option<Moment>,
+    failing: FailingNodes,
     sabotage: Sabotage,
-}
-
-#[derive(Debug)]
-struct Offer {
-    to: NodeId,
-    class: Arc<JobClass>,
-    until: Moment,
-}
-
-/// The growing reservation that this owner has asked for.
-#[derive(Debug)]
-struct Reservation {
-    job: ObjectId,
-    on: NodeId,
-    ends_at: Moment,
-    renew_at: Moment,
 }
 
 impl Scheduler {
@@ -190,14 +174,17 @@ impl Scheduler {
         let shape = Shape::of_job(record);
         let has_names = !shape.require.is_empty() || !shape.need.named.is_empty();
         let names = has_names.then(|| rmp_serde::to_vec(&(&shape.require, &shape.need.named)).unwrap_or_default());
+        let group = Group::of(record);
         let class = JobClass {
             names_hash: names.map_or(0, |names| Version::of(&names).0),
             shape,
             unsuitable: record.unsuitable_nodes(),
             queue: record.spec().queue.clone(),
-            lane: record.lane(),
+            ticket: Ticket::of(record, 0),
+            avoidance: Avoidance::of(record),
+            failing_group: self.failing.has_failing_node(group).then_some(group),
         };
-        let position = Position::new(record, &class.lane, waiting_since);
+        let position = Position::new(record, &class.ticket.lane, waiting_since);
         if let Some(known) = self.waiting.get(&job) {
             if known.position == position && *known.class == class {
                 return;
@@ -213,7 +200,7 @@ impl Scheduler {
         positions.insert(position);
         let new_head = positions.first().copied();
         self.handle_class_change(&class, head, new_head, 1);
-        self.waiting.insert(job, WaitingJob { position, due_since: due_since.to_coarse(), class });
+        self.waiting.insert(job, WaitingJob { position, due_since: due_since.to_coarse(), group, class });
     }
 
     fn dequeue(&mut self, job: ObjectId) {
@@ -253,10 +240,10 @@ impl Scheduler {
         }
     }
 
-    /// Removes a job that no longer waits. Returns the node to which the job was offered.
-    pub fn remove(&mut self, job: ObjectId) -> Option<NodeId> {
+    /// Removes a job that no longer waits. Returns the nodes to which the job was offered.
+    pub fn remove(&mut self, job: ObjectId) -> Vec<NodeId> {
         self.dequeue(job);
-        self.offers.remove(&job).map(|offer| offer.to)
+        self.offers.remove(&job).map(|offer| offer.to).unwrap_or_default()
     }
 
     /// Returns the job that starts next if a node has capacity for it.
@@ -314,10 +301,25 @@ impl Scheduler {
         }
         self.tries_left -= 1;
         self.untried = self.untried.saturating_sub(1);
+        self.park_if_impossible(job, view);
+    }
+
+    /// Handles the passing of time. No request for work brings jobs for several nodes, and a job avoids a node only for a while.
+    pub(super) fn review(&mut self, now: Moment, view: &ClusterView) {
+        self.failing.forget_old(now);
+        let is_special = |class: &JobClass| class.width() > 1 || class.may_avoid_nodes();
+        let heads = self.heads.iter().take(MAX_CLASSES_PER_PASS).map(|head| head.job);
+        let special: Vec<ObjectId> =
+            heads.filter(|job| self.class_of(*job).is_some_and(|class| is_special(class))).collect();
+        self.is_due |= !special.is_empty() || !self.hook_heads.is_empty();
+        special.into_iter().for_each(|job| self.park_if_impossible(job, view));
+    }
+
+    fn park_if_impossible(&mut self, job: ObjectId, view: &ClusterView) {
         let Some(waiting) = self.waiting.get(&job) else {
             return;
         };
-        if !view.values().any(|member| waiting.class.shape.fits(member)) {
+        if !waiting.class.fits_cluster(view) {
             let position = waiting.position;
             if self.heads.remove(&position) {
                 self.unplaceable.heads.insert(position);
@@ -362,12 +364,6 @@ impl Scheduler {
         self.waiting.get(&job)?.class.queue.as_ref()
     }
 
-    /// The number of jobs of a queue that are offered to nodes.
-    pub fn offered_of_queue(&self, name: &str) -> usize {
-        let queues = self.offers.values().filter_map(|offer| offer.class.queue.as_ref());
-        queues.filter(|queue| queue.name == name).count()
-    }
-
     /// Whether the last pass ended before it had tried every class.
     fn has_untried_classes(&self) -> bool {
         self.tries_left == 0 && self.tried_until.is_some()
@@ -379,26 +375,21 @@ impl Scheduler {
         self.heads.extend(std::mem::take(&mut self.unplaceable).heads.iter().copied());
     }
 
-    /// The waiting jobs that `node` could run together in its `free` resources, best first.
+    /// The waiting jobs that `node` could run alone and together in its `free` resources, best first. With `until`, only jobs of
+    /// its lane count whose rank and time limit are no worse.
     pub fn jobs_for(
         &self,
         now: Moment,
         node: NodeId,
-        free: Resources,
-        view: &ClusterView,
-    ) -> Vec<(ObjectId, Resources)> {
-        self.jobs_from(self.heads.iter().take(MAX_CLASSES_PER_PASS).copied().collect(), now, node, free, view)
-    }
-
-    /// Like [`jobs_for`](Self::jobs_for), for the classes whose first jobs are in `next`.
-    fn jobs_from(
-        &self,
-        mut next: BTreeSet<Position>,
-        now: Moment,
-        node: NodeId,
         mut free: Resources,
         view: &ClusterView,
+        until: Option<&Ticket>,
     ) -> Vec<(ObjectId, Resources)> {
+        let mut next: BTreeSet<Position> = match until {
+            Some(until) => self.heads.of_lane(hash_of(&until.lane)).take(MAX_CLASSES_PER_PASS).collect(),
+            None => self.heads.iter().take(MAX_CLASSES_PER_PASS).copied().collect(),
+        };
+        let Some(member) = view.get(&node) else { return Vec::new() };
         let mut jobs = Vec::new();
         while let Some(position) = next.pop_first().filter(|_| free.slots > 0 && jobs.len() < MAX_JOBS_PER_REQUEST) {
             let job = position.job;
@@ -406,8 +397,13 @@ impl Scheduler {
                 continue;
             };
             let need = &class.shape.need;
-            if free.fits(need) && self.may_run_on(now, job, node, view) {
-                free = free.minus(&free.choose(need));
+            let is_wanted = until.is_none_or(|until| {
+                lanes::seconds(position) <= until.rank
+                    && class.ticket.seconds.unwrap_or(u32::MAX) <= until.seconds.unwrap_or(u32::MAX)
+            });
+            let usable = class.ticket.usable(free.clone(), &member.info);
+            if is_wanted && class.width() == 1 && usable.fits(need) && self.may_run_on(now, job, node, view) {
+                free = free.minus(&usable.choose(need));
                 jobs.push((job, need.clone()));
                 let behind =
                     self.classes.get(class).and_then(|jobs| jobs.range((Excluded(position), Unbounded)).next());
@@ -436,7 +432,7 @@ impl Scheduler {
         self.heads.iter().take(MAX_CLASSES_PER_PASS).filter_map(move |head| {
             let WaitingJob { due_since, class, .. } = self.waiting.get(&head.job)?;
             let since = now.wall - now.moment.since(due_since.moment());
-            let jobs = self.classes.get(class).map_or(0, BTreeSet::len);
+            let jobs = self.classes.get(class).map_or(0, BTreeSet::len) * class.width();
             // A time in whole seconds stays the same while the job waits, so it is not gossiped again.
             let since = Timestamp::from_secs(since.to_secs().into());
             Some(WaitingJobs { shape: &class.shape, queue: class.queue.as_ref(), jobs, since })
@@ -451,200 +447,27 @@ impl Scheduler {
         Some(u32::try_from(ahead).unwrap_or(u32::MAX))
     }
 
-    /// Notes that the job is offered to `to`. The job does not wait until the offer is answered.
-    pub fn offer(&mut self, now: Moment, job: ObjectId, to: NodeId) {
-        if let Some(class) = self.waiting.get(&job).map(|waiting| Arc::clone(&waiting.class)) {
-            self.dequeue(job);
-            self.offers.insert(job, Offer { to, class, until: now + OFFER_TIMEOUT });
-        }
+    /// The most nodes that one job needs at once, of the jobs for several nodes that new nodes could probably run.
+    pub(super) fn widest(&self, view: &ClusterView) -> u32 {
+        let heads = [&self.heads, &self.unplaceable.heads]
+            .into_iter()
+            .flat_map(|heads| heads.iter().take(MAX_CLASSES_PER_PASS));
+        let wide = heads.filter_map(|head| self.class_of(head.job)).filter(|class| class.width() > 1);
+        wide.filter(|class| would_fit_new_node(&class.shape, view)).map(|class| class.width() as u32).max().unwrap_or(0)
     }
 
-    /// Handles the answer of `from` to an offer, and ends the offer. Returns whether the job was offered to that node.
-    pub fn handle_answer(&mut self, now: Moment, job: ObjectId, from: NodeId, accepted: bool) -> bool {
-        if self.offers.get(&job).is_none_or(|offer| offer.to != from) {
-            return false;
-        }
-        self.offers.remove(&job);
-        if !accepted {
-            self.declined.insert(from, now + DECLINED_DELAY);
-        }
-        true
+    pub(super) fn class_of(&self, job: ObjectId) -> Option<&Arc<JobClass>> {
+        self.waiting.get(&job).map(|waiting| &waiting.class)
     }
 
-    /// Ends all offers to a node that is down or has left. Returns their jobs.
-    pub fn handle_node_down(&mut self, node: NodeId) -> Vec<ObjectId> {
-        let jobs: Vec<ObjectId> =
-            self.offers.iter().filter(|(_, offer)| offer.to == node).map(|(job, _)| *job).collect();
-        for job in &jobs {
-            self.offers.remove(job);
-        }
-        self.reservation.take_if(|reservation| reservation.on == node);
-        jobs
-    }
-
-    /// When the next offer is overdue, or a node that declined may get another offer.
-    pub fn poll_timeout(&self) -> Option<Moment> {
-        let overdue = self.offers.values().map(|offer| offer.until).min();
-        let again =
-            self.declined.values().min().copied().filter(|_| !self.heads.is_empty() || !self.hook_heads.is_empty());
-        [overdue, again].into_iter().flatten().min()
-    }
-
-    /// Ends the offers that were not answered in time, as if they had been declined. Returns their jobs and nodes.
-    pub fn handle_timeout(&mut self, now: Moment) -> Vec<(ObjectId, NodeId)> {
-        let declined = self.declined.len();
-        self.declined.retain(|_, until| *until > now);
-        self.is_due |= self.declined.len() < declined;
-        let overdue: Vec<(ObjectId, NodeId)> =
-            self.offers.iter().filter(|(_, offer)| offer.until <= now).map(|(job, offer)| (*job, offer.to)).collect();
-        for (job, node) in &overdue {
-            self.offers.remove(job);
-            self.declined.insert(*node, now + DECLINED_DELAY);
-        }
-        overdue
+    /// Whether the job waits, and has been due for `time`.
+    pub fn has_waited(&self, now: Moment, job: ObjectId, time: Duration) -> bool {
+        self.waiting.get(&job).is_some_and(|waiting| now.since(waiting.due_since.moment()) >= time)
     }
 
     /// The requirements of the job on a node, if the job waits.
     pub fn need_of(&self, job: ObjectId) -> Option<Resources> {
         self.waiting.get(&job).map(|waiting| waiting.class.shape.need.clone())
-    }
-
-    /// Whether the waiting job may run on `node`: the node fits, and the job does not avoid it. The second condition ends
-    /// when the job avoids every node that fits, or has been due for [`PATIENCE`].
-    pub fn may_run_on(&self, now: Moment, job: ObjectId, node: NodeId, view: &ClusterView) -> bool {
-        let Some(WaitingJob { class, due_since, .. }) = self.waiting.get(&job) else {
-            return false;
-        };
-        let fits = |node: &NodeId| view.get(node).is_some_and(|member| class.shape.fits(member));
-        fits(&node)
-            && (!class.unsuitable.contains(&node)
-                || now.since(due_since.moment()) >= PATIENCE
-                || !view.keys().any(|other| !class.unsuitable.contains(other) && fits(other)))
-    }
-
-    /// Returns the node to which the waiting job should be offered: the first of `walk`, without this node, that may
-    /// run the job, has free capacity and is below its fair share.
-    pub fn choose(
-        &self,
-        now: Moment,
-        job: ObjectId,
-        walk: &[NodeId],
-        me: NodeId,
-        view: &ClusterView,
-    ) -> Option<NodeId> {
-        self.choose_among(now, job, walk.iter().copied(), me, view)
-    }
-
-    /// Like [`choose`](Self::choose), but takes only as many nodes from `walk` as it needs.
-    pub fn choose_among(
-        &self,
-        now: Moment,
-        job: ObjectId,
-        walk: impl Iterator<Item = NodeId>,
-        me: NodeId,
-        view: &ClusterView,
-    ) -> Option<NodeId> {
-        let need = self.need_of(job)?;
-        let bound = FairShare::of(view, need.slots);
-        walk.filter(|node| *node != me && !self.declined.contains_key(node)).find(|node| {
-            let Some(member) = view.get(node).filter(|member| has_free_slot(member)) else {
-                return false;
-            };
-            let free = self.free_on(member);
-            let used_slots = member.info.capacity.slots - free.slots;
-            free.fits(&need) && bound.allows(member, used_slots + need.slots) && self.may_run_on(now, job, *node, view)
-        })
-    }
-
-    /// Whether any other live node seems to have a free slot. If none has, a pass over the classes is useless.
-    pub fn others_have_free_slots(&self, me: NodeId, view: &ClusterView) -> bool {
-        view.values().any(|member| {
-            let node = member.info.node;
-            node != me
-                && has_free_slot(member)
-                && member.takes_work()
-                && !self.declined.contains_key(&node)
-                && self.free_on(member).slots > 0
-        })
-    }
-
-    /// The resources that a node reports as free, without those of offers that it may not have counted yet.
-    fn free_on(&self, member: &Member) -> Resources {
-        let info = &member.info;
-        let offered = self.offers.values().filter(|offer| offer.to == info.node);
-        offered.fold(info.free(), |free, offer| free.minus(&free.choose(&offer.class.shape.need)))
-    }
-
-    /// Returns the job and the node for which a growing reservation is to be requested now, if any.
-    ///
-    /// A job that has been due for [`PATIENCE`] probably needs more than is ever free at once. The owner picks the node
-    /// that lacks the least, and repeats its request every second. That node adds all capacity that becomes free to the
-    /// reservation until the job fits. An owner has one reservation at a time, for at most 10 minutes.
-    pub fn poll_reservation(&mut self, now: Moment, view: &ClusterView) -> Option<(ObjectId, NodeId)> {
-        if let Some(reservation) = &mut self.reservation {
-            if reservation.renew_at > now || self.offers.contains_key(&reservation.job) {
-                return None;
-            }
-            let (job, on) = (reservation.job, reservation.on);
-            reservation.renew_at = now + RESERVATION_INTERVAL;
-            let is_over = reservation.ends_at <= now;
-            if !is_over && self.may_run_on(now, job, on, view) {
-                return Some((job, on));
-            }
-            self.reservation = None;
-            self.no_reservation_until = is_over.then_some(now + MAX_RESERVATION);
-        }
-        if self.no_reservation_until.is_some_and(|until| until > now) {
-            return None;
-        }
-        let is_starved = |position: &&Position| {
-            let waiting = self.waiting.get(&position.job);
-            waiting.is_some_and(|waiting| now.since(waiting.due_since.moment()) >= PATIENCE)
-        };
-        // A service keeps its port for long. Slots that are kept for a job which needs this port would stay idle.
-        let has_ports = |job: ObjectId, member: &Member| {
-            let ports = self.waiting.get(&job).map(|waiting| &waiting.class.shape.need.ports);
-            ports.is_none_or(|ports| ports.is_empty() || member.info.free().ports.fits(ports))
-        };
-        let is_candidate = |job: ObjectId, member: &Member| {
-            self.may_run_on(now, job, member.info.node, view) && has_ports(job, member)
-        };
-        let mut starved = self.heads.iter().take(MAX_CLASSES_PER_PASS).filter(is_starved).map(|position| position.job);
-        let job = starved.find(|job| view.values().any(|member| is_candidate(*job, member)))?;
-        let need = self.need_of(job)?;
-        let lacking = |member: &Member| self.free_on(member).missing_permille(&need, &member.info.capacity);
-        let fitting = view.values().filter(|member| is_candidate(job, member));
-        let on = fitting.min_by_key(|member| (lacking(member), member.info.node))?.info.node;
-        let renew_at = now + RESERVATION_INTERVAL;
-        self.reservation = Some(Reservation { job, on, ends_at: now + MAX_RESERVATION, renew_at });
-        Some((job, on))
-    }
-}
-
-/// Whether a member reports a free slot. This is much quicker than [`Scheduler::free_on`].
-fn has_free_slot(member: &Member) -> bool {
-    member.info.load.used.slots < member.info.capacity.slots
-}
-
-/// The bound of consistent hashing with bounded loads, in slots.
-struct FairShare {
-    used: u64,
-    capacity: u64,
-}
-
-impl FairShare {
-    /// Computes the bound for placing `more` slots in addition to those that all nodes use now.
-    fn of(view: &ClusterView, more: u32) -> Self {
-        let workers = || view.values().filter(|member| member.takes_work());
-        let used: u64 = workers().map(|member| u64::from(member.info.load.used.slots)).sum();
-        let capacity = workers().map(|member| u64::from(member.info.capacity.slots)).sum();
-        Self { used: used + u64::from(more), capacity }
-    }
-
-    /// Whether `member` may use `slots`: at most its part of (1+ε) of all load, rounded up.
-    fn allows(&self, member: &Member, slots: u32) -> bool {
-        let factor = (100 + EPSILON_PERCENT).saturating_mul(member.info.capacity.slots.into());
-        u64::from(slots) <= self.used.saturating_mul(factor).div_ceil(self.capacity.max(1).saturating_mul(100))
     }
 }
 
@@ -655,7 +478,7 @@ mod tests {
     use flockwork_model::gpu::GpuShares;
     use flockwork_model::id::{Actor, Dot, Generation};
     use flockwork_model::job::Submission;
-    use flockwork_model::member::{Load, MemberState, NodeInfo};
+    use flockwork_model::member::{Load, Member, MemberState, NodeInfo};
     use flockwork_model::resources::Gpus;
     use flockwork_model::spec::{Driver, Spec};
 
@@ -761,7 +584,7 @@ mod tests {
             let record = Job::new(ObjectId(id), Arc::new(submission), dot(1));
             scheduler.enqueue(&record, record.submission.submitted_at, NOW);
         }
-        let order = scheduler.jobs_for(NOW, NodeId(1), slots(4), &view);
+        let order = scheduler.jobs_for(NOW, NodeId(1), slots(4), &view, None);
         assert_eq!(order.iter().map(|(job, _)| job.0).collect::<Vec<_>>(), [1, 3, 2, 4]);
     }
 
@@ -831,7 +654,7 @@ mod tests {
         enqueue(&mut scheduler, &job(2, Spec { slots: 3, ..Spec::default() }));
         enqueue(&mut scheduler, &job(3, Spec { slots: 3, ..Spec::default() }));
         (4..9).for_each(|id| enqueue(&mut scheduler, &job(id, Spec::default())));
-        let jobs = scheduler.jobs_for(NOW, NodeId(2), slots(4), &view);
+        let jobs = scheduler.jobs_for(NOW, NodeId(2), slots(4), &view, None);
         assert_eq!(jobs, [(ObjectId(2), slots(3)), (ObjectId(4), slots(1))]);
     }
 
@@ -842,29 +665,14 @@ mod tests {
         let (mut scheduler, view) = (Scheduler::default(), view([member]));
         let needs_gpu = |id| job(id, Spec { gpus: Gpus { millis: 1_000 }, ..Spec::default() });
         (1..=3).for_each(|id| enqueue(&mut scheduler, &needs_gpu(id)));
-        let choose = |scheduler: &Scheduler, id| scheduler.choose(NOW, ObjectId(id), &[NodeId(2)], NodeId(1), &view);
+        let choose = |scheduler: &Scheduler, id| {
+            scheduler.choose_among(NOW, ObjectId(id), [NodeId(2)].into_iter(), NodeId(1), &view)
+        };
         for id in 1..=2 {
             assert_eq!(choose(&scheduler, id), Some(NodeId(2)));
-            scheduler.offer(NOW, ObjectId(id), NodeId(2));
+            scheduler.offer(NOW, ObjectId(id), vec![NodeId(2)]);
         }
         assert_eq!(choose(&scheduler, 3), None);
-        assert_eq!(scheduler.poll_reservation(NOW + PATIENCE, &view), Some((ObjectId(3), NodeId(2))));
-    }
-
-    #[test]
-    fn starved_job_gets_a_growing_reservation_on_the_node_that_lacks_least() {
-        let (mut scheduler, view) = (Scheduler::default(), view([member(1, 4, &[]), member(2, 3, &[])]));
-        enqueue(&mut scheduler, &job(1, Spec { slots: 3, ..Spec::default() }));
-        assert_eq!(scheduler.poll_reservation(NOW, &view), None, "it has not waited for long");
-        let mut now = NOW + PATIENCE;
-        assert_eq!(scheduler.poll_reservation(now, &view), Some((ObjectId(1), NodeId(2))));
-        assert_eq!(scheduler.poll_reservation(now, &view), None, "one request a second");
-        now = now + RESERVATION_INTERVAL;
-        assert_eq!(scheduler.poll_reservation(now, &view), Some((ObjectId(1), NodeId(2))));
-        now = now + MAX_RESERVATION;
-        assert_eq!(scheduler.poll_reservation(now, &view), None, "it has ended");
-        now = now + MAX_RESERVATION;
-        assert!(scheduler.poll_reservation(now, &view).is_some(), "after the pause comes the next one");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! 1. Executors gossip the capacity of their preemptible jobs that have run for [`MIN_RUN_TIME`].
 //! 2. The owner of a waiting job asks one of them. So one job never displaces work on several nodes.
-//! 3. The executor stops the pods with the least work to lose. It starts no preemptible job until the request ends.
+//! 3. The executor stops the pods with the least work to lose. It [holds](super::holds) their capacity against other preemptible jobs.
 //! 4. The [order](super::order) of the cluster gives the free capacity away.
 
 use std::collections::BTreeMap;
@@ -17,10 +17,6 @@ use flockwork_model::time::Moment;
 pub const MIN_RUN_TIME: Duration = Duration::from_secs(5);
 /// How long a job waits before it displaces others, and how often its owner repeats the request.
 pub const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a request counts if it is not repeated.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the owner waits for the job to start in capacity that was free, before more pods are stopped for it.
-const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an owner leaves out an executor that could not preempt.
 const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
@@ -35,80 +31,39 @@ pub struct Victim {
 
 /// Returns the pods to stop so that `need` fits beside `free`, or `None` if all of them are too few.
 pub fn choose_victims(mut victims: Vec<Victim>, free: &Resources, need: &Resources) -> Option<Vec<Dot>> {
-    let fits = |victims: &[Victim]| victims.iter().fold(free.clone(), |sum, it| sum.plus(&it.resources)).fits(need);
     victims.sort_by_key(|victim| victim.unsaved_work);
+    Some(
+        fewest_to_fit(victims, |victim| &victim.resources, free, need)?
+            .into_iter()
+            .map(|victim| victim.claim)
+            .collect(),
+    )
+}
+
+/// Returns the first of `pods` whose capacity lets `need` fit beside `free`, or `None` if all of them are too few.
+pub(super) fn fewest_to_fit<T>(
+    mut pods: Vec<T>,
+    capacity_of: impl Fn(&T) -> &Resources,
+    free: &Resources,
+    need: &Resources,
+) -> Option<Vec<T>> {
     let mut sum = free.clone();
-    victims.retain(|victim| {
+    pods.retain(|pod| {
         let is_needed = !sum.fits(need);
-        sum = sum.plus(&victim.resources);
+        if is_needed {
+            sum = sum.plus(capacity_of(pod));
+        }
         is_needed
     });
-    if !fits(&victims) {
-        return None;
-    }
-    // A cheap pod may have nothing that the job lacks.
-    for at in (0..victims.len()).rev() {
-        let spared = victims.remove(at);
-        if !fits(&victims) {
-            victims.insert(at, spared);
+    // An early pod may have nothing that the job lacks.
+    for at in (0..pods.len()).rev() {
+        let without = sum.minus(capacity_of(&pods[at]));
+        if without.fits(need) {
+            sum = without;
+            pods.remove(at);
         }
     }
-    Some(victims.into_iter().map(|victim| victim.claim).collect())
-}
-
-/// The waiting jobs for which this executor makes room.
-#[derive(Debug, Default)]
-pub struct Promises(BTreeMap<ObjectId, Promise>);
-
-#[derive(Debug)]
-struct Promise {
-    need: Resources,
-    requested_at: Moment,
-    /// When a preempted pod was last seen to be still ending.
-    waited_at: Moment,
-    victims: Vec<Dot>,
-}
-
-impl Promises {
-    /// Whether no job waits for this node, so that preemptible jobs may start.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Handles a repeated request. Returns `false` if the request is new, or if another job has got the capacity.
-    pub fn renew(&mut self, now: Moment, job: ObjectId, is_ending: impl Fn(Dot) -> bool) -> bool {
-        let Some(promise) = self.0.get_mut(&job) else { return false };
-        promise.requested_at = now;
-        if promise.victims.iter().any(|victim| is_ending(*victim)) {
-            promise.waited_at = now;
-        }
-        if now.since(promise.waited_at) >= START_TIMEOUT {
-            self.0.remove(&job);
-        }
-        self.0.contains_key(&job)
-    }
-
-    /// Returns the part of `capacity` that is promised to no job.
-    pub fn left_of(&self, capacity: Resources) -> Resources {
-        self.0.values().fold(capacity, |left, promise| left.minus(&left.choose(&promise.need)))
-    }
-
-    /// Notes that the job waits for the end of these pods.
-    pub fn insert(&mut self, now: Moment, job: ObjectId, need: Resources, victims: Vec<Dot>) {
-        self.0.insert(job, Promise { need, requested_at: now, waited_at: now, victims });
-    }
-
-    /// Ends the promise to a job that has got its capacity.
-    pub fn remove(&mut self, job: ObjectId) {
-        self.0.remove(&job);
-    }
-
-    /// Ends the promises that were not requested again. Returns whether there were any.
-    pub fn expire(&mut self, now: Moment) -> bool {
-        let before = self.0.len();
-        self.0.retain(|_, promise| now.since(promise.requested_at) < REQUEST_TIMEOUT);
-        self.0.len() < before
-    }
+    sum.fits(need).then_some(pods)
 }
 
 /// The requests of this owner, and the executors that it can ask.

@@ -6,10 +6,8 @@ use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::time::Duration;
 
-use super::{MAX_CLASSES_PER_PASS, Position, Scheduler};
-use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::member::ClusterView;
-use flockwork_model::resources::Resources;
+use super::{Position, Scheduler};
+use flockwork_model::id::ObjectId;
 use flockwork_model::shape::Shape;
 use flockwork_model::sharing::{Head, Lane, Ticket};
 use flockwork_model::spec::Driver;
@@ -53,7 +51,7 @@ impl Heads {
         self.by_lane.range((lane, lowest)..).map(|(_, position)| *position)
     }
 
-    fn of_lane(&self, lane: u32) -> impl Iterator<Item = Position> + '_ {
+    pub(super) fn of_lane(&self, lane: u32) -> impl Iterator<Item = Position> + '_ {
         self.beginning_with(lane).take_while(move |position| position.lane == lane)
     }
 
@@ -69,24 +67,19 @@ pub(super) fn hash_of(lane: &Lane) -> u32 {
     crc32fast::hash(lane.person.as_bytes()) ^ u32::from(lane.preemptible) ^ (u32::from(lane.urgent) << 1)
 }
 
-fn seconds(position: Position) -> i64 {
+pub(super) fn seconds(position: Position) -> i64 {
     position.rank.div_euclid(1_000)
 }
 
 impl Scheduler {
     fn entry(&self, position: Position) -> Option<(ObjectId, &Lane, i64)> {
-        Some((position.job, &self.waiting.get(&position.job)?.class.lane, seconds(position)))
+        Some((position.job, &self.waiting.get(&position.job)?.class.ticket.lane, seconds(position)))
     }
 
     /// The place of a waiting job. A hook has none.
     pub fn ticket_of(&self, job: ObjectId) -> Option<Ticket> {
         let waiting = self.waiting.get(&job).filter(|waiting| !waiting.class.is_of_hooks())?;
-        Some(Ticket { lane: waiting.class.lane.clone(), rank: seconds(waiting.position) })
-    }
-
-    /// The lane of a waiting job.
-    pub fn lane_of(&self, job: ObjectId) -> Option<&Lane> {
-        Some(&self.waiting.get(&job)?.class.lane)
+        Some(Ticket { rank: seconds(waiting.position), ..waiting.class.ticket.clone() })
     }
 
     /// Whether the job waits, or is offered to a node.
@@ -112,49 +105,29 @@ impl Scheduler {
         self.heads.last().copied().map(seconds)
     }
 
-    /// The best job of each lane that `node` can run in its `free` resources, with the lane and its rank.
-    pub fn best_of_each_lane<'a>(
-        &'a self,
-        now: Moment,
-        node: NodeId,
-        free: &'a Resources,
-        view: &'a ClusterView,
-    ) -> impl Iterator<Item = (ObjectId, &'a Lane, i64)> {
-        let fits = move |position: &Position| {
-            self.waiting.get(&position.job).is_some_and(|waiting| free.fits(&waiting.class.shape.need))
-                && self.may_run_on(now, position.job, node, view)
-        };
-        let best = move |first: Position| self.heads.of_lane(first.lane).take(MAX_CLASSES_PER_LANE).find(fits);
+    /// The best job of each lane that `fits`, with the lane and its rank.
+    pub fn best_of_each_lane(&self, fits: impl Fn(ObjectId) -> bool) -> impl Iterator<Item = (ObjectId, &Lane, i64)> {
+        let best =
+            move |first: Position| self.heads.of_lane(first.lane).take(MAX_CLASSES_PER_LANE).find(|it| fits(it.job));
         self.heads.firsts().filter_map(best).filter_map(|position| self.entry(position))
     }
 
-    /// Like [`jobs_for`](Self::jobs_for), but only jobs in the lane of `until` whose rank is no worse.
-    pub fn jobs_until(
-        &self,
-        now: Moment,
-        node: NodeId,
-        free: Resources,
-        view: &ClusterView,
-        until: &Ticket,
-    ) -> Vec<(ObjectId, Resources)> {
-        let heads = self.heads.of_lane(hash_of(&until.lane)).take(MAX_CLASSES_PER_PASS).collect();
-        let mut jobs = self.jobs_from(heads, now, node, free, view);
-        jobs.retain(|(job, _)| self.waiting.get(job).is_some_and(|waiting| seconds(waiting.position) <= until.rank));
-        jobs
-    }
-
     /// The first jobs of up to `most` classes of each lane, each with the number of classes before it in its lane.
-    pub fn heads(&self, most: usize) -> impl Iterator<Item = (usize, Head)> + '_ {
+    pub fn heads(&self, most: usize) -> impl Iterator<Item = (usize, ObjectId, Head)> + '_ {
         let of_lanes = self.heads.firsts().flat_map(move |first| self.heads.of_lane(first.lane).take(most).enumerate());
         of_lanes.filter_map(|(before, position)| {
             let shape = &self.waiting.get(&position.job)?.class.shape;
             let driver = (shape.driver != Driver::Process).then(|| shape.driver.as_str().to_owned());
             let (need, require) = (shape.need.clone(), shape.require.clone());
-            Some((before, Head { ticket: self.ticket_of(position.job)?, need, driver, require }))
+            Some((
+                before,
+                position.job,
+                Head { ticket: self.ticket_of(position.job)?, need, driver, require, ..Head::default() },
+            ))
         })
     }
 
-    /// For each class that is not preemptible, its jobs from the best one on, as far as they have been due for `wait`.
+    /// For each class for one node that is not preemptible, its jobs from the best one on, as far as they have been due for `wait`.
     pub fn jobs_that_may_preempt(
         &self,
         now: Moment,
@@ -162,9 +135,10 @@ impl Scheduler {
     ) -> impl Iterator<Item = impl Iterator<Item = ObjectId>> {
         let heads = self.heads.firsts().flat_map(|first| self.heads.of_lane(first.lane).take(MAX_CLASSES_PER_LANE));
         let classes = heads.filter_map(|head| Some(&self.waiting.get(&head.job)?.class));
-        let has_waited =
-            move |job: &ObjectId| self.waiting.get(job).is_some_and(|it| now.since(it.due_since.moment()) >= wait);
-        let jobs = classes.filter(|class| !class.lane.preemptible).filter_map(|class| self.classes.get(class));
+        let has_waited = move |job: &ObjectId| self.has_waited(now, *job, wait);
+        let jobs = classes
+            .filter(|class| !class.ticket.lane.preemptible && class.width() == 1)
+            .filter_map(|class| self.classes.get(class));
         jobs.map(move |positions| positions.iter().map(|position| position.job).take_while(has_waited))
     }
 }

@@ -189,7 +189,7 @@ impl OtherOwners {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flockwork_model::resources::Resources;
+
     use flockwork_model::sharing::Ticket;
 
     fn lane(person: &str, urgent: bool, preemptible: bool) -> Lane {
@@ -226,8 +226,8 @@ mod tests {
 
     #[test]
     fn old_gossip_and_silent_owners_keep_no_capacity_idle() {
-        let ticket = Ticket { lane: Lane::default(), rank: 5 };
-        let heads = [Head { ticket, need: Resources::default(), driver: None, require: BTreeMap::new() }];
+        let ticket = Ticket { rank: 5, ..Ticket::default() };
+        let heads = [Head { ticket, ..Head::default() }];
         let (now, mut owners) = (Moment::from_start(Duration::ZERO), OtherOwners::default());
         owners.handle_heads(NodeId(1), (Generation(1), 2), &[]);
         owners.handle_heads(NodeId(1), (Generation(1), 1), &heads);

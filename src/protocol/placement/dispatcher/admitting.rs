@@ -1,0 +1,294 @@
+//! Gives the capacity of this node to jobs, holds it for a waiting job, and bids for the first one.
+
+use std::time::Duration;
+
+use flockwork_model::attempt::Attempt;
+use flockwork_model::bid::{Bid, Outlook};
+use flockwork_model::id::{Dot, NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::resources::Resources;
+use flockwork_model::sharing::{Head, Ticket, weight_of};
+use flockwork_model::time::Moment;
+use flockwork_model::wire::Message;
+
+use crate::placement::dispatcher::{Context, Dispatcher};
+use crate::placement::failing_nodes::has_failed;
+use crate::placement::forecast::{Forecast, Occupant, Wait};
+use crate::placement::order::{Candidate, Source};
+use crate::sabotage::Bug;
+
+use flockwork_model::gpu::WithheldGpus;
+
+use super::holding::is_older;
+use super::pulling::{Fit, suits};
+use crate::placement::order;
+
+/// A job that needs no hold gets a bid when it has been first for this long, in a small cluster. Its user then learns its latest
+/// start. With a lower value, all nodes would gossip for each task of an array.
+const CALM_TIME: Duration = Duration::from_secs(5);
+
+impl Dispatcher {
+    /// The capacity that no job has, and that can be given out.
+    pub(super) fn idle(&self) -> Resources {
+        self.without_withheld(self.reservations.idle())
+    }
+
+    pub(super) fn without_withheld(&self, all: Resources) -> Resources {
+        Resources { gpus: all.gpus.only(|at| self.withheld_gpus.reason(at).is_none()), ..all }
+    }
+
+    /// The idle capacity that a job may use. Without a ticket, the capacity that is free for all.
+    pub(super) fn room(&self, cx: &Context<'_>, job: Option<ObjectId>, ticket: Option<&Ticket>) -> Resources {
+        let room = self.holds.room(cx.now.moment, self.idle(), job, ticket);
+        ticket.into_iter().fold(room, |room, ticket| ticket.usable(room, cx.me))
+    }
+
+    pub(super) fn has_place(&self, job: ObjectId) -> bool {
+        self.holds.first().is_some_and(|(holder, ..)| holder == job)
+    }
+
+    /// Sets the GPUs that are not given out. The jobs that have them keep them.
+    pub(crate) fn withhold_gpus(&mut self, gpus: WithheldGpus) {
+        self.scheduler.is_due |= std::mem::replace(&mut self.withheld_gpus, gpus) != gpus;
+    }
+
+    /// Reserves capacity for an offered job, unless a better job is known that fits. Returns whether it did. Hooks, and the jobs of
+    /// version 0.2.0, have no ticket.
+    pub(super) fn handle_offer(
+        &mut self,
+        cx: &Context<'_>,
+        from: NodeId,
+        job: ObjectId,
+        need: &Resources,
+        ticket: Option<&Ticket>,
+    ) -> bool {
+        self.update_forecast(cx);
+        let competes = !self.has_place(job) && self.room(cx, Some(job), ticket).fits(need);
+        if competes && ticket.is_some_and(|ticket| self.knows_better_job(cx, from, ticket, Fit::Now)) {
+            (self.has_yielded, self.scheduler.is_due) = (true, true);
+            return false;
+        }
+        self.reserve(cx, job, need, ticket)
+    }
+
+    pub(super) fn reserve(
+        &mut self,
+        cx: &Context<'_>,
+        job: ObjectId,
+        need: &Resources,
+        ticket: Option<&Ticket>,
+    ) -> bool {
+        let room = self.room(cx, Some(job), ticket);
+        let accepted = cx.takes_jobs
+            && (self.reservations.reserve(cx.now.moment, job, need, &room) || self.sabotage.has(Bug::ExceedCapacity));
+        if let Some(ticket) = ticket.filter(|_| accepted) {
+            // Another node of the job may still decline.
+            if ticket.other_nodes == 0 {
+                self.holds.remove(job);
+            }
+            self.count_use(cx, job, need, ticket);
+        }
+        accepted
+    }
+
+    /// Gives an attempt its reservation, or else idle capacity. Returns `false` if there is neither.
+    pub(crate) fn take_capacity(&mut self, cx: &Context<'_>, record: &Job, claim: Dot) -> bool {
+        if self.reservations.holds(claim) {
+            return true;
+        }
+        self.update_forecast(cx);
+        let room = self.room(cx, Some(record.id), Some(&Ticket::of(record, i64::MAX)));
+        let fits = self.reservations.take(record.id, claim, &record.need(), &room);
+        self.scheduler.is_due |= fits && self.holds.remove(record.id);
+        fits
+    }
+
+    /// See [`Reservations::share`](crate::placement::reservations::Reservations::share).
+    pub(crate) fn share_capacity(&mut self, job: ObjectId, claim: Dot, holder: Dot) {
+        self.reservations.share(job, claim, holder);
+    }
+
+    pub(crate) fn release_capacity(&mut self, claim: Dot) {
+        self.scheduler.is_due |= self.reservations.release(claim);
+    }
+
+    /// Handles the start of a pod.
+    pub(crate) fn handle_start(&mut self, cx: &Context<'_>, record: &Job) {
+        self.count_use(cx, record.id, &record.need(), &Ticket::of(record, 0));
+    }
+
+    /// Handles the start of a pod's program, from which its time limit counts.
+    pub(crate) fn handle_program_start(&mut self, now: Moment, job: ObjectId) {
+        self.occupants.entry(job).and_modify(|it| it.since = now);
+    }
+
+    /// Handles a new time limit of a running job. If it is longer, the holder waits longer.
+    pub(crate) fn handle_time_limit(&mut self, record: &Job) {
+        self.occupants.entry(record.id).and_modify(|occupant| occupant.time = Ticket::of(record, 0).time());
+        self.wake();
+    }
+
+    fn count_use(&mut self, cx: &Context<'_>, job: ObjectId, need: &Resources, ticket: &Ticket) {
+        let since = cx.now.moment;
+        self.shares.begin(since, job, &ticket.lane.person, weight_of(need, &cx.me.capacity));
+        self.occupants.insert(job, Occupant { since, time: ticket.time(), is_preemptible: ticket.lane.preemptible });
+        self.update_forecast(cx);
+    }
+
+    /// Handles the outcome of an attempt of this node.
+    pub(crate) fn handle_outcome(&mut self, now: Moment, record: &Job, attempt: &Attempt) {
+        if let Some(has_failed) = has_failed(attempt).filter(|_| record.spec().gpus.millis > 0) {
+            self.gpu_failures.add(now, has_failed);
+        }
+    }
+
+    /// Stops counting the use by a job.
+    pub(crate) fn end_use(&mut self, now: Moment, job: ObjectId) {
+        self.shares.end(now, job);
+        self.occupants.remove(&job);
+    }
+
+    /// The jobs that have capacity, as a waiting job with this ticket sees them.
+    fn occupants_for(&self, cx: &Context<'_>, ticket: &Ticket) -> Vec<(Occupant, Resources)> {
+        let unknown = Occupant { since: cx.now.moment, time: None, is_preemptible: false };
+        let seen = |(job, part): (ObjectId, &Resources)| {
+            let mut occupant = self.occupants.get(&job).copied().unwrap_or(unknown);
+            occupant.is_preemptible &= !ticket.lane.preemptible;
+            (occupant, ticket.usable(self.without_withheld(part.clone()), cx.me))
+        };
+        self.reservations.parts().into_iter().filter(|(_, part)| part.slots > 0).map(seen).collect()
+    }
+
+    /// Whether waiting helps a job. A service keeps its port for long, so slots for a job that needs this port would stay idle.
+    pub(super) fn fits_later(&self, cx: &Context<'_>, need: &Resources, ticket: &Ticket) -> bool {
+        ticket.usable(self.without_withheld(cx.me.capacity.clone()), cx.me).fits(need)
+            && (need.ports.is_empty() || self.idle().ports.fits(&need.ports))
+    }
+
+    fn forecast(&self, cx: &Context<'_>, need: &Resources, ticket: &Ticket) -> Option<Forecast> {
+        let idle = (cx.takes_jobs && self.fits_later(cx, need, ticket)).then(|| ticket.usable(self.idle(), cx.me))?;
+        Forecast::of(cx.now.moment, need, &idle, &self.occupants_for(cx, ticket))
+    }
+
+    /// Whether smaller jobs could keep a job from starting. If any end frees enough for it, the order alone lets it start. But a
+    /// job that selects its GPUs can preempt only with a hold.
+    fn needs_hold(&self, cx: &Context<'_>, need: &Resources, ticket: &Ticket) -> bool {
+        let idle = ticket.usable(self.idle(), cx.me);
+        ticket.other_nodes > 0
+            || ticket.gpu_memory.is_some() && !idle.fits(need)
+            || self.occupants_for(cx, ticket).iter().any(|(_, part)| !idle.plus(part).fits(need))
+    }
+
+    /// Begins or renews a hold. A need of nothing ends it.
+    pub(super) fn handle_hold(
+        &mut self,
+        cx: &Context<'_>,
+        owner: NodeId,
+        job: ObjectId,
+        need: Resources,
+        ticket: Ticket,
+    ) {
+        if need.is_zero() {
+            self.scheduler.is_due |= self.holds.remove(job);
+            return;
+        }
+        // An older owner knows no bids, and leaves the preemption for a job with several nodes to this node.
+        let is_older = cx.view.get(&owner).is_some_and(is_older);
+        if is_older
+            && !self.has_place(job)
+            && (!self.needs_hold(cx, &need, &ticket) || self.knows_better_job(cx, owner, &ticket, Fit::Later))
+        {
+            return;
+        }
+        let Some(forecast) = self.forecast(cx, &need, &ticket).filter(|_| !self.reservations.holds_any_of(job)) else {
+            return;
+        };
+        let preempts = is_older && ticket.other_nodes > 0 && !ticket.lane.preemptible;
+        self.holds.give_place(cx.now.moment, (owner, job), need.clone(), ticket, forecast);
+        self.update_forecast(cx);
+        if preempts && self.has_place(job) {
+            self.make_room(cx, job, need);
+        }
+        self.wake();
+    }
+
+    pub(super) fn update_forecast(&mut self, cx: &Context<'_>) {
+        let Some((job, need, place)) = self.holds.first() else { return };
+        // A holder that has its reservation needs nothing else.
+        let need = if self.reservations.is_reserved(job) { &Resources::default() } else { need };
+        let Some(forecast) = self.forecast(cx, need, &place.ticket) else {
+            self.holds.remove(job);
+            return;
+        };
+        let here = if let Wait::Until(end) = forecast.wait { Some(end) } else { None };
+        // A job for several nodes waits for the last of them.
+        let others =
+            cx.view.values().take_while(|_| place.ticket.other_nodes > 0).filter(|it| it.info.node != cx.me.node);
+        let ends =
+            others.filter_map(Bid::of).filter(|bid| bid.holder == Some(job)).filter_map(|bid| bid.outlook.until());
+        let elsewhere = ends.max().map(|end| cx.now.moment + end.since(cx.now.wall));
+        if let Some(place) = self.holds.place_mut() {
+            (place.forecast, place.backfill_until) = (forecast, here.max(elsewhere));
+        }
+    }
+
+    /// Tells the owner of the holder that its job fits.
+    pub(super) fn announce_fit(&mut self, cx: &Context<'_>) {
+        let Some((job, need, place)) = self.holds.first() else { return };
+        let (owner, free) = (place.owner, self.room(cx, Some(job), Some(&place.ticket)));
+        if !place.is_announced && free.fits(need) && cx.view.get(&owner).is_some_and(|it| !is_older(it)) {
+            self.send(cx, owner, Message::RequestTurn { free, until: place.ticket.clone(), jobs: 0 });
+            self.holds.place_mut().into_iter().for_each(|place| place.is_announced = true);
+        }
+    }
+
+    /// Bids for the holder, or for the first job that could run here if that outranks it.
+    pub(super) fn update_bid(&mut self, cx: &Context<'_>) {
+        if self.is_contested() {
+            self.refresh_shares(cx);
+        }
+        let bid = |holder, need: &Resources, ticket: &Ticket, wait| {
+            let outlook = match wait {
+                Wait::None => Outlook::Now,
+                Wait::Until(end) => Outlook::Until((cx.now.wall + end.since(cx.now.moment)).to_secs()),
+                Wait::Since(start) => Outlook::Since(cx.now.wall_at(start).to_secs()),
+            };
+            Bid { key: Bid::key_of(ticket, need), holder, other_nodes: ticket.other_nodes, outlook }
+        };
+        let first = self.first_head(cx).cloned();
+        let key = first.as_ref().map(|head| Bid::key_of(&head.ticket, &head.need));
+        if key != self.first_since.0 {
+            self.first_since = (key, cx.now.moment);
+        }
+        let is_calm = cx.now.moment.since(self.first_since.1) >= cx.scale.pace(CALM_TIME);
+        let held = self.holds.first();
+        let for_first = first.as_ref().and_then(|Head { need, ticket, .. }| {
+            let (wait, needs_hold) = (self.forecast(cx, need, ticket)?.wait, self.needs_hold(cx, need, ticket));
+            let is_held_elsewhere =
+                || cx.view.values().filter_map(Bid::of).any(|bid| bid.holder.is_some() && Some(bid.key) == key);
+            let is_wanted = match held {
+                Some((.., place)) => needs_hold && ticket.outranks(&place.ticket) && !is_held_elsewhere(),
+                None => needs_hold || matches!(wait, Wait::Until(_)) && is_calm,
+            };
+            is_wanted.then(|| bid(None, need, ticket, wait))
+        });
+        self.bid = for_first
+            .or_else(|| held.map(|(job, need, place)| bid(Some(job), need, &place.ticket, place.forecast.wait)));
+    }
+
+    /// The first job of the cluster for which this node could hold capacity.
+    fn first_head(&self, cx: &Context<'_>) -> Option<&Head> {
+        let fits =
+            |head: &Head| !head.is_passive && suits(cx.me, head) && self.fits_later(cx, &head.need, &head.ticket);
+        let mut all = self.other_owners.candidates(cx.now.moment, |_, head| fits(head));
+        for head in self.report.heads.iter().filter(|head| fits(head)) {
+            all.push(Candidate {
+                source: Source::Owner(cx.me.node, head),
+                lane: &head.ticket.lane,
+                rank: head.ticket.rank,
+            });
+        }
+        order::sort(&mut all, |person| self.score_of(cx, person));
+        if let Source::Owner(_, head) = all.first()?.source { Some(head) } else { None }
+    }
+}

@@ -1,0 +1,129 @@
+//! Tells users why a job does not start: who is ahead of it, which nodes it avoids, and which make room for it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use flockwork_model::attempt::Phase;
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::{Member, NodeInfo};
+use flockwork_model::resources::Resources;
+use flockwork_model::shape::Shape;
+use flockwork_model::sharing::{Lane, PersonUse};
+
+use crate::placement::dispatcher::{Context, Dispatcher};
+use crate::placement::order::{Candidate, Source};
+use crate::placement::shares::{score, sum_of_members};
+
+use flockwork_model::bid::{Bid, latest_start};
+
+use super::pulling::suits;
+use crate::placement::order;
+
+/// How many sentences about single nodes an explanation has.
+const MAX_EXPLAINED_NODES: usize = 3;
+/// How many other lanes an explanation names.
+const MAX_EXPLAINED_LANES: usize = 3;
+
+impl Dispatcher {
+    /// Returns sentences about who is ahead of a waiting job or of the next task of an array, and about its preemption.
+    pub(crate) fn explain(&self, cx: &Context<'_>, record: &Job) -> Vec<String> {
+        let view = cx.view;
+        let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
+        let mut sentences = Vec::from_iter(Self::explain_preemption(record, name));
+        let tasks = record.has_tasks().then(|| cx.records.open_tasks(record.id)).into_iter().flatten();
+        let waiting = [record.id].into_iter().chain(tasks).find_map(|job| Some((job, self.scheduler.ticket_of(job)?)));
+        let Some((job, ticket)) = waiting else { return sentences };
+        if let Some((node, _)) = self.preemption_requests.open.get(&job) {
+            sentences.push(format!("preemptible jobs on {} are being stopped for it", name(*node)));
+        }
+        let names = |nodes: Vec<NodeId>| {
+            (!nodes.is_empty()).then(|| nodes.into_iter().map(name).collect::<Vec<_>>().join(", "))
+        };
+        if let Some(request) = self.hold_requests.get(&job) {
+            sentences.extend(
+                names(request.nodes().collect())
+                    .map(|nodes| format!("capacity that becomes free is kept for it on {nodes}")),
+            );
+            let lapsed = "its hold has lapsed behind a job without a time limit, and a longer one will follow";
+            sentences.extend(request.is_pausing(cx.now.moment).then(|| lapsed.to_owned()));
+            sentences.extend(
+                latest_start(view, job).map(|at| format!("by the time limits, it starts at {at} at the latest")),
+            );
+        }
+        let avoided = names(self.scheduler.avoided_nodes(cx.now.moment, job, view));
+        sentences.extend(
+            avoided
+                .map(|nodes| format!("it avoids {nodes}, where it or others of its submit have failed or were lost")),
+        );
+        // Only jobs that can run on one of the same nodes compete with this one.
+        let shape = Shape::of_job(record);
+        let nodes: Vec<&Member> = view.values().filter(|member| shape.fits(member)).collect();
+        sentences
+            .extend(nodes.iter().flat_map(|member| unavailable_on(member, job, &shape.need)).take(MAX_EXPLAINED_NODES));
+        let own = self.scheduler.lanes_with(|other| nodes.iter().any(|member| other.fits(member)));
+        let of_others = self.other_owners.lanes_with(|head| {
+            nodes.iter().any(|member| member.info.capacity.fits(&head.need) && suits(&member.info, head))
+        });
+        let others =
+            own.into_iter().chain(of_others).map(|(lane, rank)| Candidate { source: Source::Own(job), lane, rank });
+        let it = Candidate { source: Source::Offer, lane: &ticket.lane, rank: ticket.rank };
+        let mut candidates: Vec<_> = [it].into_iter().chain(others).collect();
+        let sums = sum_of_members(view, cx.now.wall, None);
+        order::sort(&mut candidates, |person| sums.get(person).map_or(0, score));
+        let mut named = BTreeSet::new();
+        let ahead =
+            candidates.iter().take_while(|other| other.source != Source::Offer).filter(|it| named.insert(it.lane));
+        let reason = |other: &Candidate<'_>| reason_to_be_ahead(other.lane, &ticket.lane, |person| sums.get(person));
+        sentences.extend(ahead.take(MAX_EXPLAINED_LANES).map(reason));
+        sentences
+    }
+
+    /// Says that the last attempt of a job is being stopped or was preempted. `name` returns the name of a node.
+    fn explain_preemption(record: &Job, name: impl Fn(NodeId) -> String) -> Option<String> {
+        let attempt = record.representative_attempt()?;
+        if record.state() == JobState::Pending
+            && attempt.outcome.phase == Phase::Returned
+            && attempt.end_cause() == Some(EndCause::Preemption)
+        {
+            let (number, node) = (attempt.claim.number, name(attempt.claim.executor.node));
+            return Some(format!("attempt {number} was preempted on {node}, which used no retry"));
+        }
+        attempt.reason_for_stopping().map(|reason| format!("it is being stopped, because {reason}"))
+    }
+}
+
+/// Says why the jobs of the lane `ahead` start before those of `own`.
+fn reason_to_be_ahead<'a>(ahead: &Lane, own: &Lane, use_of: impl Fn(&str) -> Option<&'a PersonUse>) -> String {
+    let name = |person: &str| if person.is_empty() { "users without a token".to_owned() } else { person.to_owned() };
+    let amount =
+        |person: &str| humantime::format_duration(Duration::from_secs(use_of(person).map_or(0, score) / 1_000));
+    let why = if own.preemptible && !ahead.preemptible {
+        "they are not preemptible".to_owned()
+    } else if ahead.urgent && !own.urgent {
+        "an administrator has given them a priority".to_owned()
+    } else if ahead.person == own.person || ahead.urgent {
+        "they have waited longer or have a higher priority".to_owned()
+    } else {
+        let (less, more) = (amount(&ahead.person), amount(&own.person));
+        format!("that person has used less ({less} against {more}, with one further minute for each running job)")
+    };
+    format!("jobs of {} are ahead, because {why}", name(&ahead.person))
+}
+
+/// Says which capacity of a node counts as used, although no job has it.
+fn unavailable_on(member: &Member, job: ObjectId, need: &Resources) -> impl Iterator<Item = String> {
+    let NodeInfo { name, gpus, load, .. } = &member.info;
+    let withheld =
+        load.sharing.as_ref().filter(|_| !need.gpus.is_empty()).map(|it| it.withheld_gpus).unwrap_or_default();
+    let count = (0..gpus.len()).filter_map(|at| withheld.reason(at)).count();
+    let withheld =
+        (count > 0).then(|| format!("{name} does not give out {count} of its GPUs, and `flockwork nodes` says why"));
+    let held = Bid::of(member).and_then(|bid| {
+        let holder = bid.holder.filter(|holder| holder.without_task_number() != job.without_task_number())?.to_string();
+        let short = bid.outlook.until().map(|end| format!(" or a --timeout that ends by {end}")).unwrap_or_default();
+        Some(format!("{name} holds idle capacity for job {holder:.12}, and lends it to jobs with --preemptible{short}"))
+    });
+    withheld.into_iter().chain(held)
+}

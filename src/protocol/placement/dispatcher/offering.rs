@@ -1,0 +1,259 @@
+//! Offers the waiting jobs of this owner to nodes, and has them claimed when all their nodes have accepted.
+//!
+//! - A job with GPUs goes to the nodes with the fewest free GPUs, so that whole nodes stay free.
+//! - Another job runs on its owner if it fits there, and else on the next node of the ring that is below its fair share.
+//! - If one node of a job declines, the other offers are taken back.
+
+use flockwork_model::bid::Bid;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::queue::Queue;
+use flockwork_model::resources::Resources;
+use flockwork_model::sharing::Ticket;
+use flockwork_model::time::{Moment, Timestamp};
+use flockwork_model::wire::Message;
+
+use crate::placement::dispatcher::{Action, Context, Dispatcher};
+use crate::placement::scheduler::Answer;
+
+/// Where the walk on the ring begins for all jobs with GPUs. So all owners fill the same one of several idle nodes first.
+const PACKING_ORIGIN: ObjectId = ObjectId(0);
+
+impl Dispatcher {
+    /// See [`Scheduler::enqueue`](crate::placement::scheduler::Scheduler::enqueue).
+    pub(crate) fn enqueue(&mut self, record: &Job, waiting_since: Timestamp, due_since: Moment) {
+        self.scheduler.enqueue(record, waiting_since, due_since);
+    }
+
+    /// Removes a job that no longer waits, and frees the capacity that nodes have for it.
+    pub(crate) fn remove(&mut self, cx: &Context<'_>, job: ObjectId) {
+        for node in self.scheduler.remove(job) {
+            self.send(cx, node, Message::CancelOffer { job });
+        }
+        self.end_hold_request(cx, job);
+    }
+
+    /// Removes a job that this node no longer owns. Its leases stay, so that the next owner can renew them.
+    pub(crate) fn forget(&mut self, me: NodeId, job: ObjectId) {
+        self.hold_requests.remove(&job);
+        for node in self.scheduler.forget(job) {
+            if node == me {
+                self.reservations.cancel(job);
+                self.wake();
+            } else {
+                self.actions.push_back(Action::Send(node, Box::new(Message::CancelOffer { job })));
+            }
+        }
+    }
+
+    /// Removes a job that is claimed for `node`.
+    pub(crate) fn handle_claim(&mut self, cx: &Context<'_>, record: &Job, node: NodeId) {
+        self.scheduler.handle_claim(cx.now.moment, record, node);
+        self.end_hold_request(cx, record.id);
+    }
+
+    /// Handles a changed record without a live attempt. Returns the jobs to enqueue again.
+    pub(crate) fn handle_rest(&mut self, now: Moment, record: &Job) -> Vec<ObjectId> {
+        record.spec().queue.iter().for_each(|queue| self.scheduler.handle_free_place(&queue.name));
+        self.scheduler.handle_end(now, record.id, record.last_attempt())
+    }
+
+    /// Offers hooks while a node has its slot for hooks free.
+    pub(super) fn offer_hooks(&mut self, cx: &Context<'_>) {
+        while let Some((hook, nodes)) =
+            self.scheduler.next_hooks().find_map(|hook| Some((hook, self.choose_nodes(cx, hook, true)?)))
+        {
+            self.scheduler.end_turn_of(hook);
+            if !self.offer(cx, hook, nodes) {
+                break;
+            }
+        }
+    }
+
+    /// Offers the jobs for which nodes hold capacity, whatever their place in the order is by now.
+    pub(super) fn offer_holders(&mut self, cx: &Context<'_>) {
+        let holders = self.hold_requests.iter().filter(|(_, request)| request.is_active());
+        for job in holders.map(|(job, _)| *job).collect::<Vec<_>>() {
+            if let Some(nodes) =
+                self.choose_nodes(cx, job, self.has_place(job) || self.hold_requests[&job].nodes().count() > 1)
+            {
+                self.offer(cx, job, nodes);
+            }
+        }
+    }
+
+    pub(super) fn offer_in_order(&mut self, cx: &Context<'_>, may_run_here: bool) {
+        while let Some(job) = self.scheduler.poll_candidate() {
+            let has_slot = may_run_here && cx.takes_jobs && self.reservations.used().slots < cx.me.capacity.slots;
+            if !has_slot && !self.scheduler.others_have_free_slots(cx.me.node, cx.view) {
+                break;
+            }
+            let nodes = self.has_place_in_queue(cx, job).then(|| self.choose_nodes(cx, job, has_slot)).flatten();
+            if !nodes.is_some_and(|nodes| self.offer(cx, job, nodes)) {
+                self.scheduler.skip(job, cx.view);
+            }
+        }
+    }
+
+    /// Offers at most `most` jobs to a node that has asked for work. Returns whether there were any.
+    pub(super) fn offer_work(
+        &mut self,
+        cx: &Context<'_>,
+        node: NodeId,
+        free: Resources,
+        until: Option<&Ticket>,
+        most: u32,
+    ) -> bool {
+        let mut has_offered = false;
+        for (job, _) in
+            self.scheduler.jobs_for(cx.now.moment, node, free.clone(), cx.view, until).into_iter().take(most as usize)
+        {
+            // A failing node gets one job at a time.
+            has_offered |=
+                self.scheduler.may_run_on(cx.now.moment, job, node, cx.view) && self.offer_packed(cx, job, node, &free);
+        }
+        has_offered
+    }
+
+    /// Offers a job to `node`, which has `free` resources, unless the job has GPUs and fits on a fuller node.
+    pub(super) fn offer_packed(&mut self, cx: &Context<'_>, job: ObjectId, node: NodeId, free: &Resources) -> bool {
+        let is_packed = self.scheduler.class_of(job).is_some_and(|class| !class.shape.need.gpus.is_empty());
+        let is_fuller = |nodes: &Vec<NodeId>| {
+            self.room_on(cx, job, nodes[0]).is_some_and(|room| room.gpus.total() <= free.gpus.total())
+        };
+        let may_run_here = node == cx.me.node || !self.is_contested();
+        let fuller = is_packed.then(|| self.choose_nodes(cx, job, may_run_here)).flatten().filter(is_fuller);
+        self.offer(cx, job, fuller.unwrap_or_else(|| vec![node]))
+    }
+
+    /// Returns what a node seems to have free for a waiting job, if the job could start there.
+    fn room_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> Option<Resources> {
+        let (class, member) = (self.scheduler.class_of(job)?, cx.view.get(&node)?);
+        let need = &class.shape.need;
+        let room = if node == cx.me.node {
+            let is_open = cx.takes_jobs && (class.width() == 1 || !self.scheduler.has_declined(node));
+            is_open.then(|| self.room(cx, Some(job), self.scheduler.ticket_of(job).as_ref()))?
+        } else if self.hold_requests.get(&job).is_some_and(|request| request.fits_on(node)) {
+            return Some(need.clone());
+        } else if self.scheduler.has_declined(node)
+            || member.info.load.used.slots.saturating_add(need.slots) > member.info.capacity.slots
+        {
+            return None;
+        } else {
+            class.ticket.usable(self.scheduler.free_on(member), &member.info)
+        };
+        (room.fits(need) && self.scheduler.may_run_on(cx.now.moment, job, node, cx.view)).then_some(room)
+    }
+
+    /// Returns as many nodes as the job needs, or `None` if it cannot start now.
+    pub(super) fn choose_nodes(&self, cx: &Context<'_>, job: ObjectId, may_run_here: bool) -> Option<Vec<NodeId>> {
+        let (class, me) = (self.scheduler.class_of(job).filter(|_| !cx.changed.contains(&job))?, cx.me.node);
+        let room_on = |node: NodeId| (node != me || may_run_here).then(|| self.room_on(cx, job, node)).flatten();
+        let holding = || self.hold_requests.get(&job).into_iter().flat_map(|request| request.nodes());
+        let is_packed = !class.shape.need.gpus.is_empty();
+        if class.width() == 1 && !is_packed {
+            let (fits, mut walk) = (|node: &NodeId| room_on(*node).is_some(), cx.ring.walk_lazily(job));
+            let on_ring = || {
+                if class.is_of_hooks() {
+                    walk.find(fits)
+                } else {
+                    self.scheduler.choose_among(cx.now.moment, job, walk, me, cx.view)
+                }
+            };
+            return holding().chain([me]).find(fits).or_else(on_ring).map(|node| vec![node]);
+        }
+        let rated = |node: NodeId| {
+            let (room, info) = (room_on(node)?, &cx.view.get(&node)?.info);
+            let cost =
+                if is_packed { room.gpus.total().millis.into() } else { info.load.used.permille_of(&info.capacity) };
+            let is_failing = is_packed && info.load.sharing.as_ref().is_some_and(|sharing| sharing.fails_gpu_jobs);
+            let is_part_time = class.width() > 1 && cx.ring.is_part_time(node);
+            Some((
+                (!holding().any(|it| it == node), class.unsuitable.contains(&node) || is_failing, is_part_time, cost),
+                node,
+            ))
+        };
+        let mut nodes: Vec<_> =
+            cx.ring.walk_lazily(if is_packed { PACKING_ORIGIN } else { job }).filter_map(rated).collect();
+        nodes.sort_by_key(|(rating, _)| *rating);
+        Some(nodes.get(..class.width())?.iter().map(|(_, node)| *node).collect())
+    }
+
+    /// Every start but an early claim passes here. Returns `false` if the job must wait for its queue.
+    fn offer(&mut self, cx: &Context<'_>, job: ObjectId, mut nodes: Vec<NodeId>) -> bool {
+        let Some(need) = self.scheduler.need_of(job).filter(|_| self.has_place_in_queue(cx, job)) else { return false };
+        let (ticket, me) = (self.scheduler.ticket_of(job), cx.me.node);
+        self.scheduler.offer(cx.now.moment, job, nodes.clone());
+        if nodes == [me] {
+            // The order was applied when this node was chosen.
+            let accepted = self.reserve(cx, job, &need, ticket.as_ref());
+            self.handle_answer(cx, me, job, accepted);
+            return true;
+        }
+        // If this node declines, the other offers must be on their way before they are taken back.
+        nodes.sort_by_key(|node| *node == me);
+        for node in &nodes {
+            let is_held = self.hold_requests.get_mut(&job).is_some_and(|request| request.handle_offer(*node));
+            self.send(
+                cx,
+                *node,
+                Message::Offer { job, need: need.clone(), grow: is_held && nodes.len() == 1, ticket: ticket.clone() },
+            );
+        }
+        true
+    }
+
+    pub(super) fn handle_answer(&mut self, cx: &Context<'_>, from: NodeId, job: ObjectId, accepted: bool) {
+        match self.scheduler.handle_answer(cx.now.moment, job, from, accepted) {
+            Answer::Unexpected if accepted => self.send(cx, from, Message::CancelOffer { job }),
+            Answer::Unexpected | Answer::Incomplete => {}
+            Answer::Accepted(nodes) => self.actions.push_back(Action::Claim(job, nodes)),
+            Answer::Declined(nodes) => {
+                nodes.into_iter().for_each(|node| self.send(cx, node, Message::CancelOffer { job }));
+                self.actions.push_back(Action::Reconsider(job));
+            }
+        }
+    }
+
+    /// Whether a waiting task may be claimed for `node` before a slot is free there.
+    pub(crate) fn may_claim_early(&self, cx: &Context<'_>, task: ObjectId, node: NodeId) -> bool {
+        let is_open = if node == cx.me.node {
+            self.holds.first().is_none() && self.reservations.passes_on_to(task)
+        } else {
+            cx.view.get(&node).and_then(Bid::of).is_none_or(|bid| bid.holder.is_none())
+        };
+        is_open && self.scheduler.may_run_on(cx.now.moment, task, node, cx.view) && !self.scheduler.doubts(task, node)
+    }
+
+    /// Whether the job may start as far as its queue is concerned: fewer jobs of the queue run than its limit, and
+    /// fewer have started than its rate allows. If not, the job waits for its queue.
+    pub(super) fn has_place_in_queue(&mut self, cx: &Context<'_>, job: ObjectId) -> bool {
+        let has_place = self.scheduler.queue_of(job).is_none_or(|queue| self.free_places(cx, queue) > 0);
+        if !has_place {
+            self.scheduler.wait_for_queue(job);
+        }
+        has_place
+    }
+
+    /// How many more jobs of a queue may start cx.now.
+    pub(crate) fn free_places(&self, cx: &Context<'_>, queue: &Queue) -> usize {
+        let may_still_run = |lost: ObjectId| {
+            let lost_at = cx.records.get(lost).map(|held| held.idle_since);
+            lost_at.is_some_and(|at| cx.now.moment.since(at) < cx.exclusive_start_delay)
+        };
+        let queues = cx.records.queues();
+        let (running, offered) =
+            (queues.running(&queue.name, may_still_run), self.scheduler.offered_of_queue(&queue.name));
+        let places = (queues.limit(queue) as usize).saturating_sub(running + offered);
+        let starts = queues.starts_left(&queue.name, cx.now.wall).map(|starts| starts.saturating_sub(offered));
+        starts.map_or(places, |starts| places.min(starts))
+    }
+
+    /// The place of a lost exclusive job becomes free after a time, and so does the next start that a rate allows.
+    pub(super) fn review_full_queues(&mut self, cx: &Context<'_>) {
+        let with_place = self.scheduler.full_queues().filter(|queue| self.free_places(cx, queue) > 0);
+        for name in with_place.map(|queue| queue.name.clone()).collect::<Vec<_>>() {
+            self.scheduler.handle_free_place(&name);
+        }
+    }
+}

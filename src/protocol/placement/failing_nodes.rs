@@ -1,0 +1,202 @@
+//! Notices that the jobs of one array or submit keep failing on a node, and not on others.
+//!
+//! - That node then gets these jobs one at a time, with pauses that double. Other jobs get it as before.
+//! - A success there ends this. So does an attempt that runs much longer than the failed ones.
+//! - A wrong command fails on all nodes, so it pauses none.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::time::Moment;
+
+/// After how many failures in a row a node is paused.
+const MAX_FAILURES: u32 = 3;
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(3_600);
+/// An attempt counts as sound after this time, plus twice the time of the longest failure.
+const TRIAL_TIME: Duration = Duration::from_secs(10);
+/// How often groups are forgotten that have had no attempt since the last time. Those with a failing node stay for `MAX_PAUSE`.
+const FORGET_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The tasks of one array, or the jobs of one submit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Group(u32);
+
+impl Group {
+    pub(super) fn of(record: &Job) -> Self {
+        let Submission { task_of, coordinator, submitted_at, .. } = &*record.submission;
+        let id = task_of.map_or(u128::from(coordinator.0) << 64 | u128::from(submitted_at.0), |task| task.array.0);
+        Self(crc32fast::hash(&id.to_le_bytes()))
+    }
+}
+
+/// The failures in a row on this node, of whichever groups.
+#[derive(Debug, Default)]
+pub(super) struct Streak {
+    failures: u32,
+    last_at: Option<Moment>,
+}
+
+impl Streak {
+    /// How long a streak counts after its last failure. One further failure renews it.
+    const TIMEOUT: Duration = Duration::from_secs(600);
+
+    pub(super) fn add(&mut self, now: Moment, has_failed: bool) {
+        (self.failures, self.last_at) = (if has_failed { self.failures + 1 } else { 0 }, Some(now));
+    }
+
+    pub(super) fn is_long(&self, now: Moment) -> bool {
+        self.failures >= MAX_FAILURES && self.last_at.is_some_and(|at| now.since(at) < Self::TIMEOUT)
+    }
+}
+
+/// Whether an attempt has failed or succeeded. Other ends say nothing about its node, and nor does the failure of a round.
+pub(super) fn has_failed(attempt: &Attempt) -> Option<bool> {
+    let is_failure =
+        attempt.round.is_none() && (attempt.outcome.phase == Phase::Failed || attempt.has_failed_to_start());
+    (is_failure || attempt.outcome.phase == Phase::Succeeded).then_some(is_failure)
+}
+
+/// How the jobs of this owner fare on each node.
+#[derive(Debug, Default)]
+pub(super) struct FailingNodes {
+    groups: BTreeMap<Group, BTreeMap<NodeId, History>>,
+    running: BTreeMap<ObjectId, (Group, NodeId, Moment)>,
+    forgotten_at: Option<Moment>,
+}
+
+/// The attempts of one group on one node.
+#[derive(Debug, Default)]
+struct History {
+    running: u32,
+    has_succeeded: bool,
+    /// The number of failures since the last success, and the time of the longest one.
+    failures: u32,
+    longest_failure: Duration,
+    paused_until: Option<Moment>,
+    /// The start of the first attempt since the last end.
+    trial_since: Option<Moment>,
+    ended_at: Option<Moment>,
+}
+
+impl FailingNodes {
+    /// Keeps a failing node from getting a second job while the first one is offered.
+    pub(super) fn handle_offer(&mut self, group: Group, node: NodeId, until: Moment) {
+        if let Some(history) = self.groups.get_mut(&group).and_then(|nodes| nodes.get_mut(&node)) {
+            history.paused_until = Some(until);
+        }
+    }
+
+    pub(super) fn handle_claim(&mut self, now: Moment, group: Group, job: ObjectId, node: NodeId) {
+        self.forget(job);
+        self.running.insert(job, (group, node, now));
+        let history = self.groups.entry(group).or_default().entry(node).or_default();
+        history.running += 1;
+        history.trial_since.get_or_insert(now);
+    }
+
+    pub(super) fn forget(&mut self, job: ObjectId) {
+        if let Some((.., since)) = self.running.get(&job) {
+            self.handle_end(*since, job, None);
+        }
+    }
+
+    /// Handles an end that is a failure, a success or neither. Returns the group if it has got its first failing node.
+    pub(super) fn handle_end(&mut self, now: Moment, job: ObjectId, has_failed: Option<bool>) -> Option<Group> {
+        let (group, node, since) = self.running.remove(&job)?;
+        let history = self.groups.get_mut(&group)?.get_mut(&node)?;
+        (history.running, history.trial_since, history.ended_at) = (history.running - 1, None, Some(now));
+        if !has_failed? {
+            (history.has_succeeded, history.failures, history.longest_failure) = (true, 0, Duration::ZERO);
+            return None;
+        }
+        history.failures += 1;
+        history.longest_failure = history.longest_failure.max(now.since(since));
+        let doublings = history.failures.checked_sub(MAX_FAILURES)?;
+        history.paused_until = Some(now + FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_PAUSE));
+        (doublings == 0).then_some(group)
+    }
+
+    fn history(&self, group: Group, node: NodeId) -> Option<&History> {
+        self.groups.get(&group)?.get(&node)
+    }
+
+    pub(super) fn has_failing_node(&self, group: Group) -> bool {
+        self.groups.get(&group).is_some_and(|nodes| nodes.values().any(|history| history.failures >= MAX_FAILURES))
+    }
+
+    /// Whether the group runs or has succeeded on another node, without a failure since.
+    pub(super) fn works_beside(&self, group: Group, node: NodeId) -> bool {
+        let mut all = self.groups.get(&group).into_iter().flatten();
+        all.any(|(other, it)| *other != node && it.failures == 0 && (it.has_succeeded || it.running > 0))
+    }
+
+    pub(super) fn is_doubtful(&self, group: Group, node: NodeId) -> bool {
+        self.history(group, node).is_some_and(|history| history.failures > 0) && self.works_beside(group, node)
+    }
+
+    /// Whether the group keeps failing on this node, and not on others.
+    pub(super) fn is_bad(&self, now: Moment, group: Group, node: NodeId) -> bool {
+        let has_recovered =
+            |it: &History| it.trial_since.is_some_and(|since| now.since(since) > it.longest_failure * 2 + TRIAL_TIME);
+        self.history(group, node).is_some_and(|it| it.failures >= MAX_FAILURES && !has_recovered(it))
+            && self.works_beside(group, node)
+    }
+
+    /// Whether the node gets no job of the group now.
+    pub(super) fn is_paused(&self, now: Moment, group: Group, node: NodeId) -> bool {
+        self.is_bad(now, group, node)
+            && self.history(group, node).is_some_and(|it| it.trial_since.is_some() || it.paused_until > Some(now))
+    }
+
+    pub(super) fn forget_old(&mut self, now: Moment) {
+        if self.forgotten_at.is_some_and(|at| now.since(at) < FORGET_INTERVAL) {
+            return;
+        }
+        self.forgotten_at = Some(now);
+        let matters = |it: &History| {
+            let kept_for = if it.failures < MAX_FAILURES { FORGET_INTERVAL } else { MAX_PAUSE };
+            it.running > 0 || it.ended_at.is_some_and(|at| now.since(at) < kept_for)
+        };
+        self.groups.retain(|_, nodes| nodes.values().any(matters));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    const NOW: Moment = Moment::START;
+    const GROUP: Group = Group(1);
+    const BAD: NodeId = NodeId(1);
+
+    fn fail(nodes: &mut FailingNodes, node: NodeId, times: usize) {
+        for _ in 0..times {
+            nodes.handle_claim(NOW, GROUP, ObjectId(1), node);
+            nodes.handle_end(NOW, ObjectId(1), Some(true));
+        }
+    }
+
+    #[test]
+    fn node_gets_one_job_after_each_pause_until_one_keeps_running() {
+        let mut nodes = FailingNodes::default();
+        nodes.handle_claim(NOW, GROUP, ObjectId(9), NodeId(2));
+        fail(&mut nodes, BAD, 5);
+        let paused_after = |nodes: &FailingNodes, seconds| nodes.is_paused(NOW + FIRST_PAUSE * seconds, GROUP, BAD);
+        assert!(paused_after(&nodes, 3) && !paused_after(&nodes, 4) && !nodes.is_paused(NOW, Group(2), BAD));
+        nodes.handle_claim(NOW + FIRST_PAUSE * 4, GROUP, ObjectId(1), BAD);
+        assert!(paused_after(&nodes, 5) && !paused_after(&nodes, 15));
+    }
+
+    #[test]
+    fn wrong_command_pauses_no_node() {
+        let mut nodes = FailingNodes::default();
+        fail(&mut nodes, BAD, 9);
+        fail(&mut nodes, NodeId(2), 1);
+        assert!(!nodes.is_paused(NOW, GROUP, BAD));
+    }
+}

@@ -1,0 +1,11 @@
+//! Decides which job starts on which node. `Peer` knows only the [`Dispatcher`](dispatcher::Dispatcher).
+
+pub(crate) mod dispatcher;
+mod failing_nodes;
+mod forecast;
+mod holds;
+pub mod order;
+pub mod preemption;
+pub mod reservations;
+pub mod scheduler;
+pub mod shares;

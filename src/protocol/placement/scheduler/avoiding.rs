@@ -1,0 +1,120 @@
+//! Says which nodes a waiting job avoids, because it or its [group](crate::placement::failing_nodes) has fared badly there.
+//!
+//! A job that would avoid every node that fits avoids none.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::ClusterView;
+use flockwork_model::shape::Shape;
+use flockwork_model::time::Moment;
+
+use crate::placement::failing_nodes::{Group, has_failed};
+use crate::placement::scheduler::{JobClass, Scheduler};
+
+/// How long a due job waits before it runs on a node where it has failed before.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The same for a program that could not start, and that is not known to run anywhere. The command is probably wrong.
+const PATIENCE_AFTER_FAILED_START: Duration = Duration::from_secs(2);
+/// The same for a node that keeps crashing.
+const PATIENCE_AFTER_LOSSES: Duration = Duration::from_secs(3_600);
+/// On how many nodes a program may fail to start without using a retry.
+const MAX_FREE_STARTS: usize = 2;
+
+/// Why a job has [unsuitable nodes](Job::unsuitable_nodes).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Avoidance {
+    Failures,
+    FailedStart,
+    Losses,
+}
+
+impl Avoidance {
+    pub(super) fn of(record: &Job) -> Self {
+        let lost = record.attempts.values().filter(|attempt| attempt.outcome.phase == Phase::Lost);
+        let mut nodes = BTreeSet::new();
+        if !lost.map(|attempt| attempt.node_of_outcome()).all(|node| nodes.insert(node)) {
+            Self::Losses
+        } else if record.last_attempt().is_some_and(Attempt::has_failed_to_start) {
+            Self::FailedStart
+        } else {
+            Self::Failures
+        }
+    }
+}
+
+/// Whether a job whose program could not start on `node` tries another one, instead of failing.
+pub(crate) fn tries_another_node(record: &Job, node: NodeId, view: &ClusterView) -> bool {
+    let (tried, shape) = (record.unsuitable_nodes(), Shape::of_job(record));
+    record.spec().nodes.is_none()
+        && !record.is_hook()
+        && record.state() == JobState::Running
+        && record.stop.is_none()
+        && tried.len() < MAX_FREE_STARTS
+        && !tried.contains(&node)
+        && view.iter().any(|(other, member)| *other != node && !tried.contains(other) && shape.fits(member))
+}
+
+impl JobClass {
+    pub(super) fn may_avoid_nodes(&self) -> bool {
+        !self.unsuitable.is_empty() || self.failing_group.is_some()
+    }
+}
+
+impl Scheduler {
+    /// Whether the waiting job may run on `node`: the node fits, and the job does not avoid it.
+    pub fn may_run_on(&self, now: Moment, job: ObjectId, node: NodeId, view: &ClusterView) -> bool {
+        let Some(waiting) = self.waiting.get(&job) else { return false };
+        let (class, group) = (&waiting.class, waiting.group);
+        let fits = |node: &NodeId| view.get(node).is_some_and(|member| class.shape.fits_rank(class.width(), member));
+        let avoids = |node: NodeId| {
+            if !class.unsuitable.contains(&node) {
+                return self.failing.is_paused(now, group, node);
+            }
+            let patience = match class.avoidance {
+                _ if self.failing.is_bad(now, group, node) => Duration::MAX,
+                Avoidance::FailedStart if self.failing.works_beside(group, node) => Duration::MAX,
+                Avoidance::FailedStart => PATIENCE_AFTER_FAILED_START,
+                Avoidance::Failures => PATIENCE,
+                Avoidance::Losses => PATIENCE_AFTER_LOSSES,
+            };
+            now.since(waiting.due_since.moment()) < patience
+        };
+        fits(&node)
+            && (!avoids(node)
+                || view.keys().filter(|other| fits(other) && !avoids(**other)).nth(class.width() - 1).is_none())
+    }
+
+    /// The nodes that fit a waiting job, but on which it may not run now.
+    pub(crate) fn avoided_nodes(&self, now: Moment, job: ObjectId, view: &ClusterView) -> Vec<NodeId> {
+        let Some(class) = self.class_of(job).filter(|class| class.may_avoid_nodes()) else { return Vec::new() };
+        let fitting = view.values().filter(|member| class.shape.fits_rank(class.width(), member));
+        fitting.map(|member| member.info.node).filter(|node| !self.may_run_on(now, job, *node, view)).collect()
+    }
+
+    /// Whether the last job of this job's group has failed on `node`, while the group works elsewhere.
+    pub(crate) fn doubts(&self, job: ObjectId, node: NodeId) -> bool {
+        self.waiting.get(&job).is_some_and(|waiting| self.failing.is_doubtful(waiting.group, node))
+    }
+
+    /// Removes a job that is claimed for `node`.
+    pub(crate) fn handle_claim(&mut self, now: Moment, record: &Job, node: NodeId) {
+        self.remove(record.id);
+        self.failing.handle_claim(now, Group::of(record), record.id, node);
+    }
+
+    /// Like [`remove`](Self::remove), for a job whose end this node will not learn.
+    pub(crate) fn forget(&mut self, job: ObjectId) -> Vec<NodeId> {
+        self.failing.forget(job);
+        self.remove(job)
+    }
+
+    /// Handles the end of a job's attempt. Returns the jobs to enqueue again, because their class has changed.
+    pub(crate) fn handle_end(&mut self, now: Moment, job: ObjectId, attempt: Option<&Attempt>) -> Vec<ObjectId> {
+        let Some(group) = self.failing.handle_end(now, job, attempt.and_then(has_failed)) else { return Vec::new() };
+        self.waiting.iter().filter(|(_, waiting)| waiting.group == group).map(|(job, _)| *job).collect()
+    }
+}
