@@ -169,6 +169,19 @@ fn choose_kinds(world: &mut World) -> Vec<Fault> {
 }
 
 impl World {
+    /// Injects one fault after which all nodes are back, and runs until it has ended.
+    pub(crate) fn pass_through_fault(&mut self) {
+        let kinds: Vec<Fault> = ALL_FAULTS
+            .into_iter()
+            .filter(|kind| !matches!(kind, Fault::Join | Fault::Leave | Fault::KillAll))
+            .collect();
+        let kind = self.rng.pick(&kinds).expect("there are kinds");
+        for (after, fault_end) in self.inject_fault(kind, false) {
+            self.run_for(after);
+            self.end_fault(fault_end);
+        }
+    }
+
     /// In a run with part-time nodes, the first node stays a full-time member. Others may restart in the other role.
     fn inject_fault(&mut self, kind: Fault, has_part_time: bool) -> Vec<(Duration, FaultEnd)> {
         let up = self.up();

@@ -25,4 +25,5 @@ pub mod sabotage;
 pub mod saved_work;
 pub mod sharing;
 pub mod story_steps;
+pub mod workloads;
 pub mod world;

@@ -357,7 +357,7 @@ impl World {
         }
         process.gossip.known.retain(|_, (_, heard_at)| now.saturating_sub(*heard_at) < REMOVE_TIMEOUT);
         let (number, all) = (process.number, process.gossip.all(now));
-        let round = process.gossip.scale().round(GOSSIP_INTERVAL);
+        let round = process.gossip.scale().round(GOSSIP_INTERVAL * if self.options.is_leisurely { 4 } else { 1 });
         self.spread(node, all, true, false);
         self.schedule(round, SimEvent::GossipTick { node, process: number });
     }

@@ -33,6 +33,7 @@ use flockwork_protocol::client_requests::RequestId;
 use flockwork_protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::sabotage::Bug;
+use flockwork_protocol::sabotage::PlacementBug;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -120,6 +121,9 @@ pub struct Options {
     pub start_offset: Duration,
     /// The rule that all nodes break, if any.
     pub planted: Option<Bug>,
+    pub planted_in_placement: Option<PlacementBug>,
+    /// Whether nodes gossip and probe only every few seconds, so that days pass quickly. This is for runs without faults.
+    pub is_leisurely: bool,
 }
 
 impl Options {
@@ -138,6 +142,17 @@ impl Options {
             file_retention: Duration::from_secs(24 * 3_600),
             start_offset: Duration::ZERO,
             planted: None,
+            planted_in_placement: None,
+            is_leisurely: false,
+        }
+    }
+
+    fn timing(&self) -> Timing {
+        let [gossip_interval, probe_interval, compare_interval] = [2, 10, 120].map(Duration::from_secs);
+        if self.is_leisurely {
+            Timing { gossip_interval, probe_interval, compare_interval, ..Timing::of(Profile::Wan) }
+        } else {
+            Timing::of(Profile::Local)
         }
     }
 
@@ -756,7 +771,7 @@ impl World {
             retention: self.options.retention,
             file_retention: self.options.file_retention,
             labels: BTreeMap::from([("place".to_owned(), format!("n{node}"))]),
-            timing: Timing { repair_after: self.options.repair_after, ..Timing::of(Profile::Local) },
+            timing: Timing { repair_after: self.options.repair_after, ..self.options.timing() },
             weight: if self.nodes[node].starts_part_time { PART_TIME_WEIGHT } else { usual.weight },
             ..usual
         }
@@ -822,7 +837,7 @@ impl World {
         let held = records.len();
         let previous_run = PreviousRunOutcomes::default();
         let start = PeerStart { config, node_info, has_seeds, records, known_at, blobs, members, previous_run, seed };
-        let peer = planted(self.options.planted, Peer::new(self.local_now(node), start));
+        let peer = planted(&self.options, Peer::new(self.local_now(node), start));
         self.nodes[node].process = Some(Process {
             number,
             generation,
@@ -1124,14 +1139,14 @@ impl World {
 
 /// Makes `peer` break the rule `bug`, if there is one.
 #[cfg(feature = "sabotage")]
-fn planted(bug: Option<Bug>, mut peer: Peer) -> Peer {
-    peer.plant(flockwork_protocol::sabotage::Sabotage::new(bug));
+fn planted(options: &Options, mut peer: Peer) -> Peer {
+    peer.plant(flockwork_protocol::sabotage::Sabotage::new(options.planted).with(options.planted_in_placement));
     peer
 }
 
 /// Returns `peer` unchanged. Only builds with the feature `sabotage` can plant bugs.
 #[cfg(not(feature = "sabotage"))]
-fn planted(bug: Option<Bug>, peer: Peer) -> Peer {
-    assert!(bug.is_none(), "planted bugs need the feature `sabotage`");
+fn planted(options: &Options, peer: Peer) -> Peer {
+    assert!(options.planted.is_none(), "planted bugs need the feature `sabotage`");
     peer
 }

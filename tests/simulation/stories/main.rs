@@ -18,6 +18,7 @@ mod on_partition;
 mod outages;
 mod part_time;
 mod partitions;
+mod placement;
 mod queues;
 mod random_runs;
 mod rounds;

@@ -1,0 +1,196 @@
+//! Tests placement for jobs of hours: holds, backfill, packing and bad nodes.
+
+use std::time::Duration;
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::spec::Spec;
+
+use flockwork_protocol::sabotage::PlacementBug;
+
+use flockwork_model::array::Array;
+use flockwork_model::gpu::WithheldGpus;
+use flockwork_model::job::{JobState, Update};
+use flockwork_simulation::pods::work;
+use flockwork_simulation::workloads::report::Figures;
+use flockwork_simulation::workloads::{self, HOUR, Row, central};
+use flockwork_simulation::world::{Options, World};
+
+use super::{SECOND, cluster_of};
+
+fn hours(hours: u64) -> Duration {
+    Duration::from_secs(hours * HOUR)
+}
+
+fn row(submit: u64, seconds: u64, gpus: u32, user: &str) -> Row {
+    Row { submit, seconds, gpus, limit: 4 * HOUR, user: user.to_owned(), nodes: 1 }
+}
+
+fn long(hours: u64) -> Spec {
+    work(hours * HOUR * 1_000, 0)
+}
+
+fn array(tasks: u32, spec: Spec) -> Spec {
+    Spec { array: Some(Box::new(Array::of_range(format!("1-{tasks}")))), ..spec }
+}
+
+fn on_first_node(spec: Spec) -> Spec {
+    Spec { require: [("place".to_owned(), "n0".to_owned())].into(), ..spec }
+}
+
+fn leisurely(seed: u64, nodes: usize, slots: u32) -> World {
+    let mut world = World::new(Options { nodes, slots, ..workloads::options(seed) });
+    (0..nodes).for_each(|node| world.start(node));
+    world.run_for(SECOND * 30);
+    world
+}
+
+/// Submits a job, and gives it the time to start or to get its hold.
+fn settle(world: &mut World, spec: Spec) -> ObjectId {
+    let job = world.submit(0, spec);
+    world.run_for(SECOND * 30);
+    job
+}
+
+/// A sweep of tasks of about two hours, with a job of `user` for a whole node in it.
+fn large_among_small(user: &str) -> Vec<Row> {
+    let task = |at: u64| row(if at < 32 { 0 } else { 120 }, 5_400 + at * 997 % 3_600, 1, "ana");
+    (0..32).map(task).chain([row(60, HOUR, 8, user)]).chain((32..160).map(task)).collect()
+}
+
+fn violation_with(bug: Option<PlacementBug>, rows: &[Row]) -> String {
+    let mut world = World::new(Options { planted_in_placement: bug, ..workloads::options(1) });
+    world.replay(rows, drop);
+    world.findings.violations.first().map(ToString::to_string).unwrap_or_default()
+}
+
+#[test]
+fn large_job_starts_when_the_tasks_in_its_way_have_ended() {
+    for rows in ["ana", "bo"].map(large_among_small) {
+        let starts = World::new(workloads::options(1)).replay(&rows, drop).unwrap();
+        let (own, ideal) = (Figures::of(&rows, &starts), Figures::of(&rows, &central::starts(&rows)));
+        assert!(own.longest_wait_of_large < 2.6 && own.mean_wait < ideal.mean_wait * 1.15, "{own:?} {ideal:?}");
+    }
+}
+
+#[test]
+fn checkers_find_starvation_and_idle_capacity() {
+    assert!(violation_with(Some(PlacementBug::IgnoreHolds), &large_among_small("ana")).contains("starves"));
+    let mut rows = [8, 8, 8, 7].map(|gpus| row(0, HOUR, gpus, "ana")).to_vec();
+    rows[3].limit = 3 * HOUR;
+    rows.extend([row(60, HOUR, 8, "ana"), Row { limit: HOUR, ..row(120, 600, 1, "ana") }]);
+    assert_eq!(violation_with(None, &rows), "");
+    assert!(violation_with(Some(PlacementBug::NeverBackfill), &rows).contains("idles"));
+}
+
+#[test]
+fn jobs_with_one_gpu_leave_a_whole_node_free() {
+    for seed in 1..=20 {
+        let mut world = cluster_of(Options::new(seed, 3));
+        let requests: Vec<_> = (0..8)
+            .map(|at| {
+                world.run_for(SECOND / 10 * (seed % 4) as u32);
+                world.ask_to_submit(at % 3, row(0, HOUR, 1, "ana").spec())
+            })
+            .collect();
+        requests.into_iter().for_each(|request| _ = world.outcome(request).unwrap());
+        world.run_for(SECOND * 3);
+        let large = settle(&mut world, row(0, HOUR, 4, "ana").spec());
+        assert_eq!(world.pods(large), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn urgent_job_for_two_nodes_starts_within_two_task_lengths() {
+    for seed in 1..=10 {
+        let mut world = cluster_of(Options::new(seed, 3));
+        settle(&mut world, array(2_000, work(1_000, 0)));
+        let job = world.submit(1, Spec { nodes: Some(2), slots: 4, priority: 1_000, ..work(100, 0) });
+        assert!(world.run_until(SECOND * 2, |world| world.pods(job) == 2), "seed {seed}");
+    }
+}
+
+#[test]
+fn held_capacity_runs_short_and_preemptible_jobs_and_waits_for_a_longer_limit() {
+    for seed in 1..=3 {
+        let mut world = leisurely(seed, 2, 4);
+        let limited = |time, limit| Spec { timeout: Some(hours(limit)), ..long(time) };
+        let specs = [
+            limited(3, 4),
+            Spec { slots: 4, ..long(1) },
+            limited(1, 5),
+            limited(2, 3),
+            Spec { preemptible: true, ..long(9) },
+        ];
+        let jobs @ [first, large, _, short, _] = specs.map(|spec| settle(&mut world, on_first_node(spec)));
+        assert_eq!(jobs.map(|job| world.pods(job)), [1, 0, 0, 1, 1], "seed {seed}");
+        let before = world.explanation(large);
+        world.update(0, short, Update { timeout: Some(hours(5)), ..Update::default() }).unwrap();
+        world.run_for(SECOND * 30);
+        assert!(before.contains("at the latest") && world.explanation(large) != before, "{before}");
+        world.run_for(hours(3));
+        assert_eq!(
+            (world.pods(large), [first, short].map(|job| world.state(job))),
+            (1, [Some(JobState::Succeeded); 2])
+        );
+    }
+}
+
+#[test]
+fn hold_behind_an_endless_job_lapses_and_then_lasts_twice_as_long() {
+    let mut world = leisurely(1, 1, 2);
+    for spec in [long(999), Spec { slots: 2, ..long(1) }, array(999, work(600_000, 0))] {
+        settle(&mut world, spec);
+    }
+    world.run_for(hours(1) / 2);
+    let mut running = String::new();
+    for _ in 0..23 {
+        running += &world.ledger.running().count().to_string();
+        world.run_for(hours(1));
+    }
+    assert_eq!(running, "11111122211111111111122");
+}
+
+#[test]
+fn node_on_which_an_array_fails_gets_few_of_its_tasks_and_other_jobs_as_before() {
+    let mut world = cluster_of(Options::new(1, 3));
+    world.ledger.failing_nodes.insert(0);
+    let tasks = settle(&mut world, array(200, work(2_000, 0)));
+    let other = world.submit(0, on_first_node(Spec { slots: 3, ..work(10, 0) }));
+    assert!(world.run_until(SECOND * 2, |world| world.pods(other) == 1));
+    world.wait_for(tasks, JobState::Failed);
+    let spoiled = world.ledger.runs.iter().filter(|run| run.node == 0).count();
+    assert!(spoiled <= 12, "{spoiled}");
+}
+
+#[test]
+fn jobs_that_a_node_has_lost_twice_wait_for_another_one() {
+    let mut world = cluster_of(Options { slots: 1, ..Options::new(1, 2) });
+    let [_, job] = [on_first_node(work(900_000, 0)), long(1)].map(|spec| settle(&mut world, spec));
+    for _ in 0..7 {
+        world.kill(1);
+        world.run_for(SECOND * 5);
+        world.start(1);
+        world.run_for(SECOND * 130);
+    }
+    assert_eq!(world.ledger.runs_of(job).map(|run| run.node).collect::<Vec<_>>(), [1, 1, 0]);
+}
+
+#[test]
+fn job_that_lacks_a_withheld_gpu_holds_none_of_the_others() {
+    let mut world = leisurely(1, 1, 2);
+    world.call(0, |peer| peer.withhold_gpus(WithheldGpus { foreign: 1, ..WithheldGpus::default() }));
+    let jobs = [2, 1, 1].map(|gpus| settle(&mut world, row(0, HOUR, gpus, "ana").spec()));
+    assert_eq!(jobs.map(|job| world.pods(job)), [0, 1, 0]);
+}
+
+#[test]
+fn packing_leaves_a_node_on_which_single_jobs_keep_failing() {
+    let mut world = leisurely(1, 3, 4);
+    let mut node_of_next = || {
+        let job = settle(&mut world, row(0, 1, 1, "ana").spec());
+        world.ledger.failing_nodes.insert(world.ledger.runs[0].node);
+        world.ledger.runs_of(job).next().unwrap().node
+    };
+    let first = node_of_next();
+    assert_eq!([(); 5].map(|()| node_of_next() == first), [true, true, true, false, false]);
+}
