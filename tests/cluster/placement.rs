@@ -49,8 +49,8 @@ async fn retry_of_a_run_waits_for_the_next_run_and_two_retries_of_a_flow_are_one
     let script = r#"
         flockwork submit --every 1s -- sh -c 'echo $FLOCKWORK_JOB_ID >> runs; [ $(wc -l < runs) != 1 ] && sleep 600' >&2
         until [ "$(wc -l < runs)" = 2 ]; do sleep 0.1; done
-        flockwork retry $(head -n 1 runs) >&2; flockwork job last -o json | grep -c '"waiting_for": *"jobs"'
-        echo 'steps.a.run = "echo >> tries; [ $(wc -l < tries) != 1 ]"' > flow.toml
+        flockwork retry $(head -n 1 runs) >&2; flockwork job last -o json | grep -c "$(tail -n 1 runs):"
+        printf 'steps.a.run = "cd %s; echo >> tries; [ $(wc -l < tries) != 1 ]"' $PWD > flow.toml
         step=$(flockwork submit -f flow.toml -o id); flockwork wait $step >&2 || :
         for _ in 1 2 3; do flockwork retry --flow $step --wait >&2 & done; wait; wc -l < tries
     "#;

@@ -121,9 +121,9 @@ fn unavailable_on(member: &Member, job: ObjectId, need: &Resources) -> impl Iter
     let withheld =
         (count > 0).then(|| format!("{name} does not give out {count} of its GPUs, and `flockwork nodes` says why"));
     let held = Bid::of(member).and_then(|bid| {
-        let holder = bid.holder.filter(|holder| holder.without_task_number() != job.without_task_number())?.to_string();
+        let holder = bid.holder.filter(|holder| holder.without_task_number() != job.without_task_number())?;
         let short = bid.outlook.until().map(|end| format!(" or a --timeout that ends by {end}")).unwrap_or_default();
-        Some(format!("{name} holds idle capacity for job {holder:.12}, and lends it to jobs with --preemptible{short}"))
+        Some(format!("{name} holds idle capacity for job {holder}, and lends it to jobs with --preemptible{short}"))
     });
     withheld.into_iter().chain(held)
 }
