@@ -13,7 +13,7 @@ use rand::Rng;
 
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
-use flockwork_model::part_time::full_time_members;
+use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::request::{ErrorCode, EventKind, Request, RequestError};
 use flockwork_model::service::MAX_SERVICES_OF_NODE;
 use flockwork_model::spec::Driver;
@@ -141,12 +141,14 @@ impl Peer {
         let mut serving =
             others().filter(|m| m.state == MemberState::Alive && m.info.status == Status::Serving).peekable();
         let knows_full_time = full_time_members(self.membership.view()).any(Member::is_live);
+        // With only a part-time member, this node would be the only replica, beside the cluster of its seeds.
+        let may_found_with = |member: &Member| !self.has_seeds || member.info.weight != PART_TIME_WEIGHT;
         let joined = if self.has_seeds && !knows_full_time {
             // A part-time node that has met only other part-time nodes would refuse every job.
             false
         } else if serving.peek().is_some() {
             serving.all(|member| member.info.ring == self.ring.fingerprint())
-        } else if others().any(|member| member.state == MemberState::Alive) {
+        } else if others().any(|member| member.state == MemberState::Alive && may_found_with(member)) {
             // All members are new. Nodes that start at the same time get a moment to find each other.
             waited >= timing.gossip_interval * 3
         } else {
