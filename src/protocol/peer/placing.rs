@@ -142,7 +142,8 @@ impl Peer {
     fn record_if_due(&self, now: Now, job: ObjectId) -> Option<Arc<Job>> {
         let held = self.records.get(job).filter(|_| self.ownership.is_caught_up(self.records.partition_of(job)))?;
         Some(held.record()).filter(|record| {
-            owner_decides(now.moment, record, &self.owner_context(now.moment, &held)) == OwnerAction::Place
+            self.sabotaged(now, record, owner_decides(now.moment, record, &self.owner_context(now.moment, &held)))
+                == OwnerAction::Place
         })
     }
 

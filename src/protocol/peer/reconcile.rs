@@ -360,7 +360,7 @@ impl Peer {
     }
 
     /// Replaces the owner's action if a planted bug is active.
-    fn sabotaged(&self, now: Now, record: &Job, does: OwnerAction) -> OwnerAction {
+    pub(super) fn sabotaged(&self, now: Now, record: &Job, does: OwnerAction) -> OwnerAction {
         let tries_again = |is_over: bool| if is_over { OwnerAction::Place } else { does.clone() };
         let ended = record.state().is_terminal() && record.state() != JobState::Succeeded && !record.is_final();
         // A few wrong attempts are enough for the checkers. Without this limit the simulated run would not end.
