@@ -181,7 +181,7 @@ pub(super) fn with_new_dependencies(
             None if draft.spec.files_from.values().any(|source| *source == old.job) => after.push(old),
             // Another run of the same schedule, see `runs_to_await`.
             None if draft.retry_of.is_some_and(|run| run.without_task_number() == old.job.without_task_number()) => {
-                after.push(old)
+                after.push(old);
             }
             None => {}
         }

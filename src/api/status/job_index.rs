@@ -266,7 +266,14 @@ impl Jobs {
     /// Returns the arrays and schedules whose tasks have changed since they were read.
     fn with_changed_tasks(&self) -> Vec<(ObjectId, ArrayProgress)> {
         let arrays = self.iter().filter_map(|job| Some((job.id, job.tasks?)));
-        arrays.filter(|(id, tasks)| self.tasks_read.get(id).is_none_or(|(_, read)| read != tasks)).collect()
+        // A claimed task counts as running, so its start changes no count.
+        let starting: BTreeSet<ObjectId> =
+            self.iter().filter_map(|job| Some(job.claimed_on.and(job.task_of)?.array)).collect();
+        arrays
+            .filter(|(id, tasks)| {
+                starting.contains(id) || self.tasks_read.get(id).is_none_or(|(_, read)| read != tasks)
+            })
+            .collect()
     }
 
     /// Ends a round. If all nodes have answered, removes the entries of expired jobs: the round has read them in vain.
