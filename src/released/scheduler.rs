@@ -18,12 +18,22 @@ pub use flockwork_protocol::placement::scheduler::{JobClass, PATIENCE};
 
 /// How often a growing reservation is requested.
 const RESERVATION_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time of one growing reservation, and the pause after it.
+const MAX_RESERVATION: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct Scheduler {
     inner: scheduler::Scheduler,
-    /// The last request for a growing reservation.
-    requested: Option<(ObjectId, NodeId, Moment)>,
+    reservation: Option<Reservation>,
+    no_reservation_until: Option<Moment>,
+}
+
+#[derive(Debug)]
+struct Reservation {
+    job: ObjectId,
+    on: NodeId,
+    ends_at: Moment,
+    renew_at: Moment,
 }
 
 /// For the field `is_due`.
@@ -105,17 +115,66 @@ impl Scheduler {
         is_expected
     }
 
-    /// Returns the first job once a second if it has been due for [`PATIENCE`], with the node that lacks the least for it.
+    /// Returns a job that has been due for [`PATIENCE`] once a second, with the node that lacked the least for it.
     pub fn poll_reservation(&mut self, now: Moment, view: &ClusterView) -> Option<(ObjectId, NodeId)> {
-        let is_time = self.requested.is_none_or(|(.., at)| now.since(at) >= RESERVATION_INTERVAL);
-        let job = self.first().filter(|job| is_time && self.inner.has_waited(now, *job, PATIENCE))?;
-        let (need, before) = (self.need_of(job)?, self.requested.map(|(job, node, _)| (job, node)));
-        let fitting =
-            view.values().map(|member| &member.info).filter(|info| self.may_run_on(now, job, info.node, view));
-        let best = fitting.min_by_key(|info| {
-            (before != Some((job, info.node)), info.free().missing_permille(&need, &info.capacity))
+        let (queue, renew_at) = (&self.inner, now + RESERVATION_INTERVAL);
+        if let Some(open) = &mut self.reservation {
+            let is_offered = queue.contains(open.job) && queue.need_of(open.job).is_none();
+            if open.renew_at > now || is_offered {
+                return None;
+            }
+            open.renew_at = renew_at;
+            if open.ends_at > now && queue.may_run_on(now, open.job, open.on, view) {
+                return Some((open.job, open.on));
+            }
+            self.no_reservation_until = (open.ends_at <= now).then_some(now + MAX_RESERVATION);
+            self.reservation = None;
+        }
+        if self.no_reservation_until > Some(now) {
+            return None;
+        }
+        let (job, on) = queue.firsts().filter(|job| queue.has_waited(now, *job, PATIENCE)).find_map(|job| {
+            let need = queue.need_of(job)?;
+            let fitting = view.iter().filter(|(node, _)| queue.may_run_on(now, job, **node, view));
+            Some((job, *fitting.min_by_key(|(_, it)| queue.free_on(it).missing_permille(&need, &it.info.capacity))?.0))
         })?;
-        self.requested = Some((job, best.node, now));
-        Some((job, best.node))
+        self.reservation = Some(Reservation { job, on, ends_at: now + MAX_RESERVATION, renew_at });
+        Some((job, on))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flockwork_model::id::{Actor, Dot, Generation};
+    use flockwork_model::job::Submission;
+    use flockwork_model::member::{Member, MemberState, NodeInfo};
+    use flockwork_model::spec::{Driver, Spec};
+
+    use super::*;
+
+    const NOW: Moment = Moment::START;
+
+    fn member(node: u32, used: u32) -> (NodeId, Member) {
+        let mut info = NodeInfo { drivers: [Driver::Process].into(), ..NodeInfo::sample(node) };
+        (info.capacity.slots, info.load.used.slots) = (4, used);
+        (info.node, Member { info, state: MemberState::Alive, since: NOW })
+    }
+
+    #[test]
+    fn starved_job_gets_a_growing_reservation_on_the_node_that_lacks_least() {
+        let (mut scheduler, view) = (Scheduler::default(), ClusterView::from([member(1, 4), member(2, 3)]));
+        let submission = Submission::new(Spec { slots: 3, ..Spec::default() }, Timestamp(1), NodeId(1), Vec::new());
+        let dot = Dot { actor: Actor { node: NodeId(1), generation: Generation(1) }, counter: 1 };
+        scheduler.enqueue(&Job::new(ObjectId(1), submission.into(), dot), Timestamp(1), NOW);
+        assert_eq!(scheduler.poll_reservation(NOW, &view), None, "it has not waited for long");
+        let mut now = NOW + PATIENCE;
+        assert_eq!(scheduler.poll_reservation(now, &view), Some((ObjectId(1), NodeId(2))));
+        assert_eq!(scheduler.poll_reservation(now, &view), None, "one request a second");
+        now = now + RESERVATION_INTERVAL;
+        assert_eq!(scheduler.poll_reservation(now, &view), Some((ObjectId(1), NodeId(2))));
+        now = now + MAX_RESERVATION;
+        assert_eq!(scheduler.poll_reservation(now, &view), None, "it has ended");
+        now = now + MAX_RESERVATION;
+        assert!(scheduler.poll_reservation(now, &view).is_some(), "after the pause comes the next one");
     }
 }

@@ -251,6 +251,11 @@ impl Scheduler {
         self.heads.first().map(|position| position.job)
     }
 
+    /// Returns the first job of each class that may start, the best first.
+    pub fn firsts(&self) -> impl Iterator<Item = ObjectId> {
+        self.heads.iter().take(MAX_CLASSES_PER_PASS).map(|head| head.job)
+    }
+
     /// Whether a pass should begin now.
     pub fn wants_pass(&self) -> bool {
         self.is_due || self.resumes
@@ -308,9 +313,9 @@ impl Scheduler {
     pub(super) fn review(&mut self, now: Moment, view: &ClusterView) {
         self.failing.forget_old(now);
         let is_special = |class: &JobClass| class.width() > 1 || class.may_avoid_nodes();
-        let heads = self.heads.iter().take(MAX_CLASSES_PER_PASS).map(|head| head.job);
+
         let special: Vec<ObjectId> =
-            heads.filter(|job| self.class_of(*job).is_some_and(|class| is_special(class))).collect();
+            self.firsts().filter(|job| self.class_of(*job).is_some_and(|class| is_special(class))).collect();
         self.is_due |= !special.is_empty() || !self.hook_heads.is_empty();
         special.into_iter().for_each(|job| self.park_if_impossible(job, view));
     }

@@ -133,7 +133,7 @@ impl Scheduler {
     }
 
     /// The resources that a node reports as free, without those of offers that it may not have counted yet.
-    pub(crate) fn free_on(&self, member: &Member) -> Resources {
+    pub fn free_on(&self, member: &Member) -> Resources {
         let offered = self.offers.values().filter(|offer| offer.awaited.contains(&member.info.node));
         offered.fold(member.info.free(), |free, offer| free.minus(&free.choose(&offer.class.shape.need)))
     }
