@@ -37,7 +37,7 @@ pub(super) enum Wait {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Forecast {
     pub(super) wait: Wait,
-    /// What the job needs of the capacity that is idle or preemptible. The jobs in its way will free the rest.
+    /// The idle or preemptible capacity that the job needs. The jobs in its way will free the rest.
     pub(super) claimed: Resources,
     /// The part of `claimed` that is idle.
     pub(super) kept: Resources,

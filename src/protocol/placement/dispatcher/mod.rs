@@ -51,7 +51,7 @@ use rand::rngs::StdRng;
 use self::holding::HoldRequest;
 use self::reporting::Report;
 
-/// What the dispatcher reads of the rest of the node.
+/// The state of the rest of the node, as the dispatcher reads it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,

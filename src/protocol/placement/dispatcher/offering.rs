@@ -16,7 +16,7 @@ use flockwork_model::wire::Message;
 use crate::placement::dispatcher::{Action, Context, Dispatcher};
 use crate::placement::scheduler::Answer;
 
-/// Where the walk on the ring begins for all jobs with GPUs. So all owners fill the same one of several idle nodes first.
+/// The start of the walk on the ring for all jobs with GPUs. So all owners fill the same one of several idle nodes first.
 const PACKING_ORIGIN: ObjectId = ObjectId(0);
 
 impl Dispatcher {
