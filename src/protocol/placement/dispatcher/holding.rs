@@ -1,7 +1,8 @@
 //! Asks nodes to hold capacity for the jobs of this owner that are first in the order, and fit nowhere.
 //!
 //! - Nodes [bid](flockwork_model::bid) for their first job. Its owner asks those on which it fits soonest.
-//! - The job then keeps its nodes, whatever becomes of the order. It moves only where time limits promise an earlier start.
+//! - The job then keeps its nodes, whatever becomes of the order. It moves only where time limits promise an earlier start,
+//!   also to a node that a later job of its lane has got, for example after a restart of that node.
 //! - Behind a job without a time limit, a hold lapses. The next one follows after a pause, and lasts twice as long.
 
 use std::collections::BTreeMap;
@@ -121,6 +122,17 @@ impl Dispatcher {
         self.bid_of(cx, member).filter(is_for_job).map(|bid| bid.outlook)
     }
 
+    /// The outlook of a holder that would give its place to `job`, and needs at least as much.
+    fn outlook_of_later_holder(&self, cx: &Context<'_>, job: ObjectId, member: &Member) -> Option<Outlook> {
+        let own = |job| Some((self.scheduler.ticket_of(job)?, &self.scheduler.class_of(job)?.shape.need));
+        let (bid, (ticket, need)) = (self.bid_of(cx, member)?, own(job)?);
+        let mut heads = cx.view.values().filter_map(|it| it.info.load.sharing.as_deref()).flat_map(|it| &it.heads);
+        let (other, other_need) = own(bid.holder?).or_else(|| {
+            heads.find(|it| Bid::key_of(&it.ticket, &it.need) == bid.key).map(|it| (it.ticket.clone(), &it.need))
+        })?;
+        (other.lane == ticket.lane && other.rank > ticket.rank && other_need.fits(need)).then_some(bid.outlook)
+    }
+
     /// Older nodes make no bids. They are asked for one job that has waited for long, and check the order themselves.
     fn is_first_somewhere(&self, cx: &Context<'_>, job: ObjectId) -> bool {
         let is_starved = self.scheduler.has_waited(cx.now.moment, job, PATIENCE)
@@ -136,7 +148,8 @@ impl Dispatcher {
         let is_bidding = cx.now.moment.since(request.since) < cx.scale.pace(BIDDING_TIME);
         let at = |seconds: u32| Timestamp::from_secs(seconds.into());
         let rated = |member: &Member| {
-            let (info, outlook) = (&member.info, self.outlook_on(cx, job, member));
+            let info = &member.info;
+            let outlook = self.outlook_on(cx, job, member).or_else(|| self.outlook_of_later_holder(cx, job, member));
             let is_asked = request.nodes.contains_key(&info.node);
             let margin = if is_asked { Duration::ZERO } else { MOVE_MARGIN };
             let rating = match outlook {
