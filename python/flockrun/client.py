@@ -26,6 +26,7 @@ from urllib.parse import quote, urlencode
 from . import system
 from .background import in_thread, iterate, run
 from .connection import Busy, Connection, message_of
+from .directories import store_directory
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
 from .project import PROJECT, Project, mode_of, plain_path
 from .settings import named_addresses, read_settings, store_token
@@ -325,8 +326,7 @@ class AsyncClient:
 
     async def _store_project(self, project: Project) -> StoredFile:
         await self._connect(None)
-        files = await self._uploader.store([file.path for file in project.files.values()])
-        stored: StoredFile = await self._read("POST", "/v1/directories", json=project.tree(files), timeout=60)
+        stored = await store_directory(project, self._uploader, self._read)
         project.note_submit()
         return stored
 

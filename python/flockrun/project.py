@@ -29,13 +29,13 @@ from .types import StoredFile
 
 # The key of the project in `files_in`.
 PROJECT = "./"
-MAX_FILES = 10_000
+MAX_FILES = 1_000_000
 MAX_BYTES = 1 << 30
-MAX_DIRECTORIES = 100_000
+MAX_DIRECTORIES = 1_000_000
 MAX_PATH_BYTES = 1_024
-MAX_BYTES_OF_ALL_PATHS = 2 << 20
+MAX_BYTES_OF_ALL_PATHS = 256 << 20
 # The listing ends after this many files. It continues beyond the limit to find the largest directories.
-MAX_COUNTED_FILES = 200_000
+MAX_COUNTED_FILES = 1_200_000
 
 _log = logging.getLogger("flockrun")
 
@@ -46,6 +46,7 @@ class File(NamedTuple):
     path: Path
     size: int
     mode: int
+    modified: int = 0
 
 
 class Project:
@@ -80,6 +81,16 @@ class Project:
     def has(self, name: str) -> bool:
         """Whether the job finds something at this path, perhaps through a link."""
         return name in self.files or any(part in self._links for part in [name, *_parents(name)])
+
+    def read(self, name: str) -> bytes:
+        """Returns the content of a small file."""
+        try:
+            content = self.files[name].path.read_bytes()
+        except OSError as error:
+            raise FlockworkError(f"project: cannot read {error.filename}: {error.strerror}") from None
+        if len(content) != self.files[name].size:
+            raise FlockworkError(f"project: the size of {name} has changed since it was listed")
+        return content
 
     def version(self) -> object:
         """Returns a value that changes with the project. Reads no contents."""
@@ -167,7 +178,7 @@ class Project:
 
     def _add(self, name: str, path: Path, found: os.stat_result, within: str, above: list[tuple[int, int]]) -> None:
         if stat.S_ISREG(found.st_mode):
-            self.files[_checked(name)] = File(path, found.st_size, mode_of(path, found))
+            self.files[_checked(name)] = File(path, found.st_size, mode_of(path, found), found.st_mtime_ns)
         elif not stat.S_ISDIR(found.st_mode):
             self._remarks["leaves out pipes, sockets and devices"].append(name)
         elif found.st_ino and _identity(found) in above:

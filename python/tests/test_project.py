@@ -18,6 +18,7 @@ from flockrun.project import Project
 PROJECTS = {
     "usual": {"main.py": "", "pkg/a.py": "a", "pkg/deep/b.py": "a", "run.sh": 0o755, "empty/": "", "größe €.txt": "x"},
     "nothing": {},
+    "large": {**{f"é{it % 7}/{it}": str(it % 9000) for it in range(10_100)}, "big": "x" * 300_000, "l/l": "-> ../big"},
     "modes": {"private": 0o600, "shared": 0o664, "own.sh": 0o700, "setuid": 0o4755},
     "credentials": {
         **dict.fromkeys([".env", "a/.env.local", "prod.env", "id_rsa.pub", ".ssh/config", "a/.aws/key", ".kube"], "s"),

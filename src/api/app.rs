@@ -110,14 +110,19 @@ impl App {
         state: Option<JobState>,
         pick: impl Fn(&Job) -> Option<T>,
     ) -> Result<Vec<T>, ApiError> {
-        let (mut picked, mut after) = (Vec::new(), None);
+        let (mut picked, filter) = (Vec::new(), JobFilter { array: Some(array), state, ..JobFilter::default() });
+        self.for_each_job(filter, |task| picked.extend(pick(task))).await.map(|_| picked)
+    }
+
+    /// Shows `visit` all jobs that the filter accepts. Returns whether all nodes have answered.
+    pub(super) async fn for_each_job(&self, filter: JobFilter, mut visit: impl FnMut(&Job)) -> Result<bool, ApiError> {
+        let (mut is_complete, mut after) = (true, None);
         loop {
-            let filter = JobFilter { array: Some(array), state, ..JobFilter::default() };
-            let page = self.list(filter, after, MAX_LIST_RECORDS as u32).await?;
-            picked.extend(page.records.iter().filter_map(|task| pick(task)));
-            after = page.next();
+            let page = self.list(filter.clone(), after, MAX_LIST_RECORDS as u32).await?;
+            page.records.iter().for_each(|job| visit(job));
+            (is_complete, after) = (is_complete && page.missing.is_empty(), page.next());
             if after.is_none() {
-                return Ok(picked);
+                return Ok(is_complete);
             }
         }
     }

@@ -17,6 +17,8 @@ use super::jobs::{
     backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, tunnels, updates,
 };
 use super::status::{merges, summary, timeline, top};
+use crate::cluster::disks;
+use crate::jobs::removal;
 
 /// Returns the OpenAPI document that `/openapi.json` serves.
 pub fn openapi() -> utoipa::openapi::OpenApi {
@@ -58,7 +60,8 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(files::store_directory))
         .routes(routes!(pieces::missing))
         .routes(routes!(pieces::join))
-        .routes(routes!(files::list))
+        .routes(routes!(files::list, removal::remove))
+        .routes(routes!(disks::usage))
         .routes(routes!(summary::summary))
         .routes(routes!(top::list))
         .routes(routes!(submit::submit))

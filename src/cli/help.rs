@@ -163,6 +163,21 @@ Examples:
 
 A paused schedule begins no run, and its --overlap applies.";
 
+pub(crate) const RM: &str = "\
+Examples:
+  flockwork rm last
+  flockwork rm 3f2a 9c04.17
+
+This cannot be undone. An array or a flow includes its tasks and steps.
+Files that another job uses stay, and so do uploads of the last day.";
+
+pub(crate) const DF: &str = "\
+Examples:
+  flockwork df
+  flockwork df -o id   # the largest jobs
+
+The sizes of users and jobs count one copy. `flockwork rm ID` frees space.";
+
 pub(crate) const PAUSE: &str = "\
 Examples:
   flockwork submit --cron '30 2 * * *' --name backup -- ./backup

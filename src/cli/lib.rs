@@ -183,6 +183,12 @@ enum ClusterCommand {
     /// Begin a run of a schedule now
     #[command(after_help = help::TRIGGER)]
     Trigger(jobs::JobArgs),
+    /// Delete the files, logs and checkpoints of ended jobs
+    #[command(after_help = help::RM)]
+    Rm(jobs::space::RmArgs),
+    /// Show the disk space by node, by user and by job
+    #[command(after_help = help::DF)]
+    Df,
     /// Submit ended jobs again, as new jobs that refer to the old ones
     #[command(after_help = help::RETRY)]
     Retry(cancel_and_retry::RetryArgs),
@@ -500,6 +506,8 @@ fn perform<'a>(
         ClusterCommand::Pause(args) => update::pause(session, args, true).boxed_local(),
         ClusterCommand::Update(args) => update::update(session, args).boxed_local(),
         ClusterCommand::Usage(args) => until_ctrl_c(usage::usage(session, *args).boxed_local()).boxed_local(),
+        ClusterCommand::Rm(args) => jobs::space::rm(session, args).boxed_local(),
+        ClusterCommand::Df => jobs::space::df(session).boxed_local(),
         ClusterCommand::Trigger(args) => trigger::trigger(session, args).boxed_local(),
         ClusterCommand::Resume(args) => update::pause(session, args, false).boxed_local(),
         ClusterCommand::Retry(args) => cancel_and_retry::retry(session, args).boxed_local(),

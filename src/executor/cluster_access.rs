@@ -6,10 +6,11 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use flockwork_io::http_connection::Stream;
-use flockwork_model::file::{FileRef, Tree};
+use flockwork_model::file::FileRef;
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::request::RequestError;
+use flockwork_model::stored::Contents;
 use flockwork_model::tunnel::{FilesFor, StoredFiles, TunnelRequest};
 use flockwork_model::wire::{LogChunk, LogRequest};
 
@@ -23,7 +24,7 @@ pub trait ClusterAccess: Debug + Send + Sync {
     -> BoxFuture<'_, Result<Box<dyn Stream>, RequestError>>;
 
     /// Reads the list of a stored directory.
-    fn read_tree(&self, directory: FileRef) -> BoxFuture<'_, Result<Arc<Tree>, RequestError>>;
+    fn read_tree(&self, directory: FileRef) -> BoxFuture<'_, Result<Arc<Contents>, RequestError>>;
 
     /// Has `node` store the files of its running pod.
     fn store_live_files(

@@ -266,6 +266,7 @@ impl Core {
             Box::new(PodRank::new(Arc::clone(rank), spec, own_log))
         });
         let pod = Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank);
+        pod.session.saves.notices.get_or_init(|| self.registry.notices.clone());
         if !spec.files_out.is_empty() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
             let (hook, checkpoints) = CheckpointHook::new(self.registry.notices.clone());
             pod.session.checkpoint_hook.get_or_init(|| hook);

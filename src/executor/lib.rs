@@ -71,7 +71,7 @@ pub use drivers::handler::{HandlerContext, HandlerError, Handlers, LogWriter, Re
 pub use drivers::job_tasks::TASKS_ARGUMENT;
 pub use files::download::Parts;
 pub use files::placing::InputFile;
-pub use files::{FileReader, FileStore, JobInputs};
+pub use files::{FREED, FileReader, FileStore, JobInputs};
 pub use pod_api::ReportError;
 pub use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};

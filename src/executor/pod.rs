@@ -1,5 +1,6 @@
 //! Holds the state of one pod, which its task shares with the threads that start it and collect its files.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -50,6 +51,8 @@ pub(super) struct Pod {
     pub(super) cache_dir: OnceLock<Arc<CacheDir>>,
     /// The cached files to which the pod has hard links. They stay until the pod has ended.
     pub(super) linked_files: Mutex<Vec<Arc<CachedFile>>>,
+    /// The cached directories that the pod gets as mounts, by their paths in its directory.
+    pub(super) mounted_trees: Mutex<BTreeMap<PathBuf, Arc<CachedFile>>>,
     pub(super) worker: WorkerLink,
     pub(super) activity: Activity,
     pub(super) entrance: Entrance,
@@ -111,6 +114,7 @@ impl Pod {
             api_token: OnceLock::new(),
             cache_dir: OnceLock::new(),
             linked_files: Mutex::default(),
+            mounted_trees: Mutex::default(),
             worker: WorkerLink::default(),
             activity: Activity::new(start),
             entrance: Entrance::new(Arc::clone(&start.submission)),

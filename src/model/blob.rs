@@ -106,6 +106,19 @@ impl Blob {
         self.reference.size
     }
 
+    /// Returns the same blob, which keeps `guard` until the last reference to its bytes is dropped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_guard(self, guard: impl Send + 'static) -> Self {
+        struct Guarded<G>(Bytes, G);
+        impl<G> AsRef<[u8]> for Guarded<G> {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        Self { bytes: Bytes::from_owner(Guarded(self.bytes, guard)), ..self }
+    }
+
     /// The content.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes

@@ -23,6 +23,7 @@ use super::encoding;
 use super::id::ObjectId;
 use super::invalid_field::InvalidField;
 use super::stream::Stream;
+use crate::stored::shards;
 
 pub use tree::{Attributes, DIRECTORY_MODE, MODE_BITS, Tree, link_destination, usual_mode};
 
@@ -41,11 +42,10 @@ pub const MAX_FILE_BYTES: u64 = MAX_PIECES as u64 * PIECE_BYTES as u64;
 /// The maximum sum of the paths in one directory, in bytes. Nodes keep them in memory.
 pub const MAX_DIRECTORY_PATH_BYTES: usize = 2 << 20;
 
-/// The maximum number of files in a directory, with all its subdirectories.
+/// The maximum number of files that the record of a directory lists. A larger directory is stored in shards.
 pub const MAX_DIRECTORY_FILES: usize = 10_000;
 
-/// The maximum number of input files of a job, with their directories. The node writes them to its disk, and a disk can
-/// hold only a limited number.
+/// The maximum number of entries in the [`Attributes`] of a stored directory.
 pub const MAX_INPUT_FILES: usize = 100_000;
 
 /// The path of a large result in the directory of an attempt's files. A result is stored there if it is too large for
@@ -158,7 +158,7 @@ impl FileContent {
                     let message = format!("a directory must have at most {MAX_DIRECTORY_FILES} files");
                     return Err(InvalidField::new("file", message));
                 }
-                paths.try_for_each(|path| check_path("file", path))
+                paths.try_for_each(|path| if shards::is_key(path) { Ok(()) } else { check_path("file", path) })
             }
             Self::Piece(_) | Self::Pieces(_) => Ok(()),
         }

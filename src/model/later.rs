@@ -15,6 +15,7 @@ use crate::file::FileRef;
 use crate::id::Dot;
 use crate::resources::Memory;
 use crate::saved_work::{CheckpointFiles, ResumedWork};
+use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
 
 #[cfg(doc)]
 use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
@@ -43,13 +44,34 @@ pub struct LaterSubmission {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub only_keeps: bool,
+    /// The submit creates no job. It removes the files, logs and checkpoints of the ended job with its id.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub only_removes: bool,
+    /// Only submits have this field, and no record.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file_request: Option<FileRequest>,
 }
 
 /// The later fields of a [`Job`]. Each merges by the greater encoded value.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct LaterJob {}
+pub struct LaterJob {
+    /// The files, logs and checkpoints were removed. Also a sealed record takes this mark in a merge.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+    /// For a directory: when it was last stored, in milliseconds since 1970, and the order of its files' times then.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_order: Option<(u64, TimeOrder)>,
+    /// For a stored file. It has a merge of its own.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uses: Option<FileUses>,
+}
 
 /// The later fields of an [`Attempt`]. Each merges by the greater encoded value.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -75,4 +97,8 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unstored_files: bool,
+    /// The number of changes of this field, and the transfer that is under way.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<(u64, Option<Transfer>)>,
 }

@@ -15,6 +15,7 @@ mod invalid_field;
 mod jobs;
 pub mod later;
 mod messages;
+pub mod stored;
 mod stream;
 pub mod time;
 pub mod unknown;

@@ -12,6 +12,7 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::handle::Handle;
 use flockwork_io::datagram::Datagrams;
 use flockwork_io::gossip::Gossip;
 use flockwork_io::log::{info, warn};
@@ -61,7 +62,7 @@ pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) 
 
 /// Moves the node to the machine's new address whenever its present one is gone. `bound` is the address of its start,
 /// which it takes again if that returns. Never returns.
-pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Gossip) {
+pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Gossip, handle: Handle) {
     let first_reach = transport.own_reach();
     let (mut present, mut _listening) = (bound.ip(), CancellationToken::new().drop_guard());
     loop {
@@ -92,6 +93,8 @@ pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Goss
         (present, _listening) = (next, stop.drop_guard());
         transport.reconnect_all();
         gossip.set_reach(reach).await;
+        // The HTTP server moves with the next snapshot. If the loop is too busy now, its timer makes one.
+        let _ = handle.fresh_snapshot().await;
     }
 }
 

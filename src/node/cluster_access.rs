@@ -10,10 +10,11 @@ use super::handle::Handle;
 use flockwork_executor::ClusterAccess;
 use flockwork_io::http_connection::Stream;
 use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
-use flockwork_model::file::{FileRef, Tree};
+use flockwork_model::file::FileRef;
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::stored::Contents;
 use flockwork_model::tunnel::{FilesFor, StoredFiles, TunnelRequest};
 use flockwork_model::wire::{LogChunk, LogRequest};
 
@@ -47,8 +48,8 @@ impl ClusterAccess for Handle {
         require_of_all(&self.snapshot().view, SAVED_WORK_LEVEL, "files at checkpoints")
     }
 
-    fn read_tree(&self, directory: FileRef) -> BoxFuture<'_, Result<Arc<Tree>, RequestError>> {
+    fn read_tree(&self, directory: FileRef) -> BoxFuture<'_, Result<Arc<Contents>, RequestError>> {
         let no_directory = || RequestError::new(ErrorCode::Conflict, "they are no directory");
-        async move { ClusterFiles::new(self.clone()).tree(directory).await?.ok_or_else(no_directory) }.boxed()
+        async move { ClusterFiles::new(self.clone()).contents(directory).await?.ok_or_else(no_directory) }.boxed()
     }
 }

@@ -15,6 +15,7 @@ use tokio::sync::mpsc::{self, error::SendError};
 
 use super::files::{ClusterFiles, MAX_PARALLEL_PIECES};
 use super::handle::Handle;
+use flockwork_executor::FileStore;
 use flockwork_model::export::records::ExportedJob;
 use flockwork_model::export::{Entry, Writer};
 use flockwork_model::file::{FileContent, FileRef};
@@ -22,6 +23,7 @@ use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
 use flockwork_model::request::{ErrorCode, JobFilter, JobPage, ListCursor, RequestError};
+use flockwork_model::stored::Purpose;
 use flockwork_model::wire::MAX_LIST_RECORDS;
 use flockwork_protocol::ring::majority;
 use flockwork_protocol::snapshot::Snapshot;
@@ -196,6 +198,13 @@ impl Export {
             // The retry of an array has only some tasks. Later jobs get the files of the others from the array before it.
             self.needed.extend(record.submission.retry_of.filter(|_| record.kind() == Kind::Array));
             files.extend(record.files().map(|file| (record.id, file)));
+            // A running job would replace its checkpoint meanwhile. After a failure, the read names the gap.
+            if record.checkpoint.is_some() && !record.state().is_terminal() {
+                let saved = record.files().filter(|file| !record.spec().files_in.values().any(|input| input == file));
+                for file in saved.collect::<Vec<_>>() {
+                    let _ = self.files.hold(file, Purpose::DOWNLOAD).await;
+                }
+            }
             self.send(&Entry::Job(Box::new(job))).await?;
             if let Some(gap) = gap {
                 self.send(&Entry::Gap(gap)).await?;

@@ -3,10 +3,15 @@
 //! A file is split into pieces. Each piece is stored on the replicas of its own partition, as `model/file.rs` explains.
 //! Only a few pieces are in memory at a time.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod directories;
+mod inputs;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,21 +22,17 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::Semaphore;
 
 use super::handle::Handle;
-use flockwork_executor::{FileReader, FileStore, InputFile, JobInputs, Parts};
-use flockwork_io::log::warn;
+use flockwork_executor::{FileReader, FileStore, JobInputs};
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::Blob;
-use flockwork_model::file::{
-    ATTRIBUTES_FILE, Attributes, FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_INPUT_FILES, MAX_PIECES,
-    PIECE_BYTES, TOP, Tree, check_path, usual_mode,
-};
+use flockwork_model::file::{FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_PIECES, PIECE_BYTES};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
-use flockwork_model::job::{Job, JobState};
+use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::report::STORED_CHECKPOINTS_LEVEL;
-use flockwork_model::request::{ErrorCode, JobFilter, JobSnapshot, Request, RequestError, Response};
-use flockwork_model::wire::MAX_LIST_RECORDS;
+use flockwork_model::request::{ErrorCode, JobSnapshot, Request, RequestError, Response};
+use flockwork_model::stored::{Contents, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
 
 /// The number of pieces of one file that are stored or read at the same time.
 #[doc(hidden)]
@@ -40,32 +41,18 @@ pub const MAX_PARALLEL_PIECES: usize = 4;
 /// The initial size of the buffer for a piece. It doubles until it has the size of a piece.
 const FIRST_READ_BYTES: usize = 8 << 10;
 
-/// The number of recently read directories that stay in memory. Each takes at most a few MiB.
-const MAX_RECENT_TREES: usize = 8;
-
-/// A smaller directory is quickly read again, and must not displace a large one from memory.
-const MIN_RECENT_ENTRIES: usize = 32;
-
-/// The number of files of a directory that are read at the same time.
-const MAX_PARALLEL_FILES: usize = 8;
-
 /// The number of records that are requested at the same time. Each can be a heavy one.
 const MAX_PARALLEL_LOOKUPS: usize = 32;
 
 /// The same for the inputs of all jobs of one person with a token. So the lookups of others wait behind few heavy ones.
 const MAX_PARALLEL_LOOKUPS_OF_PERSON: usize = 4;
 
-/// The number of files that the attempts of one job can have together. Their list is in memory.
-const MAX_COMBINED_ENTRIES: usize = 200_000;
-
 /// How often a later piece of a file is stored again after a refusal, and the pause before that.
 const PIECE_RETRIES: usize = 5;
 const PIECE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The files of several attempts, and the paths at which a later attempt has replaced a file.
-type Combined = (Arc<Tree>, Arc<BTreeSet<String>>);
-type LastCombined = Option<(Vec<FileRef>, Combined)>;
-type RecentTrees = VecDeque<(ObjectId, Arc<Tree>)>;
+/// A directory, its list of parts, a file, and a piece.
+const MAX_DEPTH: usize = 4;
 
 /// Stores and reads files. Cheap to clone. Clones share their limit of parallel requests.
 #[derive(Debug, Clone)]
@@ -76,11 +63,9 @@ pub struct ClusterFiles {
     /// Allows one page of tasks in memory at a time.
     task_list: Arc<Semaphore>,
     task_lists_of_people: Arc<Semaphores<String>>,
-    /// The large directories that were read last, newest first. Each file of a directory is requested on its own, so
-    /// reading the list each time would take quadratic time. An id is a hash, so no entry gets out of date.
-    recent_trees: Arc<Mutex<RecentTrees>>,
-    /// The same for the layers of one job.
-    last_combined: Arc<Mutex<LastCombined>>,
+    recent: Arc<Mutex<directories::Recent>>,
+    purpose: Purpose,
+    stored_bytes: Arc<AtomicU64>,
     /// Whether a part-time node that is cut off stores a file when it is back, instead of failing.
     outlasts_absence: bool,
 }
@@ -94,8 +79,9 @@ impl ClusterFiles {
             lookups_of_people: Arc::default(),
             task_lists_of_people: Arc::default(),
             task_list: Arc::new(Semaphore::new(1)),
-            recent_trees: Arc::default(),
-            last_combined: Arc::default(),
+            recent: Arc::default(),
+            purpose: Purpose::Upload,
+            stored_bytes: Arc::default(),
             outlasts_absence: false,
         }
     }
@@ -103,11 +89,7 @@ impl ClusterFiles {
     /// Returns a clone that shares only the recently read directories.
     #[doc(hidden)]
     pub fn with_own_limits(&self) -> Self {
-        Self {
-            recent_trees: Arc::clone(&self.recent_trees),
-            last_combined: Arc::clone(&self.last_combined),
-            ..Self::new(self.handle.clone())
-        }
+        Self { recent: Arc::clone(&self.recent), ..Self::new(self.handle.clone()) }
     }
 
     /// Returns a clone that uses the limits of the job's owner.
@@ -178,21 +160,40 @@ impl ClusterFiles {
 
     #[doc(hidden)]
     pub async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
-        let stored = content.reference();
+        self.store_record(content, blob, None).await
+    }
+
+    async fn store_record(
+        &self,
+        content: FileContent,
+        blob: Option<Blob>,
+        time_order: Option<TimeOrder>,
+    ) -> Result<FileRef, RequestError> {
+        let (stored, bytes, request) = (
+            content.reference(),
+            blob.as_ref().map_or(0, Blob::size),
+            FileRequest { purpose: self.purpose, time_order },
+        );
         if self.outlasts_absence {
-            self.store_when_in_reach(content, blob).await?;
+            self.store_when_in_reach(content, blob, request).await?;
         } else {
-            self.handle.store_file(content, blob).await?;
+            self.handle.store_file(content, blob, request).await?;
         }
+        self.stored_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(stored)
     }
 
     /// Stores a part of a file, and tries again when a majority is in reach if that failed without one.
-    async fn store_when_in_reach(&self, content: FileContent, blob: Option<Blob>) -> Result<(), RequestError> {
+    async fn store_when_in_reach(
+        &self,
+        content: FileContent,
+        blob: Option<Blob>,
+        request: FileRequest,
+    ) -> Result<(), RequestError> {
         let mut snapshots = self.handle.snapshots();
         loop {
             let had_majority = majority_in_reach(&snapshots.borrow_and_update().view);
-            let error = match self.handle.store_file(content.clone(), blob.clone()).await {
+            let error = match self.handle.store_file(content.clone(), blob.clone(), request.clone()).await {
                 Err(error) if error.code == ErrorCode::Unavailable => error,
                 stored => return stored,
             };
@@ -208,81 +209,92 @@ impl ClusterFiles {
     /// # Errors
     /// There is no such file, or no node that has it can be reached.
     pub async fn content(&self, file: FileRef) -> Result<(FileContent, Vec<NodeId>), RequestError> {
-        let (record, holders) = match self.look_up(file.id).await {
-            Ok(found) => (found.record, found.replicas.into_iter().map(|(node, _)| node).collect()),
-            Err(error) if error.code == ErrorCode::NotFound => self.find_copy(file).await?,
-            Err(error) => return Err(error),
-        };
+        let (record, holders) = self.record(file).await?;
         Ok((record.submission.file.as_deref().cloned().ok_or_else(no_such_file)?, holders))
     }
 
-    /// Reads a stored directory. Returns `None` for a stored file.
-    ///
-    /// # Errors
-    /// There is no such file, its attributes are invalid, or no node that has it can be reached.
-    pub async fn tree(&self, directory: FileRef) -> Result<Option<Arc<Tree>>, RequestError> {
-        let recent = || self.recent_trees.lock();
-        let known = recent().iter().find(|(id, _)| *id == directory.id).map(|(_, tree)| Arc::clone(tree));
-        let tree = match known {
-            Some(tree) => tree,
-            None => {
-                let FileContent::Directory(mut files) = self.content(directory).await?.0 else { return Ok(None) };
-                let attributes = match files.remove(ATTRIBUTES_FILE) {
-                    Some(file) => Attributes::decode(&self.read_piece(file).await?)
-                        .map_err(|invalid| RequestError::new(ErrorCode::Conflict, invalid.to_string()))?,
-                    None => Attributes::default(),
-                };
-                Arc::new(Tree { files, attributes })
+    /// Reads the record of a file that is not freed. The first of the nodes has answered.
+    async fn record(&self, file: FileRef) -> Result<(Arc<Job>, Vec<NodeId>), RequestError> {
+        match self.look_up(file.id).await {
+            Ok(found) if found.record.is_freed() => self.find_copy(file).await.map_err(|_| RequestError {
+                field: Some(flockwork_executor::FREED.into()),
+                ..RequestError::new(
+                    ErrorCode::NotFound,
+                    "the stored file was deleted, by `flockwork rm` or by a newer checkpoint",
+                )
+            }),
+            Ok(found) if found.record.is_file() => {
+                let others = found.replicas.iter().map(|(node, _)| *node).filter(|node| *node != found.by);
+                let holders = [found.by].into_iter().chain(others).collect();
+                Ok((found.record, holders))
             }
-        };
-        if tree.entries() >= MIN_RECENT_ENTRIES {
-            let mut recent = recent();
-            recent.retain(|(id, _)| *id != directory.id);
-            recent.push_front((directory.id, Arc::clone(&tree)));
-            recent.truncate(MAX_RECENT_TREES);
+            Ok(_) => Err(no_such_file()),
+            Err(error) if error.code == ErrorCode::NotFound => self.find_copy(file).await,
+            Err(error) => Err(error),
         }
-        Ok(Some(tree))
     }
 
-    /// Lays stored directories over each other, the oldest first. Also returns the files that a later one has replaced.
+    /// Makes sure that a client may rely on a file for `time`, if necessary by a use with this purpose. Its parts then stay too,
+    /// unless they belong to a checkpoint.
     ///
     /// # Errors
-    /// As [`tree`](Self::tree).
+    /// There is no such file, or no node that has it can be reached.
     #[doc(hidden)]
-    pub async fn combined(&self, layers: Vec<FileRef>) -> Result<Combined, RequestError> {
-        let read = async |layer| {
-            self.tree(layer)
-                .await?
-                .ok_or_else(|| RequestError::new(ErrorCode::Conflict, "the files of the job are damaged"))
+    pub async fn promise(&self, file: FileRef, time: Duration, purpose: Purpose) -> Result<(), RequestError> {
+        let (record, holders) = self.record(file).await?;
+        if record.promised_until() < Some(flockwork_io::clock::wall() + time) {
+            self.add_use(&record, holders, purpose).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the use has as many copies as it should.
+    async fn add_use(&self, record: &Job, holders: Vec<NodeId>, purpose: Purpose) -> Result<bool, RequestError> {
+        let request = FileRequest { purpose, time_order: None };
+        if let Some(content) = record.submission.file.as_deref().filter(|_| !self.handle.knows_uses()) {
+            return self.handle.store_file(content.clone(), None, request).await.map(|()| true);
+        }
+        // The owner has the record, unless its disk is full.
+        let receipt = match self.handle.submit_file(None, record.id, None, request.clone()).await {
+            Err(error) if error.code == ErrorCode::NotFound => {
+                self.handle.submit_file(holders.first().copied(), record.id, None, request).await
+            }
+            added => added,
         };
-        match layers[..] {
-            [] => return Ok(Combined::default()),
-            [only] => return Ok((read(only).await?, Arc::default())),
-            _ => {}
-        }
-        if let Some((_, known)) = self.last_combined.lock().as_ref().filter(|(of, _)| *of == layers) {
-            return Ok(known.clone());
-        }
-        let (mut all, mut replaced) = (Tree::default(), BTreeSet::new());
-        for layer in &layers {
-            replaced.extend(all.overlay(&*read(*layer).await?));
-            if all.entries() > MAX_COMBINED_ENTRIES {
-                let message =
-                    format!("the attempts of the job have left more than {MAX_COMBINED_ENTRIES} files together");
-                return Err(RequestError::new(ErrorCode::TooLarge, message)
-                    .with_hint("`flockwork fetch ID --attempt N` copies a part"));
+        receipt
+            .map(|receipt| receipt.stored >= receipt.wanted)
+            .map_err(|error| if error.code == ErrorCode::NotFound { no_such_file() } else { error })
+    }
+
+    async fn hold_all(&self, file: FileRef, purpose: Purpose) -> Result<bool, RequestError> {
+        let (mut level, mut has_copies) = (BTreeSet::from([file]), true);
+        for depth in 0..MAX_DEPTH {
+            let hold = |file| async move {
+                let (record, holders) = self.record(file).await?;
+                Ok::<_, RequestError>((self.add_use(&record, holders, purpose).await?, record))
+            };
+            let mut held = stream::iter(std::mem::take(&mut level)).map(hold).buffer_unordered(MAX_PARALLEL_LOOKUPS);
+            while let Some((is_copied, record)) = held.try_next().await? {
+                has_copies &= is_copied;
+                let is_nested =
+                    depth > 0 && matches!(record.submission.file.as_deref(), Some(FileContent::Directory(_)));
+                level.extend(record.files().filter(|_| !is_nested));
+                if level.len() > MAX_JOB_PATHS {
+                    return Err(RequestError::new(ErrorCode::TooLarge, "the directory has too many pieces"));
+                }
             }
         }
-        let combined = (Arc::new(all), Arc::new(replaced));
-        *self.last_combined.lock() = Some((layers, combined.clone()));
-        Ok(combined)
+        Ok(has_copies)
     }
 
     /// Searches a file that its owner does not have. An owner with a full disk refuses files, and others store them.
     async fn find_copy(&self, file: FileRef) -> Result<(Arc<Job>, Vec<NodeId>), RequestError> {
         for node in self.handle.snapshot().possible_holders(file.id) {
             let answer = self.handle.ask_node(node, Request::Copy(file.id.into())).await;
-            if let Ok(Response::Copy(Some(record))) = answer {
+            if let Ok(Response::Copy(Some(record))) = answer
+                && record.is_file()
+                && !record.is_freed()
+            {
                 return Ok((record, vec![node]));
             }
         }
@@ -307,7 +319,11 @@ impl ClusterFiles {
             return false;
         }
         let answers = stream::iter(members).map(|(node, _)| self.handle.ask_node(node, Request::Copy(file.id.into())));
-        let lacks_it = |answer| std::future::ready(matches!(answer, Ok(Response::Copy(None))));
+        let lacks_it = |answer| {
+            std::future::ready(
+                matches!(answer, Ok(Response::Copy(copy)) if copy.as_ref().is_none_or(|it| it.is_freed())),
+            )
+        };
         answers.buffer_unordered(MAX_PARALLEL_LOOKUPS).all(lacks_it).await
     }
 
@@ -322,7 +338,7 @@ impl ClusterFiles {
     ) -> Result<impl Stream<Item = Result<Bytes, RequestError>> + Send + 'static + use<>, RequestError> {
         let (content, nodes) = self.content(file).await?;
         let (first, pieces) = match content {
-            FileContent::Piece(blob) => (Some(self.handle.read_blob(blob, nodes).await?.bytes().clone()), Vec::new()),
+            FileContent::Piece(blob) => (Some(self.handle.read_piece(blob, nodes).await?.bytes().clone()), Vec::new()),
             FileContent::Pieces(pieces) => (None, pieces),
             FileContent::Directory(_) => {
                 return Err(RequestError::new(ErrorCode::Conflict, "this is a directory, not a file"));
@@ -346,133 +362,7 @@ impl ClusterFiles {
     async fn read_piece(&self, piece: FileRef) -> Result<Bytes, RequestError> {
         let (content, nodes) = self.content(piece).await?;
         let FileContent::Piece(blob) = content else { return Err(no_such_file()) };
-        Ok(self.handle.read_blob(blob, nodes).await?.bytes().clone())
-    }
-
-    /// Writes an input file of a job into its directory `dir`. See `files_in` of [`Spec`](flockwork_model::spec::Spec) for
-    /// the meaning of `name`.
-    async fn write_input(&self, file: FileRef, dir: &Path, name: &str, inputs: &JobInputs) -> Result<(), RequestError> {
-        let own_path = name.strip_suffix('/').unwrap_or(name);
-        if own_path != TOP {
-            check_path("files_in", own_path)
-                .map_err(|invalid| RequestError::new(ErrorCode::NotFound, invalid.to_string()))?;
-        }
-        let path = if own_path == TOP { dir.to_owned() } else { dir.join(own_path) };
-        let is_data = inputs.is_data(name);
-        let Some(tree) = self.tree(file).await? else {
-            inputs.add([own_path])?;
-            let input = InputFile { file, path: dir.join(name), mode: usual_mode(file) };
-            return inputs.write_files(vec![input], is_data, &|file| self.download(file)).await;
-        };
-        if name.ends_with('/') {
-            inputs.add([own_path])?;
-            return self.write_tree(&tree, &path, is_data, inputs).await;
-        }
-        let mut own = tree
-            .select(name)
-            .ok_or_else(|| RequestError::new(ErrorCode::NotFound, "the stored directory has no file with this path"))?;
-        // A job may change a file that it names. The files of a directory keep their modes.
-        if let Some(mode) = own.attributes.modes.get_mut(name) {
-            *mode |= 0o200;
-        }
-        self.write_tree(&own, dir, is_data, inputs).await
-    }
-
-    /// Writes a directory. Leaves out the large result and the output of a job: they have absolute names, which must not
-    /// leave the directory.
-    async fn write_tree(&self, tree: &Tree, dir: &Path, is_data: bool, inputs: &JobInputs) -> Result<(), RequestError> {
-        inputs.add_tree(tree, dir)?;
-        let files = tree.files.iter().filter(|(name, _)| !name.starts_with('/'));
-        let files =
-            files.map(|(name, file)| InputFile { file: *file, path: dir.join(name), mode: tree.mode_of(name, *file) });
-        inputs.write_files(files.collect(), is_data, &|file| self.download(file)).await
-    }
-
-    /// Writes the files that a job, or all tasks of an array, left into `dir`.
-    async fn write_left(&self, job: ObjectId, dir: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
-        let found = self.look_up(job).await?;
-        if !found.record.state().is_terminal() {
-            // The owner has seen the end of the job, but this replica has not.
-            return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
-        }
-        if found.record.is_flow() {
-            let message = format!("job {job} is a flow, and only its steps have files");
-            return Err(RequestError::new(ErrorCode::Conflict, message));
-        }
-        let (_turn, left) = if found.record.has_tasks() {
-            (Some(inputs.uncounted_list.lock().await), self.left_by_array(&found.record).await?)
-        } else {
-            (None, BTreeSet::from([found.record.file_layers()]))
-        };
-        let reading = stream::iter(left).map(|layers| self.combined(layers)).buffered(MAX_PARALLEL_FILES);
-        let mut directories = std::pin::pin!(reading);
-        let (mut all, mut contested) = (Tree::default(), BTreeSet::new());
-        // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
-        while all.entries() + contested.len() <= MAX_INPUT_FILES
-            && let Some((left, _)) = directories.try_next().await?
-        {
-            all.merge(&left, &mut contested).map_err(|name| {
-                let message = format!("several tasks of job {job} have left different files `{name}`");
-                RequestError::new(ErrorCode::Conflict, message)
-            })?;
-        }
-        if let Some(link) = contested.first() {
-            if all.entries() + contested.len() > MAX_INPUT_FILES {
-                let message = format!("the tasks of job {job} have left more than {MAX_INPUT_FILES} files and links");
-                return Err(RequestError::new(ErrorCode::Conflict, message));
-            }
-            warn!(%job, ?link, count = contested.len(), "left out links that differ between tasks");
-        }
-        self.write_tree(&all, dir, false, inputs).await
-    }
-
-    /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
-    ///
-    /// The retry of an array has only the tasks that did not succeed. The other tasks are those of the arrays before it.
-    async fn left_by_array(&self, array: &Job) -> Result<BTreeSet<Vec<FileRef>>, RequestError> {
-        let mut left = BTreeMap::new();
-        self.add_left_by_tasks(array.id, false, &mut left).await?;
-        let mut retried = array.submission.retry_of;
-        while let Some(earlier) = retried {
-            let found = self.look_up(earlier).await.map_err(|error| RequestError {
-                message: format!("array {} repeats some tasks of {earlier}: {}", array.id, error.message),
-                ..error
-            })?;
-            self.add_left_by_tasks(earlier, true, &mut left).await?;
-            retried = found.record.submission.retry_of;
-        }
-        Ok(left.into_values().collect())
-    }
-
-    /// Adds the directory of each task whose number is not in `left`.
-    async fn add_left_by_tasks(
-        &self,
-        array: ObjectId,
-        only_succeeded: bool,
-        left: &mut BTreeMap<u32, Vec<FileRef>>,
-    ) -> Result<(), RequestError> {
-        let (state, mut after) = (only_succeeded.then_some(JobState::Succeeded), None);
-        loop {
-            let filter = JobFilter { array: Some(array), state, ..JobFilter::default() };
-            let _turn = self.task_list.acquire().await;
-            let page = self.handle.list(filter, after, MAX_LIST_RECORDS as u32).await?;
-            if !page.missing.is_empty() {
-                let message = format!("no node answered for some tasks of the array {array}");
-                return Err(RequestError::new(ErrorCode::Unavailable, message));
-            }
-            after = page.next();
-            for task in &page.records {
-                left.entry(task.id.task_number()).or_insert_with(|| task.file_layers());
-            }
-            if after.is_none() {
-                return Ok(());
-            }
-        }
-    }
-
-    fn download(&self, file: FileRef) -> Parts {
-        let this = self.clone();
-        stream::once(async move { this.read(file, 0).await }).try_flatten().boxed()
+        Ok(self.handle.read_piece(blob, nodes).await?.bytes().clone())
     }
 }
 
@@ -500,6 +390,30 @@ impl FileStore for ClusterFiles {
         let snapshot = self.handle.snapshot();
         let is_part_time = snapshot.placement.is_part_time(snapshot.node);
         is_part_time.then(|| Arc::new(Self { outlasts_absence: true, ..self.clone() }) as Arc<dyn FileStore>)
+    }
+
+    fn for_purpose(&self, purpose: Purpose, stored_bytes: Arc<AtomicU64>) -> Option<Arc<dyn FileStore>> {
+        Some(Arc::new(Self { purpose, stored_bytes, ..self.clone() }))
+    }
+
+    fn hold(&self, file: FileRef, purpose: Purpose) -> BoxFuture<'_, Result<bool, RequestError>> {
+        Box::pin(self.hold_all(file, purpose))
+    }
+
+    fn retention(&self) -> Duration {
+        self.handle.config().map_or(Duration::MAX, |config| config.file_retention)
+    }
+
+    fn store_contents<'a>(&'a self, contents: &'a Contents) -> BoxFuture<'a, Result<FileRef, RequestError>> {
+        Box::pin(self.store_whole(contents))
+    }
+
+    fn store_shards(
+        &self,
+        shards: Vec<FileRef>,
+        order: Option<TimeOrder>,
+    ) -> BoxFuture<'_, Result<FileRef, RequestError>> {
+        Box::pin(self.assemble(shards, BTreeMap::new(), order))
     }
 
     fn check_stored_checkpoints(&self) -> Result<(), RequestError> {

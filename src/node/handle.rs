@@ -11,9 +11,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use super::tunnels::Tunnels;
+use crate::transfers::{MAX_SMALL_BYTES, Transfers, not_in_reach};
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::blob::{Blob, BlobRef};
+use flockwork_model::config::Config;
 use flockwork_model::export::records::ExportedJob;
+use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::invite::{Invite, Token};
@@ -22,11 +25,12 @@ use flockwork_model::member::{DrainOrder, DrainProgress, PartitionSet};
 use flockwork_model::queue::QueueStatus;
 use flockwork_model::request::{
     EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, JobToCreate, ListCursor,
-    NodeImpact, Request, RequestError, Response, SubmitOutcome, Submitted,
+    NodeImpact, Receipt, Request, RequestError, Response, SubmitOutcome, Submitted,
 };
 use flockwork_model::roster::Permission;
 use flockwork_model::schedule::ScheduleAction;
 use flockwork_model::spec::Spec;
+use flockwork_model::stored::FileRequest;
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest};
 use flockwork_protocol::membership::MembershipReport;
@@ -103,7 +107,8 @@ pub struct Handle {
     small_piece_bytes: Arc<Semaphore>,
     /// The loop owns them, so that a handle keeps no part of a stopped node alive.
     tunnels: Weak<Tunnels>,
-    retention: Option<Duration>,
+    transfers: Weak<Transfers>,
+    config: Option<Arc<Config>>,
 }
 
 impl Handle {
@@ -129,12 +134,18 @@ impl Handle {
             piece_bytes,
             small_piece_bytes,
             tunnels: Weak::new(),
-            retention: None,
+            transfers: Weak::new(),
+            config: None,
         }
     }
 
-    pub(super) fn of_node(self, tunnels: &Arc<Tunnels>, retention: Duration) -> Self {
-        Self { tunnels: Arc::downgrade(tunnels), retention: Some(retention), ..self }
+    pub(super) fn of_node(self, tunnels: &Arc<Tunnels>, transfers: &Arc<Transfers>, config: Config) -> Self {
+        Self {
+            tunnels: Arc::downgrade(tunnels),
+            transfers: Arc::downgrade(transfers),
+            config: Some(Arc::new(config)),
+            ..self
+        }
     }
 
     #[doc(hidden)]
@@ -153,7 +164,12 @@ impl Handle {
     /// How long this node keeps ended jobs without a `ttl`.
     #[doc(hidden)]
     pub fn retention(&self) -> Option<Duration> {
-        self.retention
+        self.config().map(|config| config.retention)
+    }
+
+    #[doc(hidden)]
+    pub fn config(&self) -> Option<&Config> {
+        self.config.as_deref()
     }
 
     /// Keeps these jobs for the `ttl` of `request`, counted from now. `request` also names the person who asks.
@@ -166,9 +182,27 @@ impl Handle {
         jobs: &[ObjectId],
         request: Spec,
     ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
+        self.change_ended(jobs, request, |later| later.only_keeps = true).await
+    }
+
+    /// Removes the files, logs and checkpoints of these ended jobs.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    #[doc(hidden)]
+    pub async fn remove(&self, jobs: &[ObjectId]) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
+        self.change_ended(jobs, Spec::default(), |later| later.only_removes = true).await
+    }
+
+    async fn change_ended(
+        &self,
+        jobs: &[ObjectId],
+        request: Spec,
+        mark: fn(&mut flockwork_model::later::LaterSubmission),
+    ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
         let snapshot = self.snapshot();
         let mut submission = Submission::new(request, snapshot.now.wall, snapshot.node, Vec::new());
-        submission.update_later(|later| later.only_keeps = true);
+        submission.update_later(mark);
         let submission = Arc::new(submission);
         let to_keep =
             |id: &ObjectId| JobToCreate { id: *id, submission: Arc::clone(&submission), blob: None, imported: None };
@@ -198,17 +232,57 @@ impl Handle {
     ///
     /// # Errors
     /// No node could write it to its disk in time, or this node is too busy or shutting down.
-    pub(super) async fn store_file(&self, content: FileContent, blob: Option<Blob>) -> Result<(), RequestError> {
+    pub(super) async fn store_file(
+        &self,
+        content: FileContent,
+        blob: Option<Blob>,
+        request: FileRequest,
+    ) -> Result<(), RequestError> {
         let bytes = blob.as_ref().map_or(0, |blob| blob.size() as u32);
         let free = if bytes <= SMALL_PIECE_BYTES { &self.small_piece_bytes } else { &self.piece_bytes };
         let (counted, handle) = (Arc::clone(free).acquire_many_owned(bytes).await, self.clone());
         // The piece stays in memory until it is stored, also if the caller stops waiting.
         let storing = tokio::spawn(async move {
             let _counted = counted;
-            handle.send(|answer| Command::StoreFile(content, blob, answer)).await
+            let Some(transfers) = handle.transfers.upgrade().filter(|_| handle.knows_uses()) else {
+                return receipt_in(handle.send(|answer| Command::StoreFile(content, blob, answer)).await?);
+            };
+            content.validate()?;
+            if let Some(piece) = blob.as_ref().filter(|blob| blob.size() > MAX_SMALL_BYTES)
+                && let Some(stored) = transfers.store(piece, &request).await
+            {
+                return stored;
+            }
+            handle.submit_file(None, content.id(), Some((content, blob)), request).await
         });
-        let outcomes = submitted(storing.await.map_err(|_| shutting_down())??)?;
-        outcomes.into_iter().next().unwrap_or_else(|| Err(wrong_answer())).map(drop)
+        storing.await.map_err(|_| shutting_down())?.map(drop)
+    }
+
+    /// Whether all members record who uses a file.
+    pub(super) fn knows_uses(&self) -> bool {
+        lowest_level_of_all(&self.snapshot().view) >= STORAGE_LEVEL
+    }
+
+    /// Has the replica `to`, or the owner, add a use to a file. With `file`, it is stored if it is new.
+    pub(super) async fn submit_file(
+        &self,
+        to: Option<NodeId>,
+        id: ObjectId,
+        file: Option<(FileContent, Option<Blob>)>,
+        request: FileRequest,
+    ) -> Result<Receipt, RequestError> {
+        let (snapshot, (content, blob)) = (self.snapshot(), file.unzip());
+        let replicas = snapshot.placement.preference_list(snapshot.placement.partition_of(id)).to_vec();
+        let mut submission = Submission {
+            file: content.map(Box::new),
+            ..Submission::new(Spec::default(), snapshot.now.wall, snapshot.node, replicas)
+        };
+        submission.update_later(|later| later.file_request = Some(request));
+        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob: blob.flatten(), imported: None }];
+        receipt_in(
+            self.send(|answer| Command::Ask(Request::Submit { jobs, accept_without_ownership: true }, to, answer))
+                .await?,
+        )
     }
 
     /// Sends a request to the nodes that can answer it. The methods below do this for single requests.
@@ -403,6 +477,21 @@ impl Handle {
         self.send(|answer| Command::ReadBlob(blob, nodes, answer)).await
     }
 
+    /// Reads the blob of a piece. A loss of all its copies is a lasting error, so that no job waits for them.
+    pub(crate) async fn read_piece(&self, blob: BlobRef, nodes: Vec<NodeId>) -> Result<Blob, RequestError> {
+        let read = self.read_blob(blob, nodes).await;
+        if read.as_ref().is_err_and(|error| *error == not_in_reach())
+            && let Some(transfers) = self.transfers.upgrade()
+            && Box::pin(transfers.is_lost(blob)).await
+        {
+            return Err(RequestError::new(
+                ErrorCode::NotFound,
+                "all copies of a piece of the file are lost or damaged",
+            ));
+        }
+        read
+    }
+
     /// Starts to drain this node (`true`), or stops draining it (`false`).
     ///
     /// # Errors
@@ -543,6 +632,10 @@ impl Handle {
         })?;
         answered.await.unwrap_or_else(|_| Err(shutting_down()))
     }
+}
+
+fn receipt_in(response: Response) -> Result<Receipt, RequestError> {
+    Ok(submitted(response)?.pop().ok_or_else(wrong_answer)??.receipt)
 }
 
 fn submitted(response: Response) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {

@@ -26,7 +26,9 @@ mod publisher;
 mod reminders;
 mod results;
 mod saved_shares;
+mod scrubbing;
 mod seeds;
+mod transfers;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -336,11 +338,6 @@ impl Node {
             stop.clone(),
         )
         .await?;
-        // Without encryption, the node must not appear in a network that the user has not named.
-        if finds_address && !options.insecure {
-            let (following, stop) = (address::follow(bound, transport.clone(), gossip.clone()), stop.clone());
-            tracker.spawn(async move { stop.run_until_cancelled(following).await });
-        }
         let others = loaded.members.iter().filter(|member| member.node != node_info.node);
         gossip.contact(others.map(|member| member.cluster_addr));
         let seeds = Seeds::watch(
@@ -352,7 +349,7 @@ impl Node {
             stop.clone(),
         );
 
-        let blobs = BlobExchange::new(node_info.generation, blob_reader, transport.clone(), tracker.clone());
+        let blobs = BlobExchange::new(node_info.generation, blob_reader.clone(), transport.clone(), tracker.clone());
         let start = PeerStart {
             has_seeds: !options.seeds.is_empty(),
             records: loaded.records,
@@ -379,6 +376,20 @@ impl Node {
         let (events, _) = broadcast::channel(MAX_EVENT_LAG);
         let leave = CancellationToken::new();
         let (fetched_to, fetched) = mpsc::unbounded_channel();
+        let handle = Handle::new(commands_to, snapshots.clone(), events.clone());
+        // Without encryption, the node must not appear in a network that the user has not named.
+        if finds_address && !options.insecure {
+            let (following, stop) =
+                (address::follow(bound, transport.clone(), gossip.clone(), handle.clone()), stop.clone());
+            tracker.spawn(async move { stop.run_until_cancelled(following).await });
+        }
+        let transfers = Arc::new(transfers::Transfers::new(
+            handle.clone(),
+            transport.clone(),
+            options.faults.clone(),
+            blob_reader,
+            blobs.clone(),
+        ));
         let services = IoServices {
             clock,
             machine: Machine::new(&options.data_dir),
@@ -389,6 +400,7 @@ impl Node {
             naming,
             executor,
             blobs,
+            transfers,
             fetched: fetched_to,
             store,
             tracker: tracker.clone(),
@@ -404,6 +416,7 @@ impl Node {
             probes,
             node_infos: gossip.shared_infos(),
             pods,
+            storage_messages: services.transport.storage_messages(),
             pod_notices: services.executor.notices(),
             withheld_gpus,
             fetched,
@@ -416,9 +429,10 @@ impl Node {
             identity.node,
             services.executor.clone(),
             services.transport.clone(),
-            snapshots.clone(),
+            snapshots,
+            Arc::downgrade(&services.transfers),
         );
-        let handle = Handle::new(commands_to, snapshots, events.clone()).of_node(&tunnels, options.config.retention);
+        let handle = handle.of_node(&tunnels, &services.transfers, options.config.clone());
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
         services.executor.set_cluster(Arc::new(handle.clone()));
         for key in services.executor.recover_pods().await {

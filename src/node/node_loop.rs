@@ -5,6 +5,8 @@
 //! - One round handles all inputs that are waiting, then all effects. So under load many messages share one commit, and
 //!   an idle node handles a single message at once. Messages that take longer than `YIELD_INTERVAL` get several rounds.
 
+mod blobs;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,8 +17,11 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::blobs::BlobNews;
+use crate::scrubbing::Scrubbing;
+use crate::transfers::Transfers;
 use flockwork_executor::Executor;
-use flockwork_io::blob_exchange::{BlobExchange, PeerAddress};
+use flockwork_io::blob_exchange::BlobExchange;
 use flockwork_io::clock::Clock;
 use flockwork_io::crash_points::{self, CrashPoint};
 use flockwork_io::datagram::Datagrams;
@@ -26,7 +31,7 @@ use flockwork_io::machine::{DiskSpace, Machine};
 use flockwork_io::store::{CommitDone, CommitError, Store};
 use flockwork_io::transport::{Incoming, LinkEvent, RosterError, Transport};
 use flockwork_model::attempt::Phase;
-use flockwork_model::blob::{Blob, BlobId, BlobRef};
+use flockwork_model::blob::{Blob, BlobId};
 use flockwork_model::gpu::WithheldGpus;
 use flockwork_model::id::{Actor, AttemptKey, KeyId, NodeId};
 use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
@@ -34,10 +39,11 @@ use flockwork_model::part_time::full_time_members;
 use flockwork_model::pod::PodNotice;
 use flockwork_model::request::{ErrorCode, Event, EventKind, RequestError, Response};
 use flockwork_model::spec::Driver as PodDriver;
+use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::{Frame, Message, Probe, UnknownFrame};
 use flockwork_protocol::client_requests::RequestId;
-use flockwork_protocol::effect::{BlobFetchResult, Commit, Effect, PodEvent};
+use flockwork_protocol::effect::{Commit, Effect, PodEvent};
 use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::peer::Peer;
 use flockwork_protocol::schedules::clock_lead;
@@ -69,8 +75,6 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long a leaving node may take to hand off its records.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the search for a blob may take, for a client.
-const BLOB_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The IO services that the loop controls.
 #[derive(Debug)]
@@ -84,8 +88,9 @@ pub(super) struct IoServices {
     pub(super) naming: Naming,
     pub(super) executor: Executor,
     pub(super) blobs: BlobExchange,
+    pub(super) transfers: Arc<Transfers>,
     /// Receives the results of blob fetches.
-    pub(super) fetched: mpsc::UnboundedSender<(NodeId, BlobId, BlobFetchResult)>,
+    pub(super) fetched: mpsc::UnboundedSender<BlobNews>,
     pub(super) store: Store,
     pub(super) tracker: TaskTracker,
     pub(super) faults: Faults,
@@ -98,12 +103,13 @@ pub(super) struct IoServices {
 #[derive(Debug)]
 pub(super) struct Inputs {
     pub(super) incoming: mpsc::Receiver<Incoming>,
+    pub(super) storage_messages: mpsc::Receiver<(NodeId, StorageMessage)>,
     pub(super) probes: mpsc::Receiver<(SocketAddr, Probe)>,
     pub(super) node_infos: watch::Receiver<SharedInfos>,
     pub(super) pods: mpsc::UnboundedReceiver<PodEvent>,
     pub(super) pod_notices: mpsc::UnboundedReceiver<(AttemptKey, PodNotice)>,
     pub(super) withheld_gpus: watch::Receiver<WithheldGpus>,
-    pub(super) fetched: mpsc::UnboundedReceiver<(NodeId, BlobId, BlobFetchResult)>,
+    pub(super) fetched: mpsc::UnboundedReceiver<BlobNews>,
     pub(super) damaged: mpsc::UnboundedReceiver<BlobId>,
     pub(super) commits_done: mpsc::UnboundedReceiver<CommitDone>,
     pub(super) commands: mpsc::Receiver<Command>,
@@ -134,6 +140,7 @@ pub(super) struct NodeLoop {
     /// The reason why this node cannot serve, as it was logged last.
     conflict: Option<String>,
     reminders: Reminders,
+    scrubbing: Scrubbing,
     /// The invalid records that the log already names.
     logged_quarantined: Vec<QuarantinedRecord>,
     /// Whether the published snapshot must be renewed in this round.
@@ -178,6 +185,7 @@ impl NodeLoop {
             refused: None,
             conflict: None,
             reminders: Reminders::default(),
+            scrubbing: Scrubbing::new(),
             logged_quarantined: Vec::new(),
             snapshot_is_stale: false,
             snapshot_epoch: 0,
@@ -238,8 +246,9 @@ impl NodeLoop {
                 taken = inputs.commits_done.recv_many(&mut done, MAX_INPUTS_PER_ROUND) => {
                     if taken == 0 { break Stopped::Failed("the store has stopped".to_owned()); }
                 }
-                Some((from, blob, fetched)) = inputs.fetched.recv() => {
-                    self.peer.handle_blob(self.services.clock.now(), from, blob, fetched);
+                Some(news) = inputs.fetched.recv() => self.handle_blob_news(news),
+                Some((from, message)) = inputs.storage_messages.recv() => {
+                    self.peer.handle_storage_message(self.services.clock.now(), from, message);
                 }
                 Some(notice) = inputs.pod_notices.recv() => notices.push(notice),
                 Some(blob) = inputs.damaged.recv() => self.peer.handle_blob_damaged(blob),
@@ -257,8 +266,8 @@ impl NodeLoop {
                     self.peer.handle_driver(PodDriver::Container, self.services.executor.has_containers());
                     if self.services.transport.has_had_submitters() {
                         self.services.store.keep_reserve();
-                        self.measure_disk();
                     }
+                    self.care_for_blobs();
                 }
                 _ = snapshot.tick() => self.publish_snapshot(),
                 _ = sweep.tick() => self.services.executor.sweep_older(self.retention + LOG_CLEANUP_INTERVAL),
@@ -489,7 +498,11 @@ impl NodeLoop {
                 self.change_roster(answer, move |transport| transport.set_secret(name, value));
             }
             Command::Snapshot(answer) => {
-                send_reply(answer, Ok(Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())))));
+                let fresh = Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())));
+                if fresh.node_info.http_addr != self.snapshots.borrow().node_info.http_addr {
+                    self.publish_snapshot();
+                }
+                send_reply(answer, Ok(fresh));
             }
             Command::Members(answer) => {
                 let mut report = self.peer.membership().report(now);
@@ -555,7 +568,7 @@ impl NodeLoop {
         self.committing_since = Some(Instant::now());
         let simulated_error = match self.services.faults.disk() {
             DiskFault::Real => {
-                let pieces = bytes_of_pieces(&commit);
+                let pieces = bytes_of_pieces(&commit, &self.services.store);
                 if !self.measure_disk().has_space_for_files(pieces) {
                     let now = self.services.clock.now();
                     if pieces > 0 {
@@ -627,6 +640,7 @@ impl NodeLoop {
                 Effect::LogEvent(event) => self.log_event(&event),
             }
         }
+        self.carry_out_storage_work();
         LoopAction::Continue
     }
 
@@ -649,36 +663,6 @@ impl NodeLoop {
     fn addr_of(&self, node: NodeId) -> Option<SocketAddr> {
         let known = self.peer.membership().view().get(&node).map(|member| member.info.cluster_addr);
         known.or_else(|| self.services.transport.address_of(node))
-    }
-
-    /// Fetches a blob from another node. The result comes back as an input.
-    fn fetch_blob(&self, from: NodeId, blob: BlobRef) {
-        let (exchange, fetched, addr) =
-            (self.services.blobs.clone(), self.services.fetched.clone(), self.addr_of(from));
-        self.services.tracker.spawn(async move {
-            let outcome = match addr {
-                Some(addr) => exchange.fetch((from, addr), blob).await,
-                None => BlobFetchResult::Failed,
-            };
-            // The loop may have ended.
-            let _ = fetched.send((from, blob.id, outcome));
-        });
-    }
-
-    /// Reads a blob for a client of this node, from this node or from one of `nodes`.
-    fn read_blob(&self, blob: BlobRef, nodes: &[NodeId], answer: ReplySender<Blob>) {
-        let me = self.peer.membership().me().node;
-        let others = nodes.iter().filter(|node| **node != me);
-        let others: Vec<PeerAddress> = others.filter_map(|node| Some((*node, self.addr_of(*node)?))).collect();
-        if let Some(unstored) = self.peer.unstored_blob(blob.id) {
-            return send_reply(answer, Ok(unstored.clone()));
-        }
-        let exchange = self.services.blobs.clone();
-        self.services.tracker.spawn(async move {
-            let finding = tokio::time::timeout(BLOB_SEARCH_TIMEOUT, exchange.find(blob, others)).await;
-            let missing = || RequestError::new(ErrorCode::Unavailable, "no node in reach has this blob now");
-            send_reply(answer, finding.ok().flatten().ok_or_else(missing));
-        });
     }
 
     /// Writes an event into the log, and renews the snapshot if the event changes it.
@@ -872,10 +856,15 @@ fn send_reply<T>(answer: oneshot::Sender<T>, value: T) {
 }
 
 /// The bytes of stored files that a commit writes.
-fn bytes_of_pieces(commit: &Commit) -> u64 {
+fn bytes_of_pieces(commit: &Commit, store: &Store) -> u64 {
     let files = commit.put.iter().filter(|record| record.is_file());
     let pieces: BTreeSet<BlobId> = files.flat_map(|record| record.blobs()).map(|blob| blob.id).collect();
-    commit.put_blobs.iter().filter(|blob| pieces.contains(&blob.id())).map(Blob::size).sum()
+    commit
+        .put_blobs
+        .iter()
+        .filter(|blob| pieces.contains(&blob.id()) && !store.is_staged(blob.id()))
+        .map(Blob::size)
+        .sum()
 }
 
 fn stop_after_disk_error(reason: &str) -> LoopAction {

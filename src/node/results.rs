@@ -10,7 +10,6 @@ use futures_util::TryStreamExt;
 use super::files::ClusterFiles;
 use super::handle::Handle;
 use flockwork_model::attempt::Exit;
-use flockwork_model::file::RESULT_FILE;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
@@ -115,10 +114,8 @@ impl Handle {
         let directory = answer.record.representative_attempt().and_then(|attempt| attempt.files);
         let Some(directory) = directory else { return Ok(None) };
         let files = ClusterFiles::new(self.clone());
-        let damaged = || RequestError::new(ErrorCode::Internal, "the files of the job are damaged");
-        let tree = files.tree(directory).await?.ok_or_else(damaged)?;
-        let Some(file) = tree.files.get(RESULT_FILE) else { return Ok(None) };
-        let parts: Vec<Bytes> = files.read(*file, 0).await?.try_collect().await?;
+        let Some(file) = files.result_in(directory).await? else { return Ok(None) };
+        let parts: Vec<Bytes> = files.read(file, 0).await?.try_collect().await?;
         Ok(Some(parts.concat().into()))
     }
 }

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -14,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::transfers::Transfers;
 use flockwork_executor::Executor;
 use flockwork_io::http_connection::Stream;
 use flockwork_io::log::debug;
@@ -46,8 +48,9 @@ impl Tunnels {
         executor: Executor,
         transport: Transport,
         snapshots: watch::Receiver<Arc<Snapshot>>,
+        transfers: Weak<Transfers>,
     ) -> Arc<Self> {
-        transport.serve_tunnels(Box::new(PodTunnels(executor.clone())));
+        transport.serve_tunnels(Box::new(PodTunnels(executor.clone(), transfers)));
         Arc::new(Self { me, executor, transport, snapshots })
     }
 
@@ -70,7 +73,7 @@ impl Tunnels {
         }
         let mut connection: Box<dyn Stream> = if node == self.me {
             let (near, far) = tokio::io::duplex(2 * MAX_CONTENT_BYTES);
-            tokio::spawn(PodTunnels(self.executor.clone()).serve(Box::new(far)));
+            tokio::spawn(PodTunnels(self.executor.clone(), Weak::new()).serve(Box::new(far)));
             Box::new(near)
         } else {
             self.transport.open_tunnel(node, info.cluster_addr).await.map_err(|why| {
@@ -100,25 +103,27 @@ impl Tunnels {
         let mut connection = self.open(node, &TunnelRequest { attempt, target: Target::Files(purpose) }).await?;
         let lost =
             |error| RequestError::new(ErrorCode::Unavailable, format!("the node of the job fell silent: {error}"));
-        loop {
-            if let Some(stored) = read_value(&mut connection).await.map_err(lost)? {
-                return stored;
-            }
-        }
+        read_eventually(&mut connection).await.map_err(lost)?
     }
 }
 
-/// Serves tunnels into the pods of an executor.
+/// Serves tunnels into the pods of an executor, and those for blobs.
 #[derive(Debug)]
-struct PodTunnels(Executor);
+struct PodTunnels(Executor, Weak<Transfers>);
 
 impl TunnelServer for PodTunnels {
     fn serve(&self, mut connection: Box<dyn Stream>) -> BoxFuture<'static, ()> {
-        let executor = self.0.clone();
+        let (executor, transfers) = (self.0.clone(), self.1.upgrade());
         let serving = async move {
-            let request: TunnelRequest = read_value(&mut connection).await?;
+            let request = read_encoded(&mut connection).await?;
+            if let Some(transfers) = transfers.filter(|_| request.is_empty()) {
+                return transfers.serve(connection).await;
+            }
+            let request: TunnelRequest = rmp_serde::from_slice(&request).map_err(io::Error::other)?;
             if let Target::Files(purpose) = request.target {
-                return send_when_stored(connection, executor.store_live_files(request.attempt, purpose).boxed()).await;
+                write_value(&mut connection, &Ok::<(), RequestError>(())).await?;
+                write_eventually(&mut connection, executor.store_live_files(request.attempt, purpose).boxed()).await?;
+                return connection.shutdown().await;
             }
             let opened = executor.open_tunnel(request).await;
             write_value(&mut connection, &opened.as_ref().map(|_| ())).await?;
@@ -132,33 +137,44 @@ impl TunnelServer for PodTunnels {
     }
 }
 
-/// Accepts a request for files. Sends `None` as a sign of life, until it can send the result.
-async fn send_when_stored(
-    mut connection: Box<dyn Stream>,
-    mut storing: BoxFuture<'_, Result<StoredFiles, RequestError>>,
+/// Sends `None` as a sign of life, until it can send the result.
+pub(crate) async fn write_eventually<T: Serialize>(
+    connection: &mut Box<dyn Stream>,
+    mut work: BoxFuture<'_, T>,
 ) -> io::Result<()> {
-    write_value(&mut connection, &Ok::<(), RequestError>(())).await?;
     loop {
-        let stored = timeout(OPEN_TIMEOUT / 5, &mut storing).await.ok();
-        write_value(&mut connection, &stored).await?;
-        if stored.is_some() {
-            return connection.shutdown().await;
+        let result = timeout(OPEN_TIMEOUT / 5, &mut work).await.ok();
+        write_value(connection, &result).await?;
+        if result.is_some() {
+            return Ok(());
         }
     }
 }
 
-async fn write_value(connection: &mut Box<dyn Stream>, value: &impl Serialize) -> io::Result<()> {
+pub(crate) async fn read_eventually<T: DeserializeOwned>(connection: &mut Box<dyn Stream>) -> io::Result<T> {
+    loop {
+        if let Some(result) = read_value(connection).await? {
+            return Ok(result);
+        }
+    }
+}
+
+pub(crate) async fn write_value(connection: &mut Box<dyn Stream>, value: &impl Serialize) -> io::Result<()> {
     let encoded = encoding::to_vec(value).map_err(io::Error::other)?;
     connection.write_all(&[&(encoded.len() as u32).to_be_bytes()[..], &encoded].concat()).await?;
     connection.flush().await
 }
 
 /// Reads no byte beyond the value, because the messages of the tunnel follow it.
-async fn read_value<T: DeserializeOwned>(connection: &mut Box<dyn Stream>) -> io::Result<T> {
+pub(crate) async fn read_value<T: DeserializeOwned>(connection: &mut Box<dyn Stream>) -> io::Result<T> {
+    rmp_serde::from_slice(&read_encoded(connection).await?).map_err(io::Error::other)
+}
+
+async fn read_encoded(connection: &mut Box<dyn Stream>) -> io::Result<Vec<u8>> {
     let reading = async {
         let (length, mut encoded) = (connection.read_u32().await?, Vec::new());
         connection.take(u64::from(length).min(MAX_SPEC_BYTES as u64)).read_to_end(&mut encoded).await?;
-        rmp_serde::from_slice(&encoded).map_err(io::Error::other)
+        Ok(encoded)
     };
     timeout(OPEN_TIMEOUT, reading).await?
 }

@@ -149,6 +149,16 @@ pub enum PlacementBug {
     NeverBackfill,
 }
 
+/// A rule of freeing files to break.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StorageBug {
+    /// The end of a save also ends the uses by clients and other jobs.
+    FreeSharedWithSave,
+    /// Only the members in reach must agree.
+    IgnoreAbsentMembers,
+}
+
 /// The bug planted in a `Peer`, if any.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sabotage {
@@ -156,13 +166,32 @@ pub struct Sabotage {
     planted: Option<Bug>,
     #[cfg(feature = "sabotage")]
     in_placement: Option<PlacementBug>,
+    #[cfg(feature = "sabotage")]
+    in_storage: Option<StorageBug>,
 }
 
 impl Sabotage {
     /// Plants one bug, or none.
     #[cfg(feature = "sabotage")]
     pub fn new(planted: Option<Bug>) -> Self {
-        Self { planted, in_placement: None }
+        Self { planted, ..Self::default() }
+    }
+
+    /// Plants a bug of freeing files too.
+    #[cfg(feature = "sabotage")]
+    #[must_use]
+    pub fn with_in_storage(self, in_storage: Option<StorageBug>) -> Self {
+        Self { in_storage, ..self }
+    }
+
+    #[cfg(feature = "sabotage")]
+    pub(crate) fn has_in_storage(self, bug: StorageBug) -> bool {
+        self.in_storage == Some(bug)
+    }
+
+    #[cfg(not(feature = "sabotage"))]
+    pub(crate) const fn has_in_storage(self, _bug: StorageBug) -> bool {
+        false
     }
 
     /// Plants a bug of placement too.

@@ -202,6 +202,7 @@ async fn openapi_document_has_every_route() {
     let expected = [
         "delete /v1/invites",
         "delete /v1/jobs/{id}",
+        "delete /v1/jobs/{id}/files",
         "delete /v1/nodes/{id}",
         "delete /v1/nodes/{id}/drain",
         "delete /v1/nodes/{id}/key",
@@ -220,6 +221,7 @@ async fn openapi_document_has_every_route() {
         "get /readyz",
         "get /v1/attempts",
         "get /v1/autoscale",
+        "get /v1/disks",
         "get /v1/events",
         "get /v1/export",
         "get /v1/files/{id}",

@@ -256,20 +256,21 @@ async fn directory_that_cannot_be_saved_leaves_the_earlier_checkpoint() {
 #[tokio::test]
 async fn attempt_starts_from_the_beginning_if_a_file_of_its_checkpoint_is_missing() {
     const SCRIPT: &str = r#"
-import json, os, time, urllib.request
+import glob, json, os, sys, time, urllib.request
 def post(kind, body):
     headers = {"Authorization": "Bearer " + os.environ["FLOCKWORK_POD_TOKEN"]}
     request = urllib.request.Request(os.environ["FLOCKWORK_POD_URL"] + "?kind=" + kind, body, headers)
     return json.load(urllib.request.urlopen(request))
 if os.environ["FLOCKWORK_ATTEMPT"] == "1":
-    files = {"a": post("checkpoint-file", b"work")["file"], "b": {"id": "1" * 32, "size": 1}}
+    files = {"a": post("checkpoint-file", b"work")["file"], "b": post("checkpoint-file", bytes(1 << 20))["file"]}
     post("checkpoint-directory", json.dumps({"files": files}).encode())
+    os.remove(*glob.glob(sys.argv[1] + "/blobs/*"))
     post("requeue", b"")
     time.sleep(600)
 print(os.path.exists(os.environ["FLOCKWORK_CHECKPOINT_FILE"]))
 "#;
     let cluster = Cluster::of(1).await;
-    let id = cluster.submit(0, json!({"command": ["python3", "-c", SCRIPT]})).await;
+    let id = cluster.submit(0, json!({"command": ["python3", "-c", SCRIPT, cluster.node(0).data_dir()]})).await;
     let job = cluster.ended(0, &id).await;
     assert!(last_attempt(&job)["reason"].as_str().unwrap().contains("started from the beginning"), "{job}");
     assert_eq!(cluster.output(0, &id).await, "False\n");

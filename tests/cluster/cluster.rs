@@ -193,16 +193,16 @@ impl Cluster {
 
     /// Starts a node that kills itself at this step of an attempt.
     pub async fn restart_with_crash_at(&mut self, node: usize, step: CrashPoint) {
-        self.restart_with(node, "FLOCKWORK_DIE_AT", step).await;
+        self.restart_with(node, "FLOCKWORK_DIE_AT", step.as_str()).await;
     }
 
     /// Starts a node that freezes itself when it reaches this step of an attempt for the first time.
     pub async fn restart_with_freeze_at(&mut self, node: usize, step: CrashPoint) {
-        self.restart_with(node, "FLOCKWORK_FREEZE_AT", step).await;
+        self.restart_with(node, "FLOCKWORK_FREEZE_AT", step.as_str()).await;
     }
 
-    async fn restart_with(&mut self, node: usize, variable: &'static str, step: CrashPoint) {
-        self.set_environment(node, variable, step.as_str());
+    pub async fn restart_with(&mut self, node: usize, variable: &'static str, step: &str) {
+        self.set_environment(node, variable, step);
         self.restart(&[node]).await;
         self.nodes[node].environment.pop();
     }

@@ -1,5 +1,7 @@
 //! Tests stored files: the inputs of jobs, and what jobs leave.
 
+mod large_trees;
+mod space;
 mod trees;
 
 use std::fs;
@@ -163,9 +165,9 @@ async fn job_with_too_many_input_files_fails() {
     let cluster = Cluster::of(1).await;
     let upload = cluster.request(0, Method::POST, "/v1/files").header("Content-Type", "application/octet-stream");
     let (_, file) = send_request(upload.body("x")).await;
-    // 250 files in 124,750 directories.
+    // 4,050 files in 2,020,950 directories.
     let files: serde_json::Map<_, _> =
-        (0..250).map(|number| (format!("{number}{}", "/a".repeat(499)), file.clone())).collect();
+        (0..4_050).map(|number| (format!("{number}{}", "/a".repeat(499)), file.clone())).collect();
     let stored = cluster.request(0, Method::POST, "/v1/directories").json(&json!({"files": files}));
     let (status, directory) = send_request(stored).await;
     assert_eq!(status, 201, "{directory}");
@@ -175,7 +177,7 @@ async fn job_with_too_many_input_files_fails() {
     cluster.ended(0, &array).await;
     let job = cluster.job(0, &format!("{array}.1")).await;
     let reason = last_attempt(&job)["reason"].as_str().unwrap();
-    assert!(job["state"] == "failed" && reason.contains("more than 100000 files"), "{reason}");
+    assert!(job["state"] == "failed" && reason.contains("more than 2000000 files"), "{reason}");
 }
 
 #[tokio::test]

@@ -129,9 +129,9 @@ async fn spec_with_too_many_input_files_is_refused() {
         let entry = |number| (format!("{number}/"), json!({"id": text(&dir["id"]), "size": dir["size"]}));
         json!({"command": ["true"], "delay": "1day", "files_in": (0..copies).map(entry).collect::<BTreeMap<_, _>>()})
     };
-    cluster.submit(0, spec(9)).await;
-    let (status, answer) = cluster.post(0, &spec(11)).await;
-    assert!(status == 422 && text(&answer["error"]["message"]).contains("110011 files"), "{answer}");
+    cluster.submit(0, spec(199)).await;
+    let (status, answer) = cluster.post(0, &spec(200)).await;
+    assert!(status == 422 && text(&answer["error"]["message"]).contains("2000200 files"), "{answer}");
 }
 
 #[tokio::test]

@@ -123,12 +123,13 @@ async fn large_project_is_refused_with_its_largest_parts() {
     let refused = desk.shell("flockwork submit --project -- true").await;
     assert_eq!(refused.code, Some(2), "{refused:?}");
     assert!(
-        refused.err.contains("may have 10000 files, 1GiB; the largest parts are runs/ (1 file, 2GiB)"),
+        refused.err.contains("may have 1000000 files, 1GiB; the largest parts are runs/ (1 file, 2GiB)"),
         "{refused:?}"
     );
-    let refused =
-        desk.shell("rm -r runs; mkdir many; (cd many; seq 10050 | xargs touch); flockwork run --project -- true").await;
-    assert!(refused.err.contains("the largest parts are many/ (10050 files, 0B)"), "{refused:?}");
+    let refused = desk
+        .shell("mkdir many; mv runs/1/model many; (cd many; seq 10050 | xargs touch); flockwork run --project -- true")
+        .await;
+    assert!(refused.err.contains("the largest parts are many/ (10051 files, 2GiB)"), "{refused:?}");
 }
 
 #[tokio::test]

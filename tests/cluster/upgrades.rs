@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 use crate::cluster::{Cluster, JOB_TIMEOUT, text};
+use crate::files::Desk;
 use crate::peer_input::{Peer, assert_quarantined, invalid_record};
 use crate::program::{CommandResult, Running, program_at};
 use crate::{eventually, seconds};
@@ -498,4 +499,25 @@ async fn old_and_new_nodes_hold_capacity_for_each_other() {
         crate::eventually("the large job has run", crate::seconds(240), has_run).await;
     }
     assert_eq!(cluster.job(0, tasks.trim()).await["state"], "running");
+}
+
+#[tokio::test]
+#[ignore = "needs an earlier release; .ci/run runs it"]
+async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
+    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
+    let round_trip = |node: usize, last: u32| {
+        format!("mkdir d; seq {last} > d/a; touch d/b
+        flockwork submit --wait --in d --out o --require node=node-{node} -- sh -c 'tac d/a > o'; flockwork fetch last >&2; tac o | cmp - d/a")
+    };
+    let old = Desk::at(&cluster).shell(&round_trip(0, 900_000)).await.success();
+    cluster.leave(0).await;
+    cluster.use_program(0, None);
+    cluster.restart(&[0]).await;
+    cluster.agree().await;
+    for node in [0, 1] {
+        Desk::at(&cluster).shell(&round_trip(node, 1_000_000 + node as u32)).await.success();
+    }
+    assert!(cluster.flockwork(&[0], &["rm", old.trim()]).await.err.contains("upgrade it first"));
+    cluster.kill(1).await;
+    assert_eq!(Desk::at(&cluster).shell(&format!("flockwork fetch {old} wc -l < o")).await.success(), "o\n900000\n");
 }

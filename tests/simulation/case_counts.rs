@@ -15,7 +15,7 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 65] = [
+const CHECKERS: [(&str, f64); 66] = [
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
     ("a checkpoint is on disk before its attempt starts", 0.0),
@@ -79,6 +79,7 @@ const CHECKERS: [(&str, f64); 65] = [
     ("replicas are equal", 0.0),
     ("stopping a node deletes none of its copies", 0.0),
     ("stored files are not lost", 0.0),
+    ("no needed piece is deleted", 0.0),
     ("stored versions are correct", 0.0),
     ("without faults every submit is acknowledged", 5.0),
 ];

@@ -716,7 +716,7 @@ impl World {
             }
         }
         let first = &self.seals[&record.id];
-        let unsealed = |record: &Job| Job { seal: None, ..record.clone() };
+
         if record.expires_hour() > first.expires_hour() && unsealed(record) == unsealed(first) {
             // Another job needs this one, so its expiry was postponed.
             self.seals.insert(record.id, Arc::clone(record));
@@ -864,12 +864,19 @@ impl World {
     }
 }
 
+/// The content that a seal fixes. The mark of removal is no part of it, so it is always set.
+fn unsealed(record: &Job) -> Job {
+    let mut content = Job { seal: None, ..record.clone() };
+    content.update_later(|later| later.removed = true);
+    content
+}
+
 /// Whether an unsealed copy says anything that the sealed record does not.
 fn lacks(sealed: &Job, copy: &Job) -> bool {
     if copy.is_final() {
         return false;
     }
-    let content = Job { seal: None, ..sealed.clone() };
+    let content = unsealed(sealed);
     let mut both = content.clone();
     both.merge(copy);
     // A seal does not contain the vector clock.

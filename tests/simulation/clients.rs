@@ -40,6 +40,7 @@ pub struct Clients {
     pub keys: BTreeMap<String, Keyed>,
     /// Stored files that were acknowledged.
     pub files: BTreeMap<ObjectId, FileRef>,
+    pub file_uses: crate::files::UsesOfFiles,
     /// Answers that no test has taken yet.
     pub answers: BTreeMap<RequestId, Response>,
     open: BTreeMap<RequestId, OpenRequest>,
@@ -87,7 +88,7 @@ struct OpenRequest {
 impl Clients {
     pub fn opened(&mut self, id: RequestId, now: Duration, process: u64, what: ClientRequest) {
         let within = match &what {
-            ClientRequest::File(..) => Duration::from_secs(60),
+            ClientRequest::File(..) | ClientRequest::Other(Request::Submit { .. }) => Duration::from_secs(60),
             ClientRequest::Submit(_) => Duration::from_secs(10),
             ClientRequest::Other(Request::List { .. } | Request::Copy(_) | Request::NodeImpact(_)) => {
                 Duration::from_secs(3)
@@ -163,7 +164,8 @@ impl World {
                 self.submit_drafts(node, vec![draft]);
                 return;
             }
-            (52..64, Some(job)) => Request::Job(JobIdPrefix::from(job)),
+            (52..57, Some(_)) => return self.use_random_file(node),
+            (57..64, Some(job)) => Request::Job(JobIdPrefix::from(job)),
             (64..70, Some(job)) => self.random_update(job),
             (70..82, Some(job)) => Request::Watch { job, known: None, patience: Duration::from_secs(3) },
             (82..90, Some(job)) => Request::Cancel { job: job.into(), reason: "no longer wanted".into() },
@@ -316,6 +318,9 @@ impl World {
                         SubmitOutcome::NotOwner => {}
                     }
                 }
+            }
+            (ClientRequest::Other(Request::Submit { jobs, .. }), Response::Submitted(outcomes)) => {
+                self.handle_used_file(node, &jobs[0], outcomes)
             }
             (ClientRequest::File(content, _), Response::Submitted(outcomes)) => {
                 self.handle_stored_file(node, content.reference(), outcomes);

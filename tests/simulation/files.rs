@@ -2,14 +2,115 @@
 
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef};
-use flockwork_model::id::ObjectId;
-use flockwork_model::request::SubmitOutcome;
+use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::job::Submission;
+use flockwork_model::pod::PodNotice;
+use flockwork_model::request::{JobToCreate, Request, SubmitOutcome};
+use flockwork_model::spec::Spec;
+use flockwork_model::stored::{FileRequest, Purpose, Save, SaveKind};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crate::clients::ClientRequest;
 use crate::network::short;
+use crate::pods::work;
 use crate::world::World;
 
+/// The saves of attempts, and the jobs that clients have tried to remove.
+#[derive(Debug, Default)]
+pub struct UsesOfFiles {
+    serial: u64,
+    /// For each claim: its job, and the serial and file of its newest acknowledged save.
+    saves: BTreeMap<Dot, (ObjectId, Option<(u64, ObjectId)>)>,
+    removed: BTreeSet<ObjectId>,
+}
+
 impl World {
+    /// Saves, names or removes one of a few contents, so that their uses meet.
+    pub fn use_random_file(&mut self, node: usize) {
+        let content = format!("weights {}", self.rng.number(0..4));
+        let running: Vec<_> =
+            self.ledger.running().map(|run| (run.node, AttemptKey { job: run.job, claim: run.claim })).collect();
+        let has_files = |job: &ObjectId| self.ledger.spec_of(*job).is_some_and(Spec::has_input_files);
+        let savers = self.clients.file_uses.saves.values().map(|(job, _)| *job);
+        let users: Vec<ObjectId> = self.ledger.runs.iter().map(|run| run.job).filter(has_files).chain(savers).collect();
+        match (self.rng.number(0..10), self.rng.pick(&running), self.rng.pick(&users)) {
+            (0..4, Some((executor, key)), _) => {
+                self.save_file(executor, key, &content);
+                self.save_file(executor, key, &format!("weights of {}", key.claim));
+            }
+            (4..8, _, Some(job)) => self.remove_job(node, job),
+            _ => _ = self.use_file(node, &content, Purpose::Read(5)),
+        }
+    }
+
+    /// Lets an attempt store a file that replaces its earlier ones.
+    pub fn save_file(&mut self, node: usize, key: AttemptKey, content: &str) -> FileRef {
+        let uses = &mut self.clients.file_uses;
+        uses.serial += 1;
+        uses.saves.entry(key.claim).or_insert((key.job, None));
+        let save = Save { series: (key.claim, SaveKind::Files), serial: uses.serial };
+        self.use_file(node, content, Purpose::Save(save))
+    }
+
+    /// Stores a file. After `Purpose::Read`, the client submits a job that names it.
+    pub fn use_file(&mut self, node: usize, content: &str, purpose: Purpose) -> FileRef {
+        let blob = Blob::new(content.to_owned());
+        let (content, mut submission) = (FileContent::Piece(blob.reference()), self.bare_submission(node));
+        submission.file = Some(Box::new(content.clone()));
+        submission.update_later(|later| later.file_request = Some(FileRequest { purpose, time_order: None }));
+        self.ask_for(node, content.id(), submission, Some(blob));
+        content.reference()
+    }
+
+    pub fn remove_job(&mut self, node: usize, job: ObjectId) {
+        let mut submission = self.bare_submission(node);
+        submission.update_later(|later| later.only_removes = true);
+        self.clients.file_uses.removed.insert(job);
+        self.ask_for(node, job, submission, None);
+    }
+
+    fn bare_submission(&self, node: usize) -> Submission {
+        Submission::new(Spec::default(), self.local_now(node).wall, self.nodes[node].id, Vec::new())
+    }
+
+    fn ask_for(&mut self, node: usize, id: ObjectId, submission: Submission, blob: Option<Blob>) {
+        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob, imported: None }];
+        self.send_request(node, ClientRequest::Other(Request::Submit { jobs, accept_without_ownership: false }));
+    }
+
+    pub fn handle_used_file(&mut self, node: usize, asked: &JobToCreate, outcomes: &[SubmitOutcome]) {
+        let (Some(request), Some(content), [SubmitOutcome::Written(_)]) =
+            (&asked.submission.later().file_request, &asked.submission.file, outcomes)
+        else {
+            return;
+        };
+        self.note(node, || format!("has stored the file {} for {:?}", short(asked.id.0), request.purpose));
+        match request.purpose {
+            Purpose::Upload => self.handle_stored_file(node, content.reference(), outcomes),
+            Purpose::Read(_) => {
+                let spec = Spec { files_in: [("input".to_owned(), content.reference())].into(), ..work(100, 0) };
+                self.submit_drafts(node, vec![spec.into()]);
+            }
+            Purpose::Save(save) => {
+                let (claim, now) = (save.series.0, self.local_now(node));
+                let (job, newest) = self.clients.file_uses.saves.get_mut(&claim).expect("the save has begun");
+                *newest = Some((save.serial, asked.id)).max(*newest);
+                let key = AttemptKey { job: *job, claim };
+                self.call(node, |peer| peer.handle_pod_notice(now, key, PodNotice::Saved(save)));
+            }
+        }
+    }
+
+    /// Whether a running node has the bytes of the file, and no merge will free them.
+    pub fn has_file(&self, file: ObjectId) -> bool {
+        let has = |node: &usize, blob: &_| self.nodes[*node].disk.blobs.contains_key(blob);
+        self.merged(file).is_some_and(|record| {
+            !record.is_freed() && record.blobs().iter().all(|blob| self.up().iter().any(|node| has(node, &blob.id)))
+        })
+    }
+
     /// Stores a piece of a file. One in four is too large to be sent within the push of its record.
     pub fn store_random_file(&mut self, node: usize) {
         let size = if self.rng.chance(25.0) { 80 << 10 } else { 100 };
@@ -44,12 +145,21 @@ impl World {
     pub fn judge_files(&mut self) {
         let files: Vec<ObjectId> = self.clients.files.keys().copied().collect();
         for file in files {
-            let record = self.merged(file);
-            let has = |node: &usize, blob: &_| self.nodes[*node].disk.blobs.contains_key(blob);
-            let is_complete = record.is_some_and(|record| {
-                record.blobs().iter().all(|blob| self.up().iter().any(|node| has(node, &blob.id)))
+            self.check("stored files are not lost", self.has_file(file), || short(file.0));
+        }
+        let UsesOfFiles { saves, removed, .. } = &self.clients.file_uses;
+        let saved = saves.values().filter_map(|(job, newest)| Some((*job, newest.as_ref()?.1)));
+        let jobs = self.up().into_iter().flat_map(|node| self.nodes[node].disk.records.values());
+        let named = jobs.flat_map(|job| job.spec().files_in.values().map(|file| (job.id, file.id)));
+        // Some stories name files that were never stored.
+        let needed: BTreeSet<_> = saved
+            .chain(named.filter(|(_, file)| self.merged(*file).is_some()))
+            .filter(|(job, _)| !removed.contains(job))
+            .collect();
+        for (job, file) in needed {
+            self.check("no needed piece is deleted", self.has_file(file), || {
+                format!("{} of {}", short(file.0), short(job.0))
             });
-            self.check("stored files are not lost", is_complete, || short(file.0));
         }
     }
 }

@@ -33,7 +33,7 @@ use flockwork_protocol::client_requests::RequestId;
 use flockwork_protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::sabotage::Bug;
-use flockwork_protocol::sabotage::PlacementBug;
+use flockwork_protocol::sabotage::{PlacementBug, StorageBug};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -122,6 +122,7 @@ pub struct Options {
     /// The rule that all nodes break, if any.
     pub planted: Option<Bug>,
     pub planted_in_placement: Option<PlacementBug>,
+    pub planted_in_storage: Option<StorageBug>,
     /// Whether nodes gossip and probe only every few seconds, so that days pass quickly. This is for runs without faults.
     pub is_leisurely: bool,
 }
@@ -143,6 +144,7 @@ impl Options {
             start_offset: Duration::ZERO,
             planted: None,
             planted_in_placement: None,
+            planted_in_storage: None,
             is_leisurely: false,
         }
     }
@@ -667,6 +669,7 @@ impl World {
             );
             self.execute_effect(node, effect);
         }
+        self.send_storage_messages(node);
         self.track_pending_deletes(node);
         self.advance_leaving(node);
         let Some(process) = self.nodes[node].process.as_ref() else {
@@ -709,7 +712,8 @@ impl World {
                 // The executor now removes short logs, so their content must be on a disk: on this node's, or on that
                 // of a replica to which the node has handed off the record.
                 let disk = &self.nodes[node].disk;
-                let record = disk.records.get(&key.job).filter(|record| has_tails && !record.is_final());
+                let record =
+                    disk.records.get(&key.job).filter(|record| has_tails && !record.is_final() && !record.is_removed());
                 if let Some(attempt) = record.and_then(|record| record.attempts.get(&key.claim)) {
                     let mut blobs = attempt.tails.blobs().peekable();
                     let is_stored = blobs.peek().is_some()
@@ -1140,7 +1144,11 @@ impl World {
 /// Makes `peer` break the rule `bug`, if there is one.
 #[cfg(feature = "sabotage")]
 fn planted(options: &Options, mut peer: Peer) -> Peer {
-    peer.plant(flockwork_protocol::sabotage::Sabotage::new(options.planted).with(options.planted_in_placement));
+    peer.plant(
+        flockwork_protocol::sabotage::Sabotage::new(options.planted)
+            .with(options.planted_in_placement)
+            .with_in_storage(options.planted_in_storage),
+    );
     peer
 }
 

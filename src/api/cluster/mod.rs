@@ -1,6 +1,7 @@
 //! Handles the requests about members, tokens and secrets.
 
 pub(super) mod autoscale;
+pub(super) mod disks;
 pub(super) mod impact;
 pub(super) mod invites;
 pub(super) mod nodes;

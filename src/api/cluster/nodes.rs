@@ -82,6 +82,8 @@ pub(crate) struct NodeView {
     version: String,
     /// A number that grows with each version that older nodes cannot fully work with. Version 0.2.0 has 1.
     feature_level: u16,
+    /// The disk of its data directory. Null for a node of version 0.3.0 or older.
+    disk: Option<super::disks::DiskView>,
 }
 
 /// The addresses of a node.
@@ -238,6 +240,7 @@ impl NodeView {
         Self {
             id: node,
             name,
+            disk: super::disks::DiskView::of(member),
             is_self: node == snapshot.node,
             addresses: AddressesView { cluster: cluster_addr, http: http_addr },
             path: PathView::new(node, snapshot),
@@ -324,7 +327,14 @@ pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<Node
     let insecure = "the answering node runs with --insecure: everyone who can reach it can run commands on it, and its \
                     connections are not encrypted";
     let insecure = app.config().insecure.then(|| insecure.to_owned());
-    Ok(Json(NodesView { nodes, warnings: insecure.into_iter().chain(snapshot.complaints.iter().cloned()).collect() }))
+    Ok(Json(NodesView {
+        nodes,
+        warnings: insecure
+            .into_iter()
+            .chain(snapshot.complaints.iter().cloned())
+            .chain(snapshot.view.values().filter_map(super::disks::warning))
+            .collect(),
+    }))
 }
 
 /// Drain a node

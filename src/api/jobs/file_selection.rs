@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flockwork_executor::FileStore;
 use flockwork_model::attempt::Attempt;
 use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileContent, FileRef, Tree};
@@ -10,6 +11,7 @@ use flockwork_model::id::AttemptKey;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::ErrorCode;
+use flockwork_model::stored::{Contents, Purpose};
 use flockwork_model::tunnel::FilesFor;
 
 use super::tunnels::running_attempt;
@@ -33,7 +35,7 @@ pub(super) enum Selection {
 /// The files of a [`Selection`].
 #[derive(Debug, Default)]
 pub(super) struct Selected {
-    pub(super) tree: Arc<Tree>,
+    pub(super) contents: Arc<Contents>,
     /// The paths at which a later attempt has replaced a file.
     pub(super) replaced: Arc<BTreeSet<String>>,
     pub(super) notes: Vec<String>,
@@ -59,6 +61,7 @@ impl Selection {
     }
 
     pub(super) async fn files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
+        super::removal::refuse_removed(job)?;
         let (layers, notes) = match self {
             Self::Left => (job.file_layers(), gaps_of_job(job)),
             Self::Attempt(number) => {
@@ -71,15 +74,18 @@ impl Selection {
                 if attempt.is_live() {
                     check_access(job)?;
                 }
+                for layer in attempt.file_layers().filter(|_| attempt.is_live()).collect::<Vec<_>>() {
+                    app.files().hold(layer, Purpose::DOWNLOAD).await?;
+                }
                 (attempt.file_layers().collect(), gaps(&[attempt]))
             }
             Self::Running => live_layers(app, job).await?,
             Self::Checkpoint => {
-                return Ok(Selected { tree: checkpoint_tree(app, job).await?.into(), ..Selected::default() });
+                return Ok(Selected { contents: checkpoint_tree(app, job).await?.into(), ..Selected::default() });
             }
         };
-        let (tree, replaced) = app.answer(app.files().combined(layers)).await?;
-        Ok(Selected { tree, replaced, notes })
+        let (contents, replaced) = app.answer(app.files().combined(layers)).await?;
+        Ok(Selected { contents, replaced, notes })
     }
 }
 
@@ -157,14 +163,19 @@ impl CheckpointContent {
         own.or_else(|| job.spec().resumed_work().map(|work| Self::Stored(work.stored_checkpoint())))
     }
 
-    /// The same, after a check that the client may read it and that it still exists.
+    /// The same, after a check that the client may read it and that it still exists. It then stays for the client.
     pub(super) async fn checked(app: &App, job: &Job) -> Result<Self, ApiError> {
         check_access(job)?;
         let id = job.shown_id();
+        super::removal::refuse_removed(job)?;
+        let purpose = if job.state().is_terminal() { Purpose::SUBMIT } else { Purpose::DOWNLOAD };
         let content = Self::of(job).ok_or_else(|| ApiError::not_found(format!("job {id} has saved no checkpoint")))?;
         if let Self::Stored(stored) = content
-            && let Err(error) = app.files().content(stored.content).await
+            && let Err(error) = app.files().hold(stored.content, purpose).await
         {
+            if error.code == ErrorCode::NotFound && !job.state().is_terminal() {
+                return Err(ApiError::unavailable(format!("job {id} has just replaced its checkpoint")));
+            }
             let expired = ApiError::not_found(format!("the checkpoint of job {id} has expired"))
                 .with_hint("after a success, a large checkpoint is kept for only a day");
             return Err(if error.code == ErrorCode::NotFound { expired } else { error.into() });
@@ -173,7 +184,7 @@ impl CheckpointContent {
     }
 }
 
-async fn checkpoint_tree(app: &App, job: &Job) -> Result<Tree, ApiError> {
+async fn checkpoint_tree(app: &App, job: &Job) -> Result<Contents, ApiError> {
     let file = match CheckpointContent::checked(app, job).await? {
         CheckpointContent::InRecord(blob) => FileContent::Piece(blob).reference(),
         CheckpointContent::Stored(StoredCheckpoint { content, is_directory: false }) => content,
@@ -181,5 +192,5 @@ async fn checkpoint_tree(app: &App, job: &Job) -> Result<Tree, ApiError> {
             return Ok(app.answer(app.files().combined(vec![content])).await?.0.moved_below(CHECKPOINT_PATH));
         }
     };
-    Ok(Tree { files: [(CHECKPOINT_PATH.to_owned(), file)].into(), ..Tree::default() })
+    Ok(Tree { files: [(CHECKPOINT_PATH.to_owned(), file)].into(), ..Tree::default() }.into())
 }

@@ -1,6 +1,5 @@
 //! Handles requests for stored files: uploads, and the files that jobs have left.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
@@ -21,29 +20,22 @@ use crate::http::json::Json;
 use crate::limits::turns::Work;
 use flockwork_executor::FileStore;
 use flockwork_model::blob::BlobRef;
-use flockwork_model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree};
+use flockwork_model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES};
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
+use flockwork_model::stored::{DirectoryBody, PackPlace, TimeOrder};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
 const MIN_UPLOAD_BYTES: u64 = 256 << 10;
-
-/// A directory that a client stores.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct DirectoryBody {
-    /// Stored files, by their paths in the directory. They must not be directories.
-    files: BTreeMap<String, FileRef>,
-    /// Links, empty directories and modes.
-    #[serde(default)]
-    attributes: Attributes,
-}
 
 /// The files of a job.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct FilesView {
     /// The files, in the order of their paths.
     files: Vec<FileView>,
+    /// For each file, a number that is greater for a later modification. Left out if the order is unknown.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    times: Vec<i64>,
     /// Links, empty directories and modes. Left out if the files alone describe what the job has left.
     #[serde(skip_serializing_if = "Option::is_none")]
     attributes: Option<Attributes>,
@@ -63,6 +55,9 @@ pub(crate) struct FileView {
     /// The stored file.
     #[serde(flatten)]
     file: FileRef,
+    /// Present if the file shares a stored file with others, as in a directory of more than 10,000. Its own id then names no stored file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    place: Option<PackPlace>,
 }
 
 /// Store a file
@@ -120,9 +115,9 @@ pub(crate) async fn store_directory(
 ) -> Result<Response, ApiError> {
     let read =
         move || serde_json::from_slice(&body).map_err(|error| ApiError::malformed(format!("not a directory: {error}")));
-    let DirectoryBody { files, attributes } = input::parse(&app, true, read).await?;
+    let body: DirectoryBody = input::parse(&app, true, read).await?;
     let _turn = app.turn(Work::ManyJobs).await;
-    let stored = app.in_time(app.files().store_tree(&Tree { files, attributes })).await?;
+    let stored = app.files().store_body(body).await?;
     Ok((StatusCode::CREATED, Json(stored)).into_response())
 }
 
@@ -144,20 +139,29 @@ pub(crate) async fn list(
     State(app): State<App>,
     JobPath(prefix): JobPath,
     mut query: Query,
-) -> Result<Json<FilesView>, ApiError> {
+) -> Result<Response, ApiError> {
     let selection = Selection::of_any(&mut query)?;
     query.finish()?;
     let record = app.job(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
-    let Selected { tree, replaced, notes } = selection.files_of(&app, &record).await?;
-    let named = tree.files.iter().filter(|(path, _)| !path.starts_with('/'));
-    let files = named.map(|(path, file)| FileView { path: path.clone(), file: *file }).collect();
-    Ok(Json(FilesView {
-        files,
-        attributes: (!tree.attributes.is_empty()).then(|| tree.attributes.clone()),
-        replaced: replaced.iter().cloned().collect(),
-        notes,
-    }))
+    let Selected { contents, replaced, notes } = selection.files_of(&app, &record).await?;
+    let is_large = contents.needs_shards();
+    let respond = move || {
+        let view = |(path, file): (&String, &FileRef)| FileView {
+            path: path.clone(),
+            file: *file,
+            place: contents.places.get(&file.id).copied(),
+        };
+        let view = FilesView {
+            files: contents.named_files().map(view).collect(),
+            times: contents.time_order().iter().flat_map(TimeOrder::ranks).collect(),
+            attributes: Some(contents.tree.attributes.clone()).filter(|attributes| !attributes.is_empty()),
+            replaced: replaced.iter().cloned().collect(),
+            notes,
+        };
+        Ok(Json(view).into_response())
+    };
+    input::parse(&app, is_large, respond).await
 }
 
 /// Read a file of a job
@@ -166,6 +170,7 @@ pub(crate) async fn list(
 #[utoipa::path(get, path = "/v1/jobs/{id}/files/{path}", tag = "files", operation_id = "read_job_file", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("path" = String, Path, description = "Path of the file below the working directory of the job, with `%2F` for each slash"),
+        ("pack" = Option<bool>, Query, description = "The whole pack, if the file has a `place` in one"),
         ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),
         ("Range" = Option<String>, Header, description = "`bytes=N-`")),
     responses(
@@ -180,12 +185,15 @@ pub(crate) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let prefix = id.parse().map_err(|_| ApiError::not_found(format!("no job has the id `{id}`")).with_field("id"))?;
-    let selection = Selection::of_stored(&mut query)?;
+    let (selection, wants_pack) = (Selection::of_stored(&mut query)?, query.take_flag("pack")?);
     query.finish()?;
-    let tree = selection.files_of(&app, &app.job(prefix).await?.record).await?.tree;
-    let file = tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
+    let contents = selection.files_of(&app, &app.job(prefix).await?.record).await?.contents;
+    let file = contents.tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
     let file = file.ok_or_else(|| ApiError::not_found(format!("the job left no file `{path}`")).with_field("path"))?;
-    send(&app, file, &headers).await
+    match contents.places.get(&file.id) {
+        Some(place) if wants_pack => send(&app, place.pack, &headers).await,
+        place => send_from(&app, file, place.copied(), &headers).await,
+    }
 }
 
 /// Read the result of a job
@@ -209,6 +217,7 @@ pub(crate) async fn result(
     if let Some((_, result)) = answer.record.result() {
         return send_blob(&app, &answer, result.blob()).await;
     }
+    super::removal::refuse_removed(&answer.record)?;
     let stored = large_result(&app, &answer.record).await?;
     let stored = stored.ok_or_else(|| ApiError::not_found("the job has returned no result"))?;
     send(&app, stored, &headers).await
@@ -283,15 +292,33 @@ pub(crate) fn check_type(headers: &HeaderMap) -> Result<(), ApiError> {
 /// The result of the attempt that counts, if it is too large for the record of its job.
 pub(super) async fn large_result(app: &App, job: &Job) -> Result<Option<FileRef>, ApiError> {
     let directory = job.representative_attempt().and_then(|attempt| attempt.files);
-    let Some(directory) = directory else { return Ok(None) };
-    Ok(app.answer(app.files().combined(vec![directory])).await?.0.files.get(RESULT_FILE).copied())
+    let Some(directory) = directory.filter(|_| !job.is_removed()) else { return Ok(None) };
+    app.answer(app.files().result_in(directory)).await
 }
 
 async fn send(app: &App, file: FileRef, headers: &HeaderMap) -> Result<Response, ApiError> {
+    send_from(app, file, None, headers).await
+}
+
+async fn send_from(
+    app: &App,
+    file: FileRef,
+    place: Option<PackPlace>,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
     let slot = app.long_slot()?;
     let offset = offset_of(headers, file.size)?;
     let turn = slot.download_turn(file.size).await;
-    let content = app.answer(app.files().read(file, offset.unwrap_or(0))).await?;
+    let first = offset.unwrap_or(0);
+    let content = match place {
+        Some(place) => app
+            .answer(app.files().read(place.pack, 0))
+            .await?
+            .take(1)
+            .map(move |pack| Ok(place.cut(&pack?, file)?.slice(first as usize..)))
+            .boxed(),
+        None => app.answer(app.files().read(file, first)).await?.boxed(),
+    };
     let content = content.map_err(|error: RequestError| io::Error::other(error.to_string())).inspect(move |_| {
         // The slot and the turn are free again when the answer has been sent.
         let _ = (&slot, &turn);

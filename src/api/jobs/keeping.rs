@@ -18,12 +18,12 @@ use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
 
 /// The number of records that one request to their owner names.
-const MAX_JOBS_PER_CALL: usize = 1_000;
+pub(super) const MAX_JOBS_PER_CALL: usize = 1_000;
 
 const MS_PER_HOUR: u64 = 3_600_000;
 
 /// Returns when the job is deleted at the earliest, if that is known. `retention` is that of this node.
-pub(super) fn kept_until(job: &Job, retention: Option<Duration>) -> Option<Timestamp> {
+pub(crate) fn kept_until(job: &Job, retention: Option<Duration>) -> Option<Timestamp> {
     let planned = || job.ended_at().zip(job.spec().ttl.or(retention)).map(|(end, ttl)| end + ttl).max(job.kept_until);
     let last_hour = job.expires_hour().or_else(|| planned().map(Timestamp::hour))?;
     Some(Timestamp((u64::from(last_hour) + 1) * MS_PER_HOUR))

@@ -235,6 +235,7 @@ pub(crate) async fn read(
     let slot = app.long_slot()?;
     let answer = app.job(prefix).await?;
     super::flows::refuse_flow(&answer.record, "output")?;
+    super::removal::refuse_removed(&answer.record)?;
     if answer.record.has_tasks() {
         let id = answer.record.id;
         return Err(ApiError::not_found(format!("only the tasks of job {id} have output")).with_hint(format!(

@@ -10,9 +10,10 @@ use futures_util::stream::{self, StreamExt};
 use crate::app::App;
 use crate::http::errors::ApiError;
 use flockwork_model::array::has_placeholder;
-use flockwork_model::file::{FileRef, MAX_INPUT_FILES, TOP, Tree, count_with_directories};
+use flockwork_model::file::{FileRef, TOP, count_with_directories};
 use flockwork_model::request::ErrorCode;
 use flockwork_model::spec::Spec;
+use flockwork_model::stored::{Contents, MAX_JOB_PATHS, Purpose};
 use flockwork_node::files::ClusterFiles;
 
 /// How long the check may delay a submit.
@@ -45,7 +46,12 @@ pub(crate) async fn check<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> +
 }
 
 async fn look_up(files: &ClusterFiles, path: &str, file: FileRef) -> Input {
-    match files.tree(file).await {
+    // Otherwise `flockwork rm` of another job could free the file before this job is stored.
+    let promised = async {
+        files.promise(file, TIMEOUT * 3, Purpose::SUBMIT).await?;
+        files.listed(file).await
+    };
+    match promised.await {
         Ok(None) => Input::Paths(count_with_directories([path])),
         Ok(Some(tree)) => Input::Paths(match path.strip_suffix('/') {
             Some(TOP) => paths_in(&tree),
@@ -58,8 +64,8 @@ async fn look_up(files: &ClusterFiles, path: &str, file: FileRef) -> Input {
     }
 }
 
-fn paths_in(tree: &Tree) -> usize {
-    count_with_directories(tree.paths())
+fn paths_in(contents: &Contents) -> usize {
+    count_with_directories(contents.tree.paths())
 }
 
 fn check_spec(spec: &Spec, found: &BTreeMap<(String, FileRef), Input>) -> Result<(), ApiError> {
@@ -74,8 +80,8 @@ fn check_spec(spec: &Spec, found: &BTreeMap<(String, FileRef), Input>) -> Result
             None => {}
         }
     }
-    if count > MAX_INPUT_FILES {
-        let message = format!("has {count} files and directories: a job may get {MAX_INPUT_FILES}");
+    if count > MAX_JOB_PATHS {
+        let message = format!("has {count} files and directories: a job may get {MAX_JOB_PATHS}");
         return Err(ApiError::invalid("files_in", message).with_hint("store an archive instead"));
     }
     Ok(())

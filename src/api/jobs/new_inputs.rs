@@ -78,10 +78,10 @@ impl NewInputs {
             return Ok(*known);
         }
         let files = app.files();
-        let Some(whole) = app.answer(files.tree(directory)).await? else { return Ok(directory) };
-        let mut tree = (*whole).clone();
-        tree.remove_all(&key.1);
-        let stored = if tree == *whole { directory } else { app.in_time(files.store_tree(&tree)).await? };
+        let Some(whole) = app.answer(files.contents(directory)).await? else { return Ok(directory) };
+        let mut contents = (*whole).clone();
+        contents.tree.remove_all(&key.1);
+        let stored = if contents == *whole { directory } else { app.in_time(files.store_contents(&contents)).await? };
         self.trimmed.insert(key, stored);
         Ok(stored)
     }

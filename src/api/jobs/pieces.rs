@@ -1,7 +1,6 @@
 //! Lets a client upload only those pieces of its files that the cluster lacks.
 //!
-//! A piece counts as stored only if a node has just read its bytes, and it is kept for long enough. In all other cases the
-//! client sends it again. So an upload still repairs a piece that was lost, and renews one that would soon expire.
+//! A piece counts as stored only if a node has just read its bytes, so an upload still repairs a piece that was lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,8 +22,9 @@ use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, MAX_PIECES, PIECE_BYTES};
 use flockwork_model::id::ObjectId;
 use flockwork_model::request::JobSnapshot;
+use flockwork_model::stored::Purpose;
 
-/// A piece that expires earlier counts as missing. This time must suffice for the rest of the upload, and the submit.
+/// A piece that expires earlier is renewed. This time must suffice for the rest of the upload, and the submit.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(12 * 3_600);
 
 /// How long the node searches. A piece about which it has no answer by then counts as missing.
@@ -54,6 +54,9 @@ pub(crate) struct MissingView {
     /// IDs of the pieces, in the order of the request.
     #[schema(value_type = Vec<String>)]
     missing: Vec<ObjectId>,
+    /// The most bytes of new pieces for which the disks of the cluster may have space. Left out if a node does not tell.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    room_bytes: Option<u64>,
 }
 
 /// Find the pieces that are not stored
@@ -75,12 +78,14 @@ pub(crate) async fn missing(State(app): State<App>, _: NoQuery, body: Bytes) -> 
     let answers = checks.buffer_unordered(MAX_LOOKUPS).take_until(tokio::time::sleep(SEARCH_TIMEOUT));
     let stored: BTreeSet<ObjectId> = answers.filter_map(std::future::ready).collect().await;
     pieces.retain(|id| !stored.contains(id));
-    Ok(Json(MissingView { missing: pieces }))
+    Ok(Json(MissingView { missing: pieces, room_bytes: crate::cluster::disks::room(app) }))
 }
 
 async fn is_stored(app: &App, id: ObjectId, free_bytes: &Semaphore) -> bool {
     let Ok((blob, found)) = look_up(app, id).await else { return false };
-    if found.record.kept_until < Some(found.as_of + MIN_TIME_LEFT) {
+    if found.record.promised_until() < Some(found.as_of + MIN_TIME_LEFT)
+        && app.files().promise(FileContent::Piece(blob).reference(), MIN_TIME_LEFT, Purpose::Upload).await.is_err()
+    {
         return false;
     }
     let _counted = free_bytes.acquire_many(blob.size.min(PIECE_BYTES as u64) as u32).await;
@@ -104,8 +109,17 @@ pub(crate) async fn join(State(app): State<App>, _: NoQuery, body: Bytes) -> Res
     }
     let _turn = app.turn(Work::BulkRequest).await;
     let app = &app;
-    let found = stream::iter(ids)
-        .map(|id| async move { Ok::<_, ApiError>(FileContent::Piece(look_up(app, id).await?.0).reference()) });
+    let found = stream::iter(ids).map(|id| async move {
+        let found = look_up(app, id).await.map(|(blob, _)| FileContent::Piece(blob).reference());
+        // An owner with a full disk lacks the piece.
+        if found.is_err()
+            && let Ok((piece @ FileContent::Piece(_), _)) =
+                app.files().content(FileRef { id, size: 0, executable: false }).await
+        {
+            return Ok(piece.reference());
+        }
+        found
+    });
     let pieces: Vec<FileRef> = found.buffered(MAX_LOOKUPS).try_collect().await?;
     let is_wrong =
         |(at, piece): (usize, &FileRef)| piece.size == 0 || at + 1 < pieces.len() && piece.size != PIECE_BYTES as u64;
@@ -133,7 +147,7 @@ async fn look_up(app: &App, id: ObjectId) -> Result<(BlobRef, JobSnapshot), ApiE
     let no_piece = || ApiError::not_found(format!("there is no stored piece {id}")).with_field("pieces");
     let found = app.answer(app.handle().job(id.into())).await;
     let found = found.map_err(|error| if error.status == StatusCode::NOT_FOUND { no_piece() } else { error })?;
-    match found.record.submission.file.as_deref() {
+    match found.record.submission.file.as_deref().filter(|_| !found.record.is_freed()) {
         Some(FileContent::Piece(blob)) => Ok((*blob, found)),
         Some(FileContent::Pieces(_) | FileContent::Directory(_)) | None => Err(no_piece()),
     }

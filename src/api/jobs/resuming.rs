@@ -7,12 +7,14 @@ use std::io::Cursor;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use flockwork_executor::FileStore;
 use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{JobDraft, JobSnapshot};
 use flockwork_model::saved_work::{MAX_RESUMED_TASKS, ResumedWork, check_resumable};
+use flockwork_model::stored::Purpose;
 
 use super::file_selection::CheckpointContent;
 use crate::app::App;
@@ -102,6 +104,10 @@ async fn work_of(app: &App, old: &JobSnapshot) -> Result<ResumedWork, ApiError> 
     };
     let saver = record.checkpoint().and_then(|saved| record.attempts.get(&saved.claim)).map(|attempt| &**attempt);
     let mut work = ResumedWork::new(checkpoint, record.file_layers_up_to(saver));
+    // A lost attempt may still run somewhere, and replace the files of its checkpoint.
+    if let Some(layer) = saver.filter(|it| it.files.is_none()).and_then(|it| it.file_layers().last()) {
+        app.files().hold(layer, Purpose::SUBMIT).await?;
+    }
     work.lacks_files = record.continued_attempts(saver).iter().any(|attempt| attempt.lacks_files())
         || record.spec().resumed_work().is_some_and(|earlier| earlier.lacks_files);
     Ok(work)

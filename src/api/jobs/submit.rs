@@ -290,15 +290,17 @@ async fn check_references<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> +
 async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> + Clone) -> Vec<Result<(), ApiError>> {
     let jobs: BTreeSet<ObjectId> = specs.clone().flat_map(|spec| &spec.after).map(|after| after.job).collect();
     let kinds = stream::iter(jobs)
-        .map(|job| async move { (job, app.job(job.into()).await.map(|found| found.record.kind())) })
+        .map(|job| async move {
+            (job, app.job(job.into()).await.map(|found| (found.record.kind(), found.record.is_removed())))
+        })
         .buffer_unordered(MAX_CONCURRENT_JOBS);
-    let kinds: BTreeMap<ObjectId, Result<Kind, ApiError>> = kinds.collect().await;
+    let kinds: BTreeMap<ObjectId, Result<(Kind, bool), ApiError>> = kinds.collect().await;
     let check = |(at, Dependency { job, condition }): (usize, &Dependency)| {
         let invalid = |message: String| ApiError::invalid(format!("after[{at}]"), message);
         match &kinds[job] {
             Err(error) if error.status == StatusCode::NOT_FOUND => Err(invalid(format!("there is no job {job}"))),
             Err(error) => Err(error.clone()),
-            Ok(Kind::Schedule) if *condition != Condition::Ended => Err(invalid(format!(
+            Ok((Kind::Schedule, _)) if *condition != Condition::Ended => Err(invalid(format!(
                 "{job} is a schedule: its runs succeed or fail, but it does not"
             ))
             .with_hint(
@@ -308,14 +310,24 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
             Ok(_) => Ok(()),
         }
     };
-    let check_sources =
-        |spec: &Spec| match spec.files_from.values().find(|job| matches!(kinds.get(job), Some(Ok(Kind::Flow)))) {
-            Some(flow) => {
-                Err(ApiError::invalid("files_from", format!("{flow} is a flow, and only its steps have files")))
-            }
-            None => Ok(()),
-        };
-    specs.map(|spec| spec.after.iter().enumerate().try_for_each(check).and_then(|()| check_sources(spec))).collect()
+    let check_source = |job: &ObjectId| match kinds.get(job) {
+        Some(Ok((Kind::Flow, _))) => {
+            Err(ApiError::invalid("files_from", format!("{job} is a flow, and only its steps have files")))
+        }
+        Some(Ok((_, true))) => {
+            Err(ApiError::invalid("files_from", format!("the files of {job} were removed by `flockwork rm`")))
+        }
+        _ => Ok(()),
+    };
+    specs
+        .map(|spec| {
+            spec.after
+                .iter()
+                .enumerate()
+                .try_for_each(check)
+                .and_then(|()| spec.files_from.values().try_for_each(check_source))
+        })
+        .collect()
 }
 
 /// Adds to a draft who submits it, and checks that its secrets exist.

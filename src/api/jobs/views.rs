@@ -109,6 +109,9 @@ pub(crate) struct JobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = DateTime)]
     pub(super) kept_until: Option<Timestamp>,
+    /// True if the files, logs and checkpoints of the job were removed. Left out otherwise.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) removed: bool,
     /// The latest start of a waiting job, if nodes hold capacity for it and the time limits of their jobs imply one.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = DateTime)]
@@ -686,6 +689,7 @@ impl JobView {
             started_at: started_at(record),
             ended_at: record.ended_at(),
             kept_until: super::keeping::kept_until(record, None),
+            removed: record.is_removed(),
             starts_by: (record.state() == JobState::Pending).then(|| latest_start(&snapshot.view, record.id)).flatten(),
             exit_code: exit.exit_code,
             signal: exit.signal,

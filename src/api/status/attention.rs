@@ -142,7 +142,9 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
             entries.push(about(AttentionKind::NodeDown, node, text, &command));
         } else if member.info.status == Status::ReadOnly && member.state != MemberState::Left {
             let text = format!("The disk of {name} is full. The node takes no new jobs.");
-            entries.push(about(AttentionKind::DiskFull, node, text, "flockwork nodes"));
+            entries.push(about(AttentionKind::DiskFull, node, text, "flockwork df"));
+        } else if let Some(text) = crate::cluster::disks::warning(member) {
+            entries.push(about(AttentionKind::DiskFull, node, text, "flockwork df"));
         }
     }
     if let Some(hold) = &snapshot.hold_back

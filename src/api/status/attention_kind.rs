@@ -14,7 +14,7 @@ pub(crate) enum AttentionKind {
     RanTwice,
     /// A node that is down.
     NodeDown,
-    /// A node with a full disk.
+    /// A node with a full or nearly full disk.
     DiskFull,
     /// A node whose clock differs by more than 5 seconds from the clock of the answering node.
     ClockDiffers,

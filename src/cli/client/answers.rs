@@ -43,6 +43,8 @@ pub(crate) struct Job {
     #[serde(default)]
     pub(crate) kept_until: Option<Timestamp>,
     #[serde(default)]
+    pub(crate) removed: bool,
+    #[serde(default)]
     pub(crate) starts_by: Option<Timestamp>,
 
     #[serde(default)]

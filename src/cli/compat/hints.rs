@@ -9,7 +9,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// Commands that flockwork does not have, and what to use instead.
 const COMMANDS: &[(&[&str], &str)] = &[
     (&["attach", "ssh"], "`flockwork exec -it ID -- bash` opens a shell in a job"),
-    (&["rm", "delete"], "`flockwork cancel ID` ends a job, and ended jobs expire by themselves"),
+    (&["delete"], "`flockwork cancel ID` ends a job, and `flockwork rm ID` deletes the files of an ended one"),
     (&["cp"], "`flockwork logs ID > FILE` saves a job's output"),
     (&["stats"], "`flockwork top` shows what the running jobs and the nodes use"),
     (&["get"], "`flockwork ps` lists the jobs, and `flockwork nodes` the nodes"),

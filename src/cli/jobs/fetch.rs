@@ -3,13 +3,16 @@
 //! The files of an array's tasks come into one directory. If their names can be equal, each task gets a directory in it.
 //! The files of a retried task come from its newest retry.
 
+mod copying;
 mod destination;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
+use self::copying::{Copier, Wanted};
 use self::version::Version;
 use clap::Args;
 use destination::Destination;
@@ -17,12 +20,13 @@ use flockwork_model::array::{Row, differs_between_tasks};
 use flockwork_model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::stored::{Contents, PackPlace, TimeOrder};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
-use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
 use super::results::newest_jobs;
 use crate::client::answers::Job;
@@ -62,6 +66,8 @@ pub(crate) struct FetchArgs {
 struct Files {
     files: Vec<File>,
     #[serde(default)]
+    times: Vec<i64>,
+    #[serde(default)]
     attributes: Attributes,
     #[serde(default)]
     replaced: Vec<String>,
@@ -72,8 +78,11 @@ struct Files {
 #[derive(Debug, Deserialize)]
 struct File {
     path: String,
-    #[serde(flatten)]
-    file: FileRef,
+    id: ObjectId,
+    size: u64,
+    #[serde(default)]
+    executable: bool,
+    place: Option<PackPlace>,
 }
 
 /// A job whose files are fetched.
@@ -85,6 +94,7 @@ struct Source {
     note: Option<String>,
     /// Says where the versions of earlier attempts are.
     earlier_versions: &'static str,
+    is_removed: bool,
     version: Version,
 }
 
@@ -98,6 +108,7 @@ impl Source {
         let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
         Self {
             id: job.id.clone(),
+            is_removed: job.removed,
             earlier_versions: if job.attempts.len() > 1 {
                 "`--attempt N` copies earlier versions"
             } else {
@@ -122,7 +133,9 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
     let waiting = if args.version.running { "the node of the job stores its files" } else { "reading the list" };
-    let (mut trees, notes): (Vec<Tree>, Vec<Vec<String>>) = super::with_spinner(waiting, listing.try_collect()).await?;
+    let (mut lists, notes): (Vec<Contents>, Vec<Vec<String>>) =
+        super::with_spinner(waiting, listing.try_collect()).await?;
+    let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.tree)).collect();
     bar.finish_and_clear();
     show_notes(notes.iter().flatten());
     let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
@@ -133,13 +146,17 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let directory_modes =
         sources.iter().zip(modes).flat_map(|(source, modes)| below(&directory_of(source), modes)).collect();
     let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
-    for (source, tree) in sources.iter().zip(trees) {
+    for ((source, tree), list) in sources.iter().zip(trees).zip(lists) {
+        let (newest, now) = (list.times.values().copied().max().unwrap_or_default(), SystemTime::now());
         let (dir, Attributes { directories, links, modes }) = (directory_of(source), tree.attributes);
-        let copies = tree
-            .files
-            .iter()
-            .map(|(path, file)| (source.version.content(&source.id, path, *file), format!("{dir}{path}")));
-        files.extend(copies.filter(|(_, path)| !all.files.contains_key(path)));
+        let copies = tree.files.iter().map(|(name, file)| Wanted {
+            source,
+            name: name.clone(),
+            path: format!("{dir}{name}"),
+            place: list.places.get(&file.id).copied(),
+            modified: list.times.get(name).map(|rank| TimeOrder::time_of(*rank, newest, now)),
+        });
+        files.extend(copies.filter(|copy| !all.files.contains_key(&copy.path)));
         let attributes =
             Attributes { directories: below(&dir, directories), links: below(&dir, links), modes: below(&dir, modes) };
         all.merge(&Tree { files: below(&dir, tree.files), attributes }, &mut contested)
@@ -153,18 +170,13 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     }
     let to = &args.to;
     // `--in` sends the targets of links, and `--out` may bring them back unchanged.
-    files.retain(|(_, path)| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[path]));
+    files.retain(|Wanted { path, .. }| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[path]));
     all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
     let is_there = |path: &str, target: &str| to.join(path).read_link().is_ok_and(|found| found == Path::new(target));
     let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));
     let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
     let bar = progress_bar(all.files.values().map(|file| file.size).sum());
-    // The files of one job follow each other, because a node remembers only the last lists.
-    let mut copying = Vec::with_capacity(files.len());
-    for (route, path) in &files {
-        copying.push(copy(&client, route, path, &all, &destination, to, &bar));
-    }
-    stream::iter(copying).buffer_unordered(MAX_PARALLEL_READS).try_collect::<()>().await?;
+    Copier { client: &client, all: &all, destination: &destination, dir: to, bar: &bar }.copy_all(files).await?;
     bar.finish_and_clear();
     for path in all.attributes.directories.keys() {
         destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
@@ -285,7 +297,13 @@ async fn tasks_of(client: &Client, array: &str, version: Version) -> Result<Vec<
 }
 
 /// Lists the files of a job, with notes for the user. No path and no link of the result leads out of the directory.
-async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Tree, Vec<String>), Failure> {
+async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Contents, Vec<String>), Failure> {
+    if is_task && source.is_removed {
+        return Ok((
+            Contents::default(),
+            vec![format!("warning: the files of task {} were removed", source.directory)],
+        ));
+    }
     let (mut list, mut all_notes) =
         (client.read(&source.version.list(&source.id)).await, Vec::from_iter(source.note.clone()));
     let who = if is_task { format!("task {}: ", source.directory) } else { String::new() };
@@ -296,7 +314,7 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Tr
         all_notes.push(format!("warning: {who}{}", failure.message));
         list = client.read(&Version::default().list(&source.id)).await;
     }
-    let Files { files, mut attributes, replaced, notes } =
+    let Files { files, times, mut attributes, replaced, notes } =
         list.map_err(|failure| failure.if_node_lacks(&["running", "checkpoint", "attempt"]))?;
     all_notes.extend(notes.iter().map(|note| format!("warning: {who}{note}")));
     let replaced = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
@@ -304,10 +322,15 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Tr
         replaced.map(|paths| format!("{who}replaced by a later attempt: {paths}; {}", source.earlier_versions)),
     );
     attributes.directories.remove(TOP);
-    let tree = Tree { files: files.into_iter().map(|File { path, file }| (path, file)).collect(), attributes };
+    let places = files.iter().filter_map(|file| Some((file.id, file.place?))).collect();
+    let files =
+        files.into_iter().map(|File { path, id, size, executable, .. }| (path, FileRef { id, size, executable }));
+    let tree = Tree { files: files.collect(), attributes };
     let valid = paths_of(&tree).try_for_each(|path| check_path("path", path));
-    valid.and_then(|()| tree.attributes.encode()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
-    Ok((tree, all_notes))
+    valid.and_then(|()| tree.attributes.validate()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
+    let mut contents = Contents { tree, places, ..Contents::default() };
+    contents.set_times(times.into_iter());
+    Ok((contents, all_notes))
 }
 
 fn paths_of(tree: &Tree) -> impl Iterator<Item = &String> {
@@ -404,51 +427,6 @@ impl Selection {
 
 fn has_hidden_part(path: &Path) -> bool {
     path.iter().any(|name| name.as_encoded_bytes().starts_with(b"."))
-}
-
-/// Copies one file. It appears under its name only when it is complete.
-async fn copy(
-    client: &Client,
-    route: &Request,
-    path: &str,
-    all: &Tree,
-    destination: &Destination<'_>,
-    dir: &Path,
-    bar: &ProgressBar,
-) -> Result<(), Failure> {
-    let (file, cannot_write) = (all.files[path], |error: io::Error| cannot_write(&dir.join(path), &error));
-    let (written, partial) = destination.file(Path::new(path), all.mode_of(path, file)).map_err(cannot_write)?;
-    let mut written = tokio::fs::File::from_std(written);
-    let mut received = 0;
-    // If a node stops answering, another one continues.
-    while received < file.size || file.size == 0 {
-        let request = route.clone().starting_at(received);
-        let mut content = client.open(&request).await?;
-        let broken = loop {
-            match content.next().await {
-                Ok(Some(bytes)) => {
-                    written.write_all(&bytes).await.map_err(cannot_write)?;
-                    received += bytes.len() as u64;
-                    bar.inc(bytes.len() as u64);
-                }
-                Ok(None) => break None,
-                Err(why) => break Some(why),
-            }
-        };
-        match broken {
-            Some(why) => {
-                drop(content.give_up(&why));
-                // A small checkpoint is sent only as a whole, and may be a newer one by now.
-                if file.size <= flockwork_model::blob::MAX_CHECKPOINT_BYTES {
-                    written.rewind().await.and(written.set_len(0).await).map_err(cannot_write)?;
-                    bar.dec(std::mem::take(&mut received));
-                }
-            }
-            None => break,
-        }
-    }
-    written.flush().await.map_err(cannot_write)?;
-    partial.complete().map_err(cannot_write)
 }
 
 fn cannot_write(path: &Path, error: &io::Error) -> Failure {

@@ -12,6 +12,7 @@ pub(super) mod logs;
 pub(super) mod queue;
 pub(super) mod results;
 pub(super) mod services;
+pub(super) mod space;
 pub(super) mod top;
 pub(super) mod traces;
 pub(super) mod trigger;
@@ -441,6 +442,7 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         ("result of", result_of.map(|number| format!("attempt {number}")).unwrap_or_default()),
         ("warning", job.gap_in_resumed_files().unwrap_or_default().to_owned()),
         ("kept until", time(job.kept_until)),
+        ("removed", if job.removed { "its files, logs and checkpoints".to_owned() } else { String::new() }),
         ("try", retry_command(job, &job.short_id()).unwrap_or_default()),
         ("replicas", replicas),
     ];
@@ -593,7 +595,7 @@ async fn wait_and_report(client: &Client, ids: &[String]) -> Outcome {
 }
 
 /// Shows a spinner on a terminal while `work` takes longer than a moment.
-async fn with_spinner<T>(message: &'static str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_spinner<T>(message: &'static str, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
         return done;

@@ -413,9 +413,17 @@ pub(crate) fn span_between(from: Option<Timestamp>, to: Option<Timestamp>) -> St
 
 /// Returns the local time of day, such as `16:52:28`.
 pub(crate) fn local_time(at: Timestamp) -> String {
+    format_local(at, "%H:%M:%S")
+}
+
+pub(crate) fn local_date_and_time(at: Timestamp) -> String {
+    format_local(at, "%Y-%m-%d %H:%M")
+}
+
+fn format_local(at: Timestamp, format: &str) -> String {
     let ms = i64::try_from(at.unix_ms()).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);
-    time.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime("%H:%M:%S").to_string()
+    time.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime(format).to_string()
 }
 
 #[cfg(test)]

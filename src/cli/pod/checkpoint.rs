@@ -1,19 +1,23 @@
 //! `flockwork pod checkpoint` sends a file or a directory to the job's node, without holding a large one in memory.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Cursor};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
-use flockwork_model::file::{MAX_DIRECTORY_FILES, MAX_FILE_BYTES, TOP, Tree, check_path, link_destination};
+use flockwork_model::file::{FileRef, MAX_FILE_BYTES, TOP, Tree, check_path, link_destination};
+use flockwork_model::stored::{Contents, MAX_TREE_FILES, shards};
+use futures_util::TryStreamExt;
 use futures_util::{StreamExt, stream};
-use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::io::ReaderStream;
 
 use super::{Answer, PodApi};
 use crate::output::error::{Failure, Kind};
+use crate::submit::input_files;
+use crate::submit::input_files::sources::{LocalFile, Packed, Source};
 
 /// The number of files of a directory that are sent at the same time.
 const MAX_PARALLEL_FILES: usize = 8;
@@ -43,24 +47,42 @@ pub(super) async fn save(api: &PodApi, path: &str) -> Result<Answer, Failure> {
 }
 
 async fn save_directory(api: &PodApi, top: &Path) -> Result<Answer, Failure> {
-    let Listing { files, directories, mut tree } = Listing::of(top)?;
-    let sending = stream::iter(files).map(|(name, mode)| async move {
-        let path = top.join(&name);
-        let cannot_read = |error| unreadable(&path, &error);
-        let file = tokio::fs::File::open(&path).await.map_err(cannot_read)?;
-        let bytes = file.metadata().await.map_err(cannot_read)?.len();
-        let request = api.request("checkpoint-file")?.header(reqwest::header::CONTENT_LENGTH, bytes);
-        let stored = api.answer_to(request.body(body_of(file.take(bytes)))).await?.file;
-        let stored = stored.ok_or_else(|| Failure::internal("the answer of the node names no stored file"))?;
-        Ok::<_, Failure>((name, stored, mode))
-    });
-    let mut sent = sending.buffer_unordered(MAX_PARALLEL_FILES);
-    while let Some((name, stored, mode)) = sent.next().await.transpose()? {
-        tree.add_file(name, stored, mode);
+    let Listing { files, directories, tree } = Listing::of(top)?;
+    let (mut contents, sources) = (Contents::from(tree), Source::all_of(&files));
+    for (source, (stored, packed)) in sources.iter().zip(send_all(api, &sources).await?) {
+        source.add_to(&mut contents, stored, &packed);
     }
-    tree.add_directories(directories);
-    let body = json!({"files": tree.files, "attributes": tree.attributes});
-    api.send("checkpoint-directory", body.to_string().into_bytes()).await
+    contents.tree.add_directories(directories);
+    let shards = if contents.needs_shards() { shards::encode(&contents) } else { Vec::new() };
+    let shards = send_all(api, &shards.into_iter().map(Source::Shard).collect::<Vec<_>>()).await?;
+    let mut body = input_files::body_of(&contents, shards.into_iter().map(|(shard, _)| shard).collect());
+    loop {
+        match api.answer_to(api.request("checkpoint-directory")?.body(serde_json::to_vec(&body)?)).await {
+            // A job may have a newer program than its node.
+            Err(failure) if failure.message.contains("`times`") && !body.times.is_empty() => body.times.clear(),
+            saved => return saved,
+        }
+    }
+}
+
+async fn send_all(api: &PodApi, sources: &[Source<'_>]) -> Result<Vec<(FileRef, Packed)>, Failure> {
+    let sending = sources.iter().map(async |source| {
+        let request = api.request("checkpoint-file")?;
+        let (request, packed) = if let Source::File((_, LocalFile { path, .. })) = source {
+            let cannot_read = |error| unreadable(path, &error);
+            let file = tokio::fs::File::open(path).await.map_err(cannot_read)?;
+            let bytes = file.metadata().await.map_err(cannot_read)?.len();
+            (request.header(reqwest::header::CONTENT_LENGTH, bytes).body(body_of(file.take(bytes))), Vec::new())
+        } else {
+            source
+                .read_whole()
+                .map(|(bytes, packed)| (request.body(bytes), packed))
+                .map_err(|error| Failure::usage(error.to_string()))?
+        };
+        let stored = api.answer_to(request).await?.file;
+        Ok((stored.ok_or_else(|| Failure::internal("the answer of the node names no stored file"))?, packed))
+    });
+    stream::iter(sending).buffered(MAX_PARALLEL_FILES).try_collect().await
 }
 
 fn body_of(content: impl AsyncRead + Send + 'static) -> reqwest::Body {
@@ -70,8 +92,8 @@ fn body_of(content: impl AsyncRead + Send + 'static) -> reqwest::Body {
 /// The entries of a directory, by their relative paths.
 #[derive(Debug, Default)]
 struct Listing {
+    files: BTreeMap<String, LocalFile>,
     /// Each with its mode.
-    files: Vec<(String, u32)>,
     directories: Vec<(String, u32)>,
     /// Has only the links.
     tree: Tree,
@@ -106,7 +128,7 @@ impl Listing {
             self.directories.push((name, found.mode()));
         } else if found.is_file() {
             check_size(&path, found.len())?;
-            self.files.push((name, found.mode()));
+            self.files.insert(name, LocalFile::new(path, &found, false));
         } else if found.is_symlink() {
             let target = fs::read_link(&path).map_err(|error| unreadable(&path, &error))?;
             let target = target.to_str().filter(|target| link_destination(&name, target).is_some());
@@ -115,11 +137,8 @@ impl Listing {
         } else {
             return Err(refused(&path, "it is a pipe, socket or device"));
         }
-        if self.files.len() > MAX_DIRECTORY_FILES {
-            return Err(refused(
-                top,
-                &format!("it has more than {MAX_DIRECTORY_FILES} files: save an archive instead"),
-            ));
+        if self.files.len() > MAX_TREE_FILES {
+            return Err(refused(top, &format!("it has more than {MAX_TREE_FILES} files: save an archive instead")));
         }
         Ok(found.is_dir())
     }

@@ -19,6 +19,8 @@ use parking_lot::Mutex;
 use super::{entries_of, remove_dir};
 use crate::files::cannot_write;
 use crate::files::download::{Download, close_written, write_parts};
+use crate::files::outputs::STAMP_TICK;
+use crate::files::work_dirs::paths_below;
 use flockwork_io::machine::DiskSpace;
 use flockwork_io::private::{self, Access};
 use flockwork_model::file::FileRef;
@@ -36,6 +38,9 @@ const SLACK_DIVISOR: u64 = 16;
 
 /// How far the modification time of a new file is set back. So each later write changes it, also with coarse time stamps.
 const BACKDATING: Duration = Duration::from_secs(2);
+
+/// A directory counts with at most this size, because a client can state any.
+const MAX_TREE_BYTES: u64 = 1 << 44;
 
 /// The files of one start of a node.
 #[derive(Debug)]
@@ -68,12 +73,14 @@ impl Entry {
     }
 }
 
-/// A complete, read-only file in the cache. It stays on the disk as long as this value exists.
+/// A complete, read-only file or directory in the cache. It stays on the disk as long as this value exists.
 #[derive(Debug)]
 pub(crate) struct CachedFile {
     place: Place,
     original: Metadata,
     is_damaged: AtomicBool,
+    /// The files of the cache to which a directory has hard links.
+    _parts: Vec<Arc<Self>>,
 }
 
 impl CachedFile {
@@ -100,6 +107,16 @@ impl CachedFile {
     }
 
     fn has_content_of(&self, found: &Metadata) -> bool {
+        if found.is_dir() {
+            // The directory got its time after all its files.
+            let is_intact = |found: Metadata| {
+                !found.is_file()
+                    || found.modified().ok() <= self.original.modified().ok() && found.permissions().readonly()
+            };
+            let is_intact = paths_below(self.path()).iter().all(|path| path.symlink_metadata().is_ok_and(is_intact));
+            self.is_damaged.fetch_or(!is_intact, Ordering::Relaxed);
+            return is_intact;
+        }
         found.len() == self.original.len() && found.modified().ok() == self.original.modified().ok()
     }
 }
@@ -122,8 +139,19 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         // After a failure, the next start removes the file.
-        let _ = fs::remove_file(&self.path);
+        if fs::remove_file(&self.path).is_err() && self.path.is_dir() {
+            remove_dir(&self.path);
+        }
         self.resize(0);
+    }
+}
+
+/// A directory that is being built. If that is given up, a thread removes its files.
+struct Unfinished(Option<Place>);
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        self.0.take().map(|place| std::thread::Builder::new().name("caches".to_owned()).spawn(|| drop(place)));
     }
 }
 
@@ -154,13 +182,7 @@ impl FileCache {
         download: Download<'_>,
     ) -> Result<Option<Arc<CachedFile>>, RequestError> {
         let is_executable = purpose == Use::Link { is_executable: true };
-        let slot = {
-            let mut entries = self.entries.lock();
-            let entry = entries.entry((file.id, is_executable)).or_default();
-            entry.last_use = self.counter.fetch_add(1, Ordering::Relaxed);
-            Arc::clone(&entry.file)
-        };
-        let mut slot = slot.lock().await;
+        let mut slot = self.lock_entry((file.id, is_executable)).await;
         if let Some(cached) = slot.as_ref().filter(|cached| !cached.is_damaged.load(Ordering::Relaxed)) {
             return Ok(Some(Arc::clone(cached)));
         }
@@ -175,12 +197,69 @@ impl FileCache {
             written.set_permissions(fs::Permissions::from_mode(if is_executable { 0o555 } else { 0o444 }))?;
             written.set_modified(SystemTime::now() - BACKDATING)?;
             let original = written.metadata()?;
-            close_written(written, &place.path)?;
+            close_written(written, &place.path, None)?;
             // A client can state any size.
             place.resize(bytes_on_disk(original.len()));
-            Ok(CachedFile { place, original, is_damaged: AtomicBool::new(false) })
+            Ok(CachedFile { place, original, is_damaged: AtomicBool::new(false), _parts: Vec::new() })
         });
         Ok(Some(Arc::clone(slot.insert(Arc::new(completed.await?)))))
+    }
+
+    async fn lock_entry(&self, key: (ObjectId, bool)) -> tokio::sync::OwnedMutexGuard<Option<Arc<CachedFile>>> {
+        let slot = {
+            let mut entries = self.entries.lock();
+            let entry = entries.entry(key).or_default();
+            entry.last_use = self.counter.fetch_add(1, Ordering::Relaxed);
+            Arc::clone(&entry.file)
+        };
+        slot.lock_owned().await
+    }
+
+    /// Returns the cached directory. If there is none, `build` writes it to a path, and returns the files that it has linked.
+    ///
+    /// # Errors
+    /// The error of `build`.
+    pub(crate) async fn get_tree<F: Future<Output = Result<Vec<Arc<CachedFile>>, RequestError>>>(
+        &self,
+        directory: FileRef,
+        build: impl FnOnce(PathBuf) -> F,
+    ) -> Result<Arc<CachedFile>, RequestError> {
+        // A client may name the id of a directory as a file, too.
+        let mut slot = self.lock_entry((ObjectId(!directory.id.0), false)).await;
+        if let Some(cached) = slot.as_ref().filter(|cached| !cached.is_damaged.load(Ordering::Relaxed)) {
+            return Ok(Arc::clone(cached));
+        }
+        let (damaged, dir) = (slot.take(), self.dir.clone());
+        self.on_thread(move || {
+            drop(damaged);
+            private::create_dir(&dir, Access::Owner)
+        })
+        .await?;
+        let place = self.new_place();
+        let (path, mut unfinished) = (place.path.clone(), Unfinished(Some(place)));
+        let parts = build(path).await?;
+        let mut place = unfinished.0.take().expect("only the drop takes it too");
+        let completed = self.on_thread(move || {
+            place.resize(directory.size.saturating_sub(parts.iter().map(|part| part.size()).sum()).min(MAX_TREE_BYTES));
+            fs::File::open(&place.path)?.set_modified(SystemTime::now())?;
+            std::thread::sleep(STAMP_TICK);
+            Ok(CachedFile {
+                original: place.path.metadata()?,
+                place,
+                is_damaged: AtomicBool::new(false),
+                _parts: parts,
+            })
+        });
+        Ok(Arc::clone(slot.insert(Arc::new(completed.await?))))
+    }
+
+    fn new_place(&self) -> Place {
+        let path = self.dir.join(self.counter.fetch_add(1, Ordering::Relaxed).to_string());
+        Place { path, bytes: 0, used_bytes: Arc::clone(&self.used_bytes) }
+    }
+
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.used_bytes.load(Ordering::Relaxed)
     }
 
     async fn on_thread<T: Send + 'static>(
@@ -200,8 +279,7 @@ impl FileCache {
         if !self.dir.is_dir() {
             private::create_dir(&self.dir, Access::Owner)?;
         }
-        let path = self.dir.join(self.counter.fetch_add(1, Ordering::Relaxed).to_string());
-        let mut place = Place { path, bytes: 0, used_bytes: Arc::clone(&self.used_bytes) };
+        let mut place = self.new_place();
         place.resize(bytes);
         // The job's copy needs space, too.
         let has_space = self.make_space(if purpose == Use::Copy { 2 * bytes } else { bytes });

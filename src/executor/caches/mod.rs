@@ -57,6 +57,14 @@ impl Caches {
     }
 }
 
+impl crate::Executor {
+    /// The size of the cached inputs.
+    #[doc(hidden)]
+    pub fn cached_bytes(&self) -> u64 {
+        self.core.caches.files.used_bytes()
+    }
+}
+
 /// The paths of the entries of a directory. Empty if it cannot be read.
 fn entries_of(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())

@@ -163,7 +163,7 @@ impl Container<'_> {
             return Err(node_cannot_start("this node has Podman, which would ignore `gpus`: use a node with Docker"));
         }
         let core = self.core;
-        let work_dir = files::fetch_inputs(&core.work_dirs, &core.files, &core.caches.files, pod, start).await?;
+        let work_dir = files::fetch_inputs(core, pod, start).await?;
         let saved = read_checkpoint(self.core, start).await?;
         tokio::select! {
             biased;
@@ -502,10 +502,10 @@ fn prepare_directories(
         ..Mount::default()
     });
     let [(own, _), _] = &dirs;
-    let data = files::data_paths(spec, own).into_iter().map(|path| Mount {
+    let data = files::data_mounts(pod, spec, own).into_iter().map(|(source, path)| Mount {
         typ: Some(MountType::BIND),
         target: Some(format!("{MOUNT_DIR}/tmp/{}", path.strip_prefix(own).unwrap_or(&path).display())),
-        source: Some(path.to_string_lossy().into_owned()),
+        source: Some(source.to_string_lossy().into_owned()),
         read_only: Some(true),
         ..Mount::default()
     });

@@ -172,7 +172,7 @@ fn poll_input(file: &OwnedFd, timeout: Duration) -> Option<PollFlags> {
 
 /// Runs the pod until its end.
 pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> PodEnd {
-    let work_dir = match files::fetch_inputs(&core.work_dirs, &core.files, &core.caches.files, pod, start).await {
+    let work_dir = match files::fetch_inputs(core, pod, start).await {
         Ok(work_dir) => work_dir,
         Err(end) => return end,
     };

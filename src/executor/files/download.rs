@@ -4,6 +4,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::SystemTime;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -45,7 +46,8 @@ pub(crate) async fn write_parts(mut parts: Parts, mut file: File, path: &Path) -
 ///
 /// The starting process of another pod has a copy of each descriptor of the node. Until it closes that copy, the kernel refuses
 /// the program with "Text file busy". A lock lasts exactly as long as these copies.
-pub(crate) fn close_written(file: File, path: &Path) -> io::Result<()> {
+pub(crate) fn close_written(file: File, path: &Path, modified: Option<SystemTime>) -> io::Result<()> {
+    modified.map(|time| file.set_modified(time)).transpose()?;
     if file.metadata()?.mode() & 0o111 == 0 || file.try_lock().is_err() {
         return Ok(());
     }

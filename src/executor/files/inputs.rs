@@ -9,15 +9,19 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use crate::caches::files::{CachedFile, FileCache};
-use flockwork_model::file::{Attributes, DIRECTORY_MODE, MAX_INPUT_FILES, TOP, Tree, count_with_directories};
+use flockwork_model::file::{Attributes, DIRECTORY_MODE, TOP, Tree, count_with_directories};
+use flockwork_model::id::ObjectId;
+use flockwork_model::pod::PodStart;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::{Driver, Spec};
+use flockwork_model::stored::MAX_JOB_PATHS;
 
 /// Counts the input files of one job, with their directories, and follows the threads that create them.
 #[derive(Debug, Default)]
@@ -26,7 +30,7 @@ pub struct JobInputs {
     #[doc(hidden)]
     pub submitted_by: Option<String>,
     /// Only Docker knows the user of a container, so every user gets access to its inputs.
-    is_container: bool,
+    pub(super) is_container: bool,
     /// The names of the inputs that the job only reads.
     data: BTreeSet<String>,
     /// Whether the job gets hard links to these, instead of copies.
@@ -35,6 +39,17 @@ pub struct JobInputs {
     pub(super) cache: Option<Arc<FileCache>>,
     /// The cached files to which the job has hard links.
     pub(super) linked: Mutex<Vec<Arc<CachedFile>>>,
+    /// The contents of `linked`. A second path with one of them gets a copy, because two paths are two files.
+    pub(super) linked_contents: Mutex<BTreeSet<ObjectId>>,
+    /// The entries of `data` in which no other input lies.
+    pub(super) mountable: BTreeSet<String>,
+    pub(super) mounted: Mutex<BTreeMap<PathBuf, Arc<CachedFile>>>,
+    /// The job, or the array of the task.
+    #[doc(hidden)]
+    pub submit: Option<ObjectId>,
+    /// The bytes that were read from the cluster.
+    #[doc(hidden)]
+    pub fetched_bytes: Arc<AtomicU64>,
     files: AtomicUsize,
     /// The number of files and links, without directories.
     written: AtomicUsize,
@@ -55,9 +70,30 @@ impl JobInputs {
         }
     }
 
+    pub(super) fn of_attempt(start: &PodStart, bytes: &Arc<AtomicU64>) -> Self {
+        let submit = Some(start.submission.task_of.map_or(start.key.job, |task| task.array));
+        Self { submit, fetched_bytes: Arc::clone(bytes), ..Self::of(&start.submission.spec) }
+    }
+
     /// Takes the files from a cache, and shares those of [`Spec::data`] if `may_link` is true.
-    pub(super) fn with_cache(spec: &Spec, cache: Arc<FileCache>, may_link: bool) -> Self {
-        Self { data: data_names(spec).map(str::to_owned).collect(), may_link, cache: Some(cache), ..Self::of(spec) }
+    pub(super) fn with_cache(self, spec: &Spec, cache: Arc<FileCache>, may_link: bool) -> Self {
+        let data: BTreeSet<String> = data_names(spec).map(str::to_owned).collect();
+        let is_alone = |name: &&String| {
+            spec.files_in.keys().chain(spec.files_from.keys()).filter(|path| Path::new(path).starts_with(name)).count()
+                == 1
+        };
+        Self { mountable: data.iter().filter(is_alone).cloned().collect(), data, may_link, cache: Some(cache), ..self }
+    }
+
+    /// Returns the inputs with which a directory of the cache is built. Every user may read it.
+    pub(super) fn for_cache(&self) -> Self {
+        Self {
+            is_container: true,
+            may_link: true,
+            cache: self.cache.clone(),
+            fetched_bytes: Arc::clone(&self.fetched_bytes),
+            ..Self::default()
+        }
     }
 
     /// Whether the job only reads the entry of `files_in` with this name.
@@ -82,14 +118,14 @@ impl JobInputs {
     /// the files are written.
     ///
     /// # Errors
-    /// The job has more than [`MAX_INPUT_FILES`].
+    /// The job has more than two million.
     pub fn add<'a>(&self, paths: impl IntoIterator<Item = &'a str>) -> Result<(), RequestError> {
         let added = count_with_directories(paths);
-        if self.files.fetch_add(added, Ordering::Relaxed) + added <= MAX_INPUT_FILES {
+        if self.files.fetch_add(added, Ordering::Relaxed) + added <= MAX_JOB_PATHS {
             return Ok(());
         }
         let message = format!(
-            "files_in and files_from have more than {MAX_INPUT_FILES} files and directories together: store an archive \
+            "files_in and files_from have more than {MAX_JOB_PATHS} files and directories together: store an archive \
              instead"
         );
         Err(RequestError::new(ErrorCode::TooLarge, message))
@@ -183,7 +219,7 @@ pub(super) fn with_directories<T>(path: &Path, create: impl Fn() -> io::Result<T
 }
 
 /// Creates a directory and those above it, with the usual mode.
-fn create_directories(path: &Path) -> io::Result<()> {
+pub(super) fn create_directories(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.is_dir()).collect();
     let mut is_masked = None;
     for path in missing.into_iter().rev() {
@@ -211,8 +247,7 @@ mod tests {
         let inputs = JobInputs::default();
         inputs.add(["a/b/1", "a/b/2", "a/c", "d"]).unwrap();
         assert_eq!(inputs.files.load(Ordering::Relaxed), 6, "four files in two directories");
-        let many: Vec<String> = (6..MAX_INPUT_FILES).map(|number| format!("{number:06}")).collect();
-        inputs.add(many.iter().map(String::as_str)).unwrap();
+        inputs.add([vec!["x"; MAX_JOB_PATHS - 6].join("/").as_str()]).unwrap();
         assert_eq!(inputs.add(["e"]).unwrap_err().code, ErrorCode::TooLarge);
     }
 

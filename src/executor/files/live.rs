@@ -19,6 +19,7 @@ use flockwork_io::log::warn;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::PodNotice;
 use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::stored::{Purpose, Save, SaveKind};
 use flockwork_model::tunnel::{FilesFor, StoredFiles};
 
 /// How long a checkpoint waits for the files, whose storing then goes on. Released clients give up after 90 s.
@@ -55,14 +56,17 @@ impl CheckpointHook {
 
 /// Stores the files of the pod for each of its checkpoints.
 pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Infallible {
+    let mut save = Save { series: (key.claim, SaveKind::Files), serial: 0 };
     let (mut checkpoints, mut waiting) = (pod.checkpoints.lock().take(), Vec::new());
     while let Some(checkpoints) = &mut checkpoints
         && checkpoints.recv_many(&mut waiting, usize::MAX).await > 0
     {
-        match Box::pin(store(core, pod, key, FilesFor::Checkpoint)).await {
+        save.serial += 1;
+        match Box::pin(store(core, pod, key, Purpose::Save(save))).await {
             Ok(StoredFiles { directory, notes }) => {
                 let is_behind = !checkpoints.is_empty() || !notes.is_empty();
                 core.registry.notices.send(key, PodNotice::CheckpointFiles { directory, is_behind });
+                pod.session.saves.note_recorded_files(save);
                 waiting.drain(..).for_each(|done| _ = done.send(()));
             }
             Err(error) => warn!(job = %key.job, error.reason, "a checkpoint lacks the newest files of --out"),
@@ -72,21 +76,19 @@ pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Inf
     std::future::pending().await
 }
 
-async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: FilesFor) -> Result<StoredFiles, NotStored> {
+async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Result<StoredFiles, NotStored> {
     let (store, cluster) =
         core.files.get().zip(core.cluster.get()).ok_or(NotStored::lasting("this node has no store"))?;
-    if purpose == FilesFor::Checkpoint {
+    let store = &store.for_purpose(purpose, Arc::default()).unwrap_or_else(|| Arc::clone(store));
+    let wanted_for = if purpose == Purpose::Upload { FilesFor::Client } else { FilesFor::Checkpoint };
+    if wanted_for == FilesFor::Checkpoint {
         cluster.check_saved_work()?;
     }
-    let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning).await?;
+    let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;
     if let Some(rank) = &pod.rank {
-        rank.add_live_files(&mut collected, &**cluster, key, purpose).await?;
+        rank.add_live_files(&mut collected, &**cluster, key, wanted_for).await?;
     }
-    let stored = collected.store(&**store).await?;
-    if purpose == FilesFor::Checkpoint {
-        pod.outputs.note_recorded(&collected.tree);
-    }
-    Ok(stored)
+    collected.store(&**store).await
 }
 
 impl Executor {
@@ -98,6 +100,12 @@ impl Executor {
     pub async fn store_live_files(&self, key: AttemptKey, purpose: FilesFor) -> Result<StoredFiles, RequestError> {
         let refusal =
             |why: &str| RequestError::new(ErrorCode::Conflict, format!("on node {}, {why}", self.core.node_name()));
+        // Only rank 0 learns when a checkpoint is durable, so the saves of other ranks are not replaced.
+        let purpose = if purpose == FilesFor::Client {
+            Purpose::Upload
+        } else {
+            Purpose::Save(Save::last(key.claim, SaveKind::Files))
+        };
         let not_running = || refusal("the program of the job has not started yet, or has just ended");
         let Some(pod) = self.core.registry.get(key) else {
             let core = Arc::clone(&self.core);

@@ -4,14 +4,18 @@
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
 mod access;
+mod data_trees;
 pub(super) mod download;
 mod inputs;
 pub(super) mod live;
 pub(super) mod outputs;
+mod packing;
 pub(super) mod placing;
 pub(super) mod pools;
+pub(super) mod progress;
 pub(super) mod removal;
 mod search;
+mod unpacking;
 pub(super) mod unstored;
 pub(super) mod work_dirs;
 
@@ -20,15 +24,16 @@ use std::fmt::Debug;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::io::AsyncRead;
 
-use self::pools::WorkDirPools;
 use self::work_dirs::WorkDir;
-use super::caches::files::FileCache;
+use super::context::Core;
 use super::launch::failure::{could_not_start, node_cannot_start};
 use super::pod::Pod;
 
@@ -39,11 +44,15 @@ use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
+use flockwork_model::stored::{Contents, Purpose, TimeOrder, Transfer};
 
 pub use inputs::JobInputs;
 
 /// The number of files that are stored at the same time. Only one of them has several pieces, which take much memory.
 const MAX_PARALLEL_FILES: usize = 8;
+
+/// The `field` of the error for a stored file that was freed before its time.
+pub const FREED: &str = "freed";
 
 /// A content that is about to be stored.
 pub type FileReader = Box<dyn AsyncRead + Send + Unpin>;
@@ -79,6 +88,56 @@ pub trait FileStore: Debug + Send + Sync {
         None
     }
 
+    /// The store that gives its files this purpose, if that is another one. It adds the size of each stored piece to `bytes`.
+    #[doc(hidden)]
+    fn for_purpose(&self, _purpose: Purpose, _bytes: Arc<AtomicU64>) -> Option<Arc<dyn FileStore>> {
+        None
+    }
+
+    /// Adds a use to a stored file and to all its parts. Returns whether each has as many copies as it should.
+    #[doc(hidden)]
+    fn hold(&self, _file: FileRef, _purpose: Purpose) -> BoxFuture<'_, Result<bool, RequestError>> {
+        Box::pin(async { Ok(true) })
+    }
+
+    /// How long a file is kept after it was stored or held.
+    #[doc(hidden)]
+    fn retention(&self) -> Duration {
+        Duration::MAX
+    }
+
+    /// Stores a directory like [`store_tree`](Self::store_tree), with its packs and the order of its times.
+    #[doc(hidden)]
+    fn store_contents<'a>(&'a self, contents: &'a Contents) -> BoxFuture<'a, Result<FileRef, RequestError>> {
+        if contents.needs_shards() { self.store_shards(Vec::new(), None) } else { self.store_tree(&contents.tree) }
+    }
+
+    /// Stores the directory that a client has described.
+    #[doc(hidden)]
+    fn store_body(&self, body: flockwork_model::stored::DirectoryBody) -> BoxFuture<'_, Result<FileRef, RequestError>> {
+        Box::pin(async move {
+            body.validate()?;
+            if !body.shards.is_empty() {
+                return self.store_shards(body.shards, TimeOrder::of(&body.times)).await;
+            }
+            let mut contents = Contents::from(Tree { files: body.files, attributes: body.attributes });
+            contents.set_times(body.times.into_iter());
+            self.store_contents(&contents).await
+        })
+    }
+
+    /// Stores the directory that these stored shards list.
+    #[doc(hidden)]
+    fn store_shards(
+        &self,
+        _shards: Vec<FileRef>,
+        _order: Option<TimeOrder>,
+    ) -> BoxFuture<'_, Result<FileRef, RequestError>> {
+        Box::pin(async {
+            Err(RequestError::new(ErrorCode::TooLarge, "this store takes no directory of so many files"))
+        })
+    }
+
     /// Checks that all members can continue a job from a [`StoredCheckpoint`].
     ///
     /// # Errors
@@ -103,28 +162,26 @@ pub trait FileStore: Debug + Send + Sync {
 
 /// Creates the work directory of a job with input files or a stored checkpoint, and writes these into it. Returns `None` for
 /// other jobs.
-pub(super) async fn fetch_inputs(
-    pools: &Arc<WorkDirPools>,
-    store: &OnceLock<Arc<dyn FileStore>>,
-    cache: &Arc<FileCache>,
-    pod: &Pod,
-    start: &PodStart,
-) -> Result<Option<WorkDir>, PodEnd> {
+pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Result<Option<WorkDir>, PodEnd> {
     let spec = &start.submission.spec;
     if !spec.has_input_files() && start.stored_checkpoint.is_none() {
         return Ok(None);
     }
-    let files = store.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
-    let (taking, of) = (Arc::clone(pools), Arc::clone(&start.submission));
+    let files = core.files.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
+    let (taking, of) = (Arc::clone(&core.work_dirs), Arc::clone(&start.submission));
     let take = move || (taking.take(&of.spec), !of.spec.data.is_empty() && placing::may_link(&of.spec));
     let taken = tokio::task::spawn_blocking(take).await;
     let (work_dir, may_link) = taken.map_err(|_| node_cannot_start("this node is shutting down"))?;
     let work_dir = work_dir?;
-    let inputs = JobInputs::with_cache(spec, Arc::clone(cache), may_link);
-    let mut fetched = write_inputs(&**files, pod, spec, inputs, work_dir.own()).await;
-    if let (Ok(()), Some(checkpoint)) = (&fetched, start.stored_checkpoint) {
-        fetched = write_checkpoint(&**files, pod, spec, checkpoint, work_dir.exchange()).await;
-    }
+    let bytes = Arc::default();
+    let inputs = JobInputs::of_attempt(start, &bytes).with_cache(spec, Arc::clone(&core.caches.files), may_link);
+    let fetching = async {
+        write_inputs(&**files, pod, spec, inputs, work_dir.own()).await?;
+        let Some(checkpoint) = start.stored_checkpoint else { return Ok(()) };
+        write_checkpoint(&**files, pod, JobInputs::of_attempt(start, &bytes), checkpoint, work_dir.exchange()).await
+    };
+    let fetched =
+        progress::report(core, start.key, &bytes, |bytes| Transfer::Fetching { bytes }, Box::pin(fetching)).await;
     if fetched.is_ok() && spec.has_input_files() && pod.continues {
         pod.outputs.note_inputs(work_dir.own(), spec).await;
     }
@@ -155,6 +212,7 @@ async fn write_inputs(
         // `input_files` is set only here.
         let _ = pod.facts.input_files.set(inputs.written());
         pod.linked_files.lock().append(&mut inputs.linked.lock());
+        pod.mounted_trees.lock().append(&mut inputs.mounted.lock());
         return Ok(());
     };
     let reason = format!("the input `{path}` cannot be read: {error}");
@@ -165,17 +223,18 @@ async fn write_inputs(
 async fn write_checkpoint(
     files: &dyn FileStore,
     pod: &Pod,
-    spec: &Spec,
+    inputs: JobInputs,
     checkpoint: StoredCheckpoint,
     exchange: PathBuf,
 ) -> Result<(), PodEnd> {
     let name = format!("{}{}", work_dirs::CHECKPOINT_NAME, if checkpoint.is_directory { "/" } else { "" });
-    let inputs = JobInputs::of(spec);
+
     let fetching = files.fetch(checkpoint.content, exchange.clone(), name.clone(), &inputs);
     let fetching = Box::pin(async { fetching.await.map_err(|error| (name, error)) });
     let Err((_, error)) = finish_inputs(pod, &inputs, &exchange, fetching).await? else { return Ok(()) };
     let cannot_read = || node_cannot_start(&format!("the checkpoint cannot be read: {error}"));
-    if !is_lasting(&error) {
+    // A checkpoint was freed only if a newer one exists, which the next attempt gets.
+    if !is_lasting(&error) || error.field.as_deref() == Some(FREED) {
         return Err(cannot_read());
     }
     // `lost_checkpoint` is set only here.
@@ -218,10 +277,19 @@ fn is_lasting(error: &RequestError) -> bool {
 /// The paths of the shared data in the job's directory `own`, outer ones first. Blocks.
 ///
 /// A link is left out, because a mount would follow it. No file was written through a link.
-pub(super) fn data_paths(spec: &Spec, own: &Path) -> Vec<PathBuf> {
+fn data_paths(spec: &Spec, own: &Path) -> Vec<PathBuf> {
     let is_link = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_symlink());
     let paths: BTreeSet<PathBuf> = inputs::data_names(spec).map(|name| own.join(name)).collect();
     paths.into_iter().filter(|path| !path.ancestors().take_while(|path| *path != own).any(is_link)).collect()
+}
+
+/// The source and the target of each read-only mount of the pod. Blocks.
+pub(super) fn data_mounts(pod: &Pod, spec: &Spec, own: &Path) -> Vec<(PathBuf, PathBuf)> {
+    let trees = pod.mounted_trees.lock();
+    data_paths(spec, own)
+        .into_iter()
+        .map(|path| (trees.get(&path).map_or(&*path, |tree| tree.path()).to_owned(), path))
+        .collect()
 }
 
 /// Whether an input may be a hard link to a cached file. Blocks.

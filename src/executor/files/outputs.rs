@@ -25,9 +25,10 @@ use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
 use flockwork_io::clock;
 use flockwork_model::blob::MAX_RESULT_BYTES;
-use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, Tree, listed, output_file};
+use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, listed, output_file};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
+use flockwork_model::stored::{Contents, Purpose, Save, needs_packs};
 use flockwork_model::time::Timestamp;
 use flockwork_model::tunnel::StoredFiles;
 use flockwork_model::wire::Stream;
@@ -35,12 +36,12 @@ use flockwork_model::wire::Stream;
 /// The mode with which a result and an output are stored.
 const USUAL_MODE: u32 = 0o644;
 
-/// How long a stored file is trusted to exist without a record that refers to it. The cluster keeps it for a day.
-const KNOWN_FILE_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
-
 /// The time after which a further change gives a file other time stamps, and the same for stamps in whole seconds.
-const STAMP_TICK: Duration = Duration::from_millis(20);
+pub(crate) const STAMP_TICK: Duration = Duration::from_millis(20);
 const COARSE_STAMP_TICK: Duration = Duration::from_secs(2);
+
+/// A stored file is trusted to exist for its retention divided by this number. The owner of its job keeps it in the rest of that time.
+const TRUST_DIVISOR: u32 = 4;
 
 /// How often a small file is read until it has stayed the same during a read.
 const MAX_READS: usize = 3;
@@ -99,7 +100,7 @@ impl Stamp {
 /// A [`Stamp`] with the time of the last change, which no process can set back.
 type Version = (Stamp, i64, i64);
 
-fn version_of(file: &Metadata) -> Version {
+pub(super) fn version_of(file: &Metadata) -> Version {
     (Stamp::of(file), file.ctime(), file.ctime_nsec())
 }
 
@@ -112,6 +113,9 @@ struct KnownFile {
     mode: u32,
     /// When the cluster was last told to keep the file.
     kept_at: Timestamp,
+    modified: i64,
+    /// Whether the file goes when a later checkpoint does not hold it.
+    is_replaceable: bool,
 }
 
 /// Remembers which files of one pod are stored.
@@ -138,27 +142,24 @@ impl PodOutputs {
         });
         let _ = self.inputs.set(stamps.await.unwrap_or_default());
     }
-
-    /// Notes that the record of the job refers to the files of `tree`.
-    pub(super) fn note_recorded(&self, tree: &Tree) {
-        self.known.lock().retain(|path, known| {
-            known.kept_at = clock::wall();
-            tree.files.get(path).is_some_and(|file| file.id == known.file.id)
-        });
-    }
 }
 
 /// The stored contents for one directory, which is not stored yet itself.
 #[derive(Debug, Default)]
 pub(crate) struct Collected {
-    pub(crate) tree: Tree,
+    pub(crate) contents: Contents,
     /// Notes for people about files that are missing.
     pub(crate) notes: Vec<String>,
 }
 
 impl Collected {
     /// Stores the files that match `files_out`.
-    pub(crate) async fn of_pod(store: &dyn FileStore, pod: &Pod, occasion: Occasion) -> Result<Self, NotStored> {
+    pub(crate) async fn of_pod(
+        store: &dyn FileStore,
+        pod: &Pod,
+        occasion: Occasion,
+        purpose: Purpose,
+    ) -> Result<Self, NotStored> {
         let patterns = pod.spec().files_out.clone();
         // A rank that has not started has no directory.
         let Some(dir) = pod.facts.cwd.get().filter(|_| !patterns.is_empty()) else { return Ok(Self::default()) };
@@ -173,35 +174,39 @@ impl Collected {
             Some(reason) if occasion != Occasion::WhileRunning => return Err(NotStored::lasting(reason)),
             reason => notes.extend(reason),
         }
-        let storing = found
-            .files
-            .into_iter()
-            .map(|(path, links)| async move { (store_file(store, pod, dir, &path, links, occasion).await, path) });
+        let (mut contents, mut files, mut behind) = (Contents::default(), found.files, Vec::new());
+        if needs_packs(files.iter().map(|(path, _)| path)) {
+            files = super::packing::store_small(store, pod, dir, files, occasion, &mut contents).await?;
+        }
+        let storing = files.into_iter().map(|(path, links)| async move {
+            (store_file(store, pod, dir, (&path, links), occasion, purpose).await, path)
+        });
         let mut stored = stream::iter(storing).buffer_unordered(MAX_PARALLEL_FILES);
-        let (mut tree, mut behind) = (Tree::default(), Vec::new());
         while let Some((outcome, path)) = stored.next().await {
             let known = match outcome {
                 Err(error) if error.is_lasting && occasion == Occasion::WhileRunning => {
                     behind.push(format!("`{path}` ({})", error.reason));
-                    known_file(pod, &path)
+                    hold_known(store, pod, &path, purpose).await?
                 }
                 outcome => outcome.map_err(|error| error.of_file(&path))?,
             };
-            if let Some(KnownFile { file, mode, .. }) = known {
-                tree.add_file(path, file, mode);
+            if let Some(KnownFile { file, mode, modified, .. }) = known {
+                contents.times.insert(path.clone(), modified);
+                contents.tree.add_file(path, file, mode);
             }
         }
         notes.extend(listed(behind.iter().cloned(), behind.len()).map(|paths| format!("older or missing: {paths}")));
-        tree.attributes.links.extend(found.links);
-        tree.add_directories(found.directories);
-        Ok(Self { tree, notes })
+        pod.outputs.known.lock().retain(|path, _| contents.tree.files.contains_key(path));
+        contents.tree.attributes.links.extend(found.links);
+        contents.tree.add_directories(found.directories);
+        Ok(Self { contents, notes })
     }
 
     /// Adds a result that is too large for the record, and the end of the output.
     pub(crate) async fn add_result_and_log(&mut self, store: &dyn FileStore, pod: &Pod) -> Result<(), NotStored> {
         if let Some(file) = large_result(pod).await {
             let stored = store_content(store, pod, file).await.map_err(|error| error.of_file(RESULT_FILE))?;
-            self.tree.add_file(RESULT_FILE.to_owned(), stored, USUAL_MODE);
+            self.contents.tree.add_file(RESULT_FILE.to_owned(), stored, USUAL_MODE);
         }
         let kept = pod.spec().kept_output_bytes().unwrap_or_default();
         for (stream, length) in Stream::BOTH.into_iter().zip(pod.log.lengths()) {
@@ -209,7 +214,7 @@ impl Collected {
                 continue;
             }
             match store.store(log_reader(Arc::clone(&pod.log), stream, length.saturating_sub(kept))).await {
-                Ok(stored) => self.tree.add_file(output_file(stream).to_owned(), stored, USUAL_MODE),
+                Ok(stored) => self.contents.tree.add_file(output_file(stream).to_owned(), stored, USUAL_MODE),
                 // Nobody asked for this copy of the output, so a full disk must not make the job fail.
                 Err(_) if pod.spec().keep_output.is_none() => {}
                 Err(error) => return Err(NotStored::from(error).of_file(output_file(stream))),
@@ -221,11 +226,11 @@ impl Collected {
     /// Stores the directory.
     pub(crate) async fn store(&self, store: &dyn FileStore) -> Result<StoredFiles, NotStored> {
         let mut notes = self.notes.clone();
-        let directory = match store.store_tree(&self.tree).await {
-            Err(refusal) if refusal.code == ErrorCode::Conflict => {
-                let paths = || self.tree.paths_that_need_attributes().map(|path| format!("`{path}`"));
+        let directory = match store.store_contents(&self.contents).await {
+            Err(refusal) if refusal.code == ErrorCode::Conflict && !self.contents.needs_shards() => {
+                let paths = || self.contents.tree.paths_that_need_attributes().map(|path| format!("`{path}`"));
                 notes.extend(listed(paths(), paths().count()).map(|paths| format!("{}: {paths}", refusal.message)));
-                store.store_directory(self.tree.files.clone()).await
+                store.store_directory(self.contents.tree.files.clone()).await
             }
             stored => stored,
         };
@@ -233,13 +238,70 @@ impl Collected {
     }
 }
 
-fn known_file(pod: &Pod, path: &str) -> Option<KnownFile> {
-    pod.outputs.known.lock().get(path).copied().filter(|known| clock::wall().since(known.kept_at) < KNOWN_FILE_TIMEOUT)
+/// Gives the last stored version of a file a new purpose, and returns it. Returns `None` if the cluster no longer has it.
+async fn hold_known(
+    store: &dyn FileStore,
+    pod: &Pod,
+    path: &str,
+    mut purpose: Purpose,
+) -> Result<Option<KnownFile>, NotStored> {
+    let Some(mut known) = pod.outputs.known.lock().get(path).copied() else { return Ok(None) };
+    if !known.is_replaceable && clock::wall().since(known.kept_at) < store.retention() / TRUST_DIVISOR {
+        return Ok(Some(known));
+    }
+    // Otherwise each checkpoint would write the records of all frames or logs before it.
+    if let Purpose::Save(save) = &mut purpose
+        && known.file.size <= PIECE_BYTES as u64
+    {
+        save.serial = u64::MAX;
+    }
+    match store.hold(known.file, purpose).await {
+        Err(error) if error.code == ErrorCode::NotFound => {
+            pod.outputs.known.lock().remove(path);
+            return Ok(None);
+        }
+        held => held?,
+    };
+    (known.kept_at, known.is_replaceable) = (clock::wall(), is_replaceable(purpose));
+    pod.outputs.known.lock().insert(path.to_owned(), known);
+    Ok(Some(known))
+}
+
+fn is_replaceable(purpose: Purpose) -> bool {
+    !matches!(purpose, Purpose::Save(Save { serial: u64::MAX, .. }))
+}
+
+/// Opens the files of a pod that may be outputs.
+pub(super) struct Opener {
+    dir: PathBuf,
+    view: View,
+    own_uid: Option<u32>,
+}
+
+impl Opener {
+    pub(super) fn new(pod: &Pod, dir: &Path) -> Self {
+        let own_user = pod.sandbox.user().filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
+        Self { dir: dir.to_owned(), view: View::of(pod), own_uid: own_user.map(|user| user.uid) }
+    }
+
+    /// Returns `None` if the job does not see the file, does not own it, or got it as an `input`. Blocks.
+    pub(super) fn open(&self, path: &str, links: Links, input: Option<Stamp>) -> io::Result<Option<(File, Metadata)>> {
+        let file = open_below(&self.dir, Path::new(path), links)?;
+        let found = file.metadata()?;
+        let is_output = self.own_uid.is_none_or(|uid| uid == found.uid())
+            && self.view.shows(&file)
+            && input != Some(Stamp::of(&found));
+        Ok(is_output.then_some((file, found)))
+    }
+}
+
+/// The time of the last modification, in nanoseconds since 1970.
+pub(super) fn modified(file: &Metadata) -> i64 {
+    file.mtime().saturating_mul(1_000_000_000).saturating_add(file.mtime_nsec())
 }
 
 /// A file that matches `files_out`.
 enum Opened {
-    /// The job does not see it, does not own it, or got it as an input.
     NoOutput,
     Unchanged,
     /// A large file has no `content`. `is_settled` says that each further change gives it a new version.
@@ -256,23 +318,15 @@ async fn store_file(
     store: &dyn FileStore,
     pod: &Pod,
     dir: &Path,
-    path: &str,
-    links: Links,
+    (path, links): (&str, Links),
     occasion: Occasion,
+    purpose: Purpose,
 ) -> Result<Option<KnownFile>, NotStored> {
-    let (known, is_running) = (known_file(pod, path), occasion == Occasion::WhileRunning);
+    let (known, is_running) = (pod.outputs.known.lock().get(path).copied(), occasion == Occasion::WhileRunning);
     let input = pod.outputs.inputs.get().and_then(|inputs| inputs.get(path).copied());
-    let own_user = pod.sandbox.user().filter(|_| pod.sandbox.isolation() == Isolation::OwnUser);
-    let (dir, name, view) = (dir.to_owned(), PathBuf::from(path), View::of(pod));
+    let (opener, name) = (Opener::new(pod, dir), path.to_owned());
     let open = move || {
-        let file = open_below(&dir, &name, links)?;
-        let found = file.metadata()?;
-        if own_user.is_some_and(|user| user.uid != found.uid())
-            || !view.shows(&file)
-            || input == Some(Stamp::of(&found))
-        {
-            return Ok(Opened::NoOutput);
-        }
+        let Some((file, found)) = opener.open(&name, links, input)? else { return Ok(Opened::NoOutput) };
         // In a tmpfs, a write to a mapped file changes no time stamp.
         let is_in_memory = || rustix::fs::fstatfs(&file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC);
         if known.and_then(|known| known.version) == Some(version_of(&found)) && (is_running || !is_in_memory()) {
@@ -282,7 +336,10 @@ async fn store_file(
     };
     let (file, found, content, is_settled) = match with_rights_of(pod.sandbox.rights(), open).await? {
         Opened::NoOutput => return Ok(None),
-        Opened::Unchanged => return Ok(known),
+        Opened::Unchanged => {
+            let gone = || NotStored { reason: "its stored copy is gone".to_owned(), is_lasting: false };
+            return hold_known(store, pod, path, purpose).await?.ok_or_else(gone).map(Some);
+        }
         Opened::Changed { file, found, content, is_settled } => (file, found, content, is_settled),
     };
     let stored = match content {
@@ -296,7 +353,14 @@ async fn store_file(
         }
     };
     let version = is_settled.then(|| version_of(&found));
-    let known = KnownFile { version, file: stored, mode: found.mode(), kept_at: clock::wall() };
+    let known = KnownFile {
+        version,
+        file: stored,
+        mode: found.mode(),
+        kept_at: clock::wall(),
+        modified: modified(&found),
+        is_replaceable: is_replaceable(purpose),
+    };
     pod.outputs.known.lock().insert(path.to_owned(), known);
     Ok(Some(known))
 }

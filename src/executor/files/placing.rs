@@ -13,6 +13,7 @@ use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::path::PathBuf;
 use std::sync::{Arc, Once};
+use std::time::SystemTime;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio_util::task::TaskTracker;
@@ -27,6 +28,7 @@ use flockwork_io::log::warn;
 use flockwork_model::file::{FileRef, PIECE_BYTES};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::{Driver, Spec};
+use flockwork_model::stored::PackPlace;
 
 /// The number of files that one thread places in a row. A change of threads costs more than a small file.
 const BATCH_FILES: usize = 256;
@@ -40,6 +42,9 @@ pub struct InputFile {
     pub file: FileRef,
     pub path: PathBuf,
     pub mode: u32,
+    /// Shared data keeps the time of its cached file.
+    pub modified: Option<SystemTime>,
+    pub place: Option<PackPlace>,
 }
 
 /// Whether a job may get hard links to its shared data. Blocks.
@@ -70,7 +75,10 @@ impl JobInputs {
         download: Download<'_>,
     ) -> Result<(), RequestError> {
         self.count_written(files.len());
-        let mut files = files.into_iter().map(|input| InputFile { mode: self.mode_for(input.mode, is_data), ..input });
+        let files = files.into_iter().map(|input| InputFile { mode: self.mode_for(input.mode, is_data), ..input });
+        let (packed, files): (Vec<_>, Vec<_>) = files.partition(|input| input.place.is_some());
+        self.unpack(packed, download).await?;
+        let mut files = files.into_iter();
         loop {
             let mut batch: Vec<InputFile> = files.by_ref().take(BATCH_FILES).collect();
             if batch.is_empty() {
@@ -105,6 +113,7 @@ impl JobInputs {
         let placed = self.threads.spawn_blocking(move || place_all(ready, &cache, &threads)).await;
         let (linked, changed) = placed.map_err(|error| RequestError::new(ErrorCode::Internal, error.to_string()))??;
         self.linked.lock().extend(linked);
+        changed.iter().for_each(|input| _ = self.linked_contents.lock().remove(&input.file.id));
         Ok(changed)
     }
 
@@ -119,9 +128,10 @@ impl JobInputs {
         if let Some(cache) = &self.cache
             && let Some(cached) = cache.get(input.file, purpose, download).await?
         {
-            return Ok(Some(Ready { input, cached, purpose }));
+            let is_first = links && self.linked_contents.lock().insert(input.file.id);
+            return Ok(Some(Ready { input, cached, purpose: if is_first { purpose } else { Use::Copy } }));
         }
-        let (InputFile { file, path, mode }, cache) = (input.clone(), self.cache.clone());
+        let (InputFile { file, path, mode, modified, .. }, cache) = (input.clone(), self.cache.clone());
         let created = self.create(move || {
             if let Some(cache) = cache {
                 cache.make_space(file.size);
@@ -130,7 +140,9 @@ impl JobInputs {
         });
         let created = created.await.map_err(|error| cannot_write(&input.path, &error))?;
         let (written, path) = (write_parts(download(file), created, &input.path).await?, input.path.clone());
-        self.create(move || close_written(written, &path)).await.map_err(|error| cannot_write(&input.path, &error))?;
+        self.create(move || close_written(written, &path, modified))
+            .await
+            .map_err(|error| cannot_write(&input.path, &error))?;
         Ok(None)
     }
 }
@@ -188,6 +200,6 @@ fn copy(cached: &CachedFile, input: &InputFile, threads: &TaskTracker) -> io::Re
         io::copy(&mut (&source).take(step), &mut target)?;
         rest -= step;
     }
-    close_written(target, &input.path)?;
+    close_written(target, &input.path, input.modified)?;
     if cached.check() { Ok(true) } else { fs::remove_file(&input.path).map(|()| false) }
 }

@@ -20,12 +20,11 @@ use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_dir, refuse_proc};
-use flockwork_model::file::{
-    MAX_DIRECTORY_FILES, MAX_INPUT_FILES, check_path, link_destination, listed, quoted_pattern,
-};
+use flockwork_model::file::{check_path, link_destination, listed, quoted_pattern};
+use flockwork_model::stored::MAX_TREE_FILES;
 
 /// The sum of the paths among which output files are searched, in bytes. This is enough for a million files.
-const MAX_SEEN_BYTES: usize = 64 << 20;
+const MAX_SEEN_BYTES: usize = 128 << 20;
 
 /// The number of files without a match that are remembered for a note.
 const MAX_OTHERS: usize = 5;
@@ -184,13 +183,13 @@ pub(super) fn find_outputs(
             } else {
                 found.left_out.push(format!("`{}` (a pipe, socket or device)", path.display()));
             }
-            if found.files.len() + found.links.len() > MAX_DIRECTORY_FILES {
-                let message = format!("more than {MAX_DIRECTORY_FILES} files match: store an archive instead");
+            if found.files.len() + found.links.len() > MAX_TREE_FILES {
+                let message = format!("more than {MAX_TREE_FILES} files match: store an archive instead");
                 return Err(io::Error::other(message));
             }
         }
-        if found.directories.len() + found.left_out.len() > MAX_INPUT_FILES {
-            let message = format!("more than {MAX_INPUT_FILES} directories match: store an archive instead");
+        if found.directories.len() + found.left_out.len() > MAX_TREE_FILES {
+            let message = format!("more than {MAX_TREE_FILES} directories match: store an archive instead");
             return Err(io::Error::other(message));
         }
     }

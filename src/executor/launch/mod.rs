@@ -44,7 +44,7 @@ use super::drivers::job_tasks;
 use super::drivers::process::{Spawned, kill};
 use super::drivers::workers;
 use super::files::work_dirs::{WorkDir, paths_below};
-use super::files::{data_paths, is_shared};
+use super::files::{data_mounts, is_shared};
 use super::output::streams;
 use super::output::streams::ThreadCount;
 use super::pod::Pod;
@@ -134,7 +134,7 @@ pub(super) fn spawn(
         .map_err(|error| node_cannot_start(&format!("cannot create the job's cache directory: {error}")))?;
     variables.push(("FLOCKWORK_CACHE_DIR", cache.dir.clone().into()));
     variables.extend(pod.worker.far_end().map(|socket| (workers::SOCKET_VARIABLE, socket.to_string().into())));
-    let data = DataMounts::prepare(&data_paths(spec, &own))
+    let data = DataMounts::prepare(&data_mounts(pod, spec, &own))
         .map_err(|error| could_not_start(126, format!("the data of the job cannot be mounted: {error}")))?;
     let mounts = Mounts { private: mounts, data };
     let node = core.node_name();

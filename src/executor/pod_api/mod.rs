@@ -28,6 +28,7 @@
 //! the node's clients. Handlers run inside the node and use the same functions without the server.
 
 mod rank_commands;
+mod saves;
 mod stored_checkpoints;
 mod time_limit;
 mod token;
@@ -258,6 +259,7 @@ impl PodApi {
             time_limit: time_limit::ChangedTimeLimit::default(),
             rank: OnceLock::new(),
             checkpoint_hook: OnceLock::new(),
+            saves: saves::Saves::default(),
             stopping: CancellationToken::new(),
             activity: Mutex::new(PodActivity {
                 is_open: true,
@@ -307,6 +309,7 @@ pub(crate) struct PodSession {
     pub(crate) rank: OnceLock<Arc<RankStart>>,
     /// Set before the start, if the job has `files_out`.
     pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
+    pub(crate) saves: saves::Saves,
     /// Cancelled when the grace period of the pod begins.
     pub(crate) stopping: CancellationToken,
 }
@@ -462,7 +465,7 @@ impl PodSession {
         // with the attempt's end, in case they cannot be stored now.
         let bytes = Bytes::copy_from_slice(&bytes);
         let blob = Blob::new(bytes.clone());
-        self.upload(Some(bytes), |answer, serial| PodReport::Result { answer, serial, blob }).await
+        self.upload(Some(bytes), true, |answer, serial| PodReport::Result { answer, serial, blob }).await
     }
 
     /// Handles a checkpoint. Returns when it is stored on enough nodes, or on as many as stored it in time.
@@ -472,7 +475,8 @@ impl PodSession {
         }
         let hashing = tokio::task::spawn_blocking(move || Blob::new(bytes));
         let blob = hashing.await.map_err(|_| ReportError::Unavailable)?;
-        self.upload(None, |answer, serial| PodReport::Checkpoint { answer, serial, at: clock::wall(), blob }).await
+        self.upload(None, true, |answer, serial| PodReport::Checkpoint { answer, serial, at: clock::wall(), blob })
+            .await
     }
 
     /// Sends a report to the node loop and waits for the answer. `make` creates the report from the number of the
@@ -481,12 +485,14 @@ impl PodSession {
     async fn upload(
         &self,
         result: Option<Bytes>,
+        files_have_copies: bool,
         make: impl FnOnce(u64, u64) -> PodReport,
     ) -> Result<Receipt, ReportError> {
         let _waiting = self.begin_wait()?;
         if let Some(hook) = self.checkpoint_hook.get().filter(|_| result.is_none()) {
             hook.await_files(self.key, &self.stopping).await;
         }
+        let saves = result.is_none().then(|| self.saves.begin_report(self.key.claim));
         let serial = {
             let mut activity = lock(&self.activity);
             activity.serial += 1;
@@ -510,7 +516,13 @@ impl PodSession {
             () = self.shared.closing.cancelled() => None,
         };
         match told {
-            Some(Ok(Ok(result))) => result.map_err(ReportError::from),
+            Some(Ok(Ok(result))) => {
+                let receipt = result?;
+                if let Some(saves) = saves {
+                    self.saves.handle_accepted(self.key, saves, files_have_copies && receipt.stored >= receipt.wanted);
+                }
+                Ok(receipt)
+            }
             Some(Ok(Err(_)) | Err(_)) | None => {
                 lock(&self.shared.pending).answers.remove(&answer);
                 Err(ReportError::Unavailable)

@@ -4,7 +4,6 @@
 //! - The checkpoint is reported after all its pieces are stored. So a failed upload leaves the earlier checkpoint in place.
 //! - These uploads can take long, so their memory is separate from that of other reports.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,7 +11,6 @@ use std::time::Duration;
 use axum::body::{BodyDataStream, Bytes};
 use axum::http::StatusCode;
 use futures_util::{StreamExt, stream};
-use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
@@ -22,10 +20,11 @@ use crate::FileStore;
 use flockwork_io::clock;
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
-use flockwork_model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES, Tree, check_path};
+use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, check_path};
 use flockwork_model::pod::PodReport;
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{ErrorCode, Receipt, RequestError};
+use flockwork_model::stored::{DirectoryBody, Purpose};
 
 /// The memory of one upload in KiB: the pieces that are being stored, and the one that is being read.
 const MAX_UPLOAD_KIB: u64 = 5 * (PIECE_BYTES as u64 >> 10);
@@ -53,11 +52,11 @@ impl Uploads {
         Self { files: OnceLock::new(), memory: Arc::new(Semaphore::new(MAX_TOTAL_KIB)), shares: Semaphores::default() }
     }
 
-    fn store(&self) -> Result<&dyn FileStore, ErrorResponse> {
+    fn store(&self, purpose: Purpose) -> Result<Arc<dyn FileStore>, ErrorResponse> {
         let too_large = ReportError::TooLarge { what: "checkpoint", limit_bytes: MAX_CHECKPOINT_BYTES };
         let store = self.files.get().ok_or(too_large)?;
         store.check_stored_checkpoints()?;
-        Ok(&**store)
+        Ok(store.for_purpose(purpose, Arc::default()).unwrap_or_else(|| Arc::clone(store)))
     }
 
     async fn reserve(&self, person: Option<&str>, bytes: Option<u64>) -> Vec<OwnedSemaphorePermit> {
@@ -78,15 +77,6 @@ pub(super) struct StreamedBody {
     pub(super) rest: BodyDataStream,
     /// The whole length, if it is known.
     pub(super) bytes: Option<u64>,
-}
-
-/// The body of a directory: the answers to the uploads of its files by their paths, and its links and modes.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct DirectoryBody {
-    files: BTreeMap<String, FileRef>,
-    #[serde(default)]
-    attributes: Attributes,
 }
 
 impl PodSession {
@@ -115,7 +105,7 @@ impl PodSession {
         };
         let storing = async move {
             let uploads = &self.shared.uploads;
-            let store = uploads.store()?;
+            let store = uploads.store(self.saves.purpose(self.key.claim))?;
             let _memory = uploads.reserve(self.person.as_deref(), bytes).await;
             let head = stream::iter(head.map(|head| Ok(head.bytes)));
             let content = head.chain(stream::poll_fn(move |context| parts.poll_recv(context)));
@@ -133,22 +123,24 @@ impl PodSession {
 
     /// Saves a directory of stored files as the checkpoint.
     pub(super) async fn save_directory(&self, body: Bytes) -> Result<Receipt, ErrorResponse> {
-        let store = self.shared.uploads.store()?;
+        let store = self.shared.uploads.store(self.saves.purpose(self.key.claim))?;
         let read = tokio::task::spawn_blocking(move || serde_json::from_slice(&body));
-        let DirectoryBody { files, attributes } =
-            read.await.map_err(|_| ReportError::Unavailable)?.map_err(|error| {
-                let example = r#"{"files": {"PATH": {"id": "…", "size": 5}}}"#;
-                ErrorResponse::invalid("body", format!("the body must be like {example}: {error}"))
-            })?;
-        let checked = files.keys().try_for_each(|path| check_path("files", path));
+        let body: DirectoryBody = read.await.map_err(|_| ReportError::Unavailable)?.map_err(|error| {
+            let example = r#"{"files": {"PATH": {"id": "…", "size": 5}}}"#;
+            ErrorResponse::invalid("body", format!("the body must be like {example}: {error}"))
+        })?;
+        let checked = body.files.keys().try_for_each(|path| check_path("files", path));
         checked.map_err(|invalid| ErrorResponse::invalid("files", invalid.message))?;
-        let content = store.store_tree(&Tree { files, attributes }).await?;
+        let content = store.store_body(body).await?;
         self.save_stored(StoredCheckpoint { content, is_directory: true }).await
     }
 
     async fn save_stored(&self, stored: StoredCheckpoint) -> Result<Receipt, ErrorResponse> {
         let report = |answer, serial| PodReport::StoredCheckpoint { answer, serial, at: clock::wall(), stored };
-        Ok(self.upload(None, report).await?)
+        // A directory may name files of the checkpoint before it.
+        let purpose = self.saves.purpose(self.key.claim);
+        let has_copies = self.shared.uploads.store(purpose)?.hold(stored.content, purpose).await?;
+        Ok(self.upload(None, has_copies, report).await?)
     }
 }
 
@@ -159,6 +151,7 @@ impl From<RequestError> for ErrorResponse {
             (ErrorCode::Full, StatusCode::INSUFFICIENT_STORAGE, "full"),
             (ErrorCode::Invalid, StatusCode::UNPROCESSABLE_ENTITY, "invalid"),
             (ErrorCode::Malformed, StatusCode::BAD_REQUEST, "malformed"),
+            (ErrorCode::NotFound, StatusCode::UNPROCESSABLE_ENTITY, "invalid"),
             (ErrorCode::SlowDown, StatusCode::TOO_MANY_REQUESTS, "slow_down"),
             (ErrorCode::TooLarge, StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
         ];

@@ -128,7 +128,7 @@ async fn add_files(
             ..error
         };
         let left = cluster.read_tree(directory).await.map_err(with_rank)?;
-        replaced.extend(own.tree.overlay(&left.moved_below(&format!("rank-{number}"))));
+        replaced.extend(own.contents.overlay(&left.moved_below(&format!("rank-{number}"))));
     }
     let paths = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
     own.notes.extend(paths.map(|paths| format!("files of other ranks replace those of rank 0: {paths}")));

@@ -2,27 +2,36 @@
 
 use std::ffi::CString;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use rustix::fs::CWD;
 use rustix::fs::StatVfsMountFlags;
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::private_mounts::{c_string, enter_mount_namespace, may_mount};
 
-/// The files and directories that one job only reads.
+/// The files and directories that one job only reads. A directory of the cache comes as a detached mount, because the private
+/// mounts of the job may hide its path.
 #[derive(Debug, Clone)]
-pub(crate) struct DataMounts(Vec<CString>);
+pub(crate) struct DataMounts(Vec<(CString, Option<Arc<OwnedFd>>)>);
 
 impl DataMounts {
     /// Returns `None` if there are no paths, or if this node may not mount. Blocks.
     ///
     /// # Errors
     /// A path has a zero byte.
-    pub(crate) fn prepare(paths: &[PathBuf]) -> io::Result<Option<Self>> {
+    pub(crate) fn prepare(paths: &[(PathBuf, PathBuf)]) -> io::Result<Option<Self>> {
         if paths.is_empty() || !may_mount() {
             return Ok(None);
         }
-        Ok(Some(Self(paths.iter().map(|path| c_string(path)).collect::<io::Result<_>>()?)))
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let mount = |(source, path): &(PathBuf, PathBuf)| {
+            Ok((c_string(path)?, (source != path).then(|| open_tree(CWD, source, flags)).transpose()?.map(Arc::new)))
+        };
+        Ok(Some(Self(paths.iter().map(mount).collect::<io::Result<_>>()?)))
     }
 
     /// Gives the new process these mounts. It must still have the user of the node. Async-signal-safe.
@@ -30,11 +39,15 @@ impl DataMounts {
         if !has_namespace {
             enter_mount_namespace()?;
         }
-        for path in self.0.iter().map(CString::as_c_str) {
+        for (path, source) in &self.0 {
+            let path = path.as_c_str();
+            match source {
+                Some(source) => move_mount(source, c"", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?,
+                None => mount_bind(path, path)?,
+            }
             let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
             // A new mount must not lift this flag, and may not in a user namespace.
             flags.set(MountFlags::NOEXEC, rustix::fs::statvfs(path)?.f_flag.contains(StatVfsMountFlags::NOEXEC));
-            mount_bind(path, path)?;
             mount_remount(path, flags, c"")?;
         }
         Ok(())

@@ -3,6 +3,7 @@
 //! The attempt runs on meanwhile, and keeps its capacity. So a full disk gets no further work whose files it cannot take.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,6 +14,7 @@ use tokio_util::task::TaskTracker;
 use crate::Executor;
 use crate::context::Core;
 use crate::files::outputs::{Collected, NotStored, Occasion};
+use crate::files::progress;
 use crate::files::unstored::{self, Stage};
 use crate::pod::Pod;
 use flockwork_io::log::warn;
@@ -20,6 +22,7 @@ use flockwork_io::node_options::DEFAULT_STORE_TIMEOUT;
 use flockwork_model::attempt::Exit;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEnd, PodNotice};
+use flockwork_model::stored::{Purpose, Save, SaveKind, Transfer};
 use flockwork_model::tunnel::StoredFiles;
 
 /// How long a stopped or lost pod tries at most. A person, a job or the next attempt waits for it.
@@ -72,7 +75,15 @@ pub(super) async fn store_files(
 ) -> Result<StoredFiles, String> {
     let storing = &core.storing;
     let try_once = async || {
-        let tried = storing.closed.run_until_cancelled(try_to_store(core, pod, key, end)).await;
+        let bytes = Arc::default();
+        let trying = progress::report(
+            core,
+            key,
+            &bytes,
+            |bytes| Transfer::Storing { bytes },
+            Box::pin(try_to_store(core, pod, key, end, &bytes)),
+        );
+        let tried = storing.closed.run_until_cancelled(trying).await;
         tried.unwrap_or_else(|| Err(NotStored::lasting("the node has stopped")))
     };
     let mut error = match storing.first_tries.track_future(try_once()).await {
@@ -125,7 +136,13 @@ async fn keep_directory(pod: &Arc<Pod>, key: AttemptKey, stage: Stage) {
     let _ = tokio::task::spawn_blocking(keep).await;
 }
 
-async fn try_to_store(core: &Core, pod: &Pod, key: AttemptKey, end: &PodEnd) -> Result<StoredFiles, NotStored> {
+async fn try_to_store(
+    core: &Core,
+    pod: &Pod,
+    key: AttemptKey,
+    end: &PodEnd,
+    bytes: &Arc<AtomicU64>,
+) -> Result<StoredFiles, NotStored> {
     let Some(store) = core.files.get() else { return Ok(StoredFiles::default()) };
     let (store, cluster) = (store.for_outputs().unwrap_or_else(|| Arc::clone(store)), core.cluster.get());
     if let Some(cluster) = cluster.filter(|_| pod.is_recovered)
@@ -133,15 +150,17 @@ async fn try_to_store(core: &Core, pod: &Pod, key: AttemptKey, end: &PodEnd) -> 
     {
         return Err(NotStored::lasting("the job became final while this node was away"));
     }
+    let purpose = Purpose::Save(Save::last(key.claim, SaveKind::Files));
+    let store = store.for_purpose(purpose, Arc::clone(bytes)).unwrap_or(store);
     let others_may_have_files = pod.continues || pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
     let expects_all = *end == PodEnd::Exited(Exit::Code(0)) && !others_may_have_files;
-    let mut collected = Collected::of_pod(&*store, pod, Occasion::AtEnd { expects_all }).await?;
+    let mut collected = Collected::of_pod(&*store, pod, Occasion::AtEnd { expects_all }, purpose).await?;
     collected.add_result_and_log(&*store, pod).await?;
     if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
         rank.add_left_files(&mut collected, &**cluster).await?;
     }
     let replaces_files = pod.session.has_sent_checkpoint() && !pod.spec().files_out.is_empty();
-    if collected.tree.entries() == 0 && !replaces_files {
+    if collected.contents.tree.entries() == 0 && !replaces_files {
         return Ok(StoredFiles { directory: None, notes: collected.notes });
     }
     collected.store(&*store).await

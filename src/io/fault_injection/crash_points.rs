@@ -52,8 +52,13 @@ impl CrashPoint {
 }
 
 /// Kills or stops this process if an environment variable names `step`.
-#[expect(clippy::disallowed_methods, reason = "the thread must not continue")]
 pub fn pass(step: CrashPoint) {
+    pass_step(step.as_str());
+}
+
+/// The same for a step of the store.
+#[expect(clippy::disallowed_methods, reason = "the thread must not continue")]
+pub(crate) fn pass_step(step: &str) {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use rustix::process::{Signal, getpid, kill_process};
@@ -62,14 +67,14 @@ pub fn pass(step: CrashPoint) {
     if !cfg!(debug_assertions) {
         return;
     }
-    let is_requested = |variable| std::env::var_os(variable).is_some_and(|requested| requested == step.as_str());
+    let is_requested = |variable| std::env::var_os(variable).is_some_and(|requested| requested == step);
     // If this fails, the node continues to run, and the test that waits for its end reports that.
     if is_requested("FLOCKWORK_DIE_AT") {
-        warn!(step = step.as_str(), "ending the process at this step, as FLOCKWORK_DIE_AT requests");
+        warn!(step, "ending the process at this step, as FLOCKWORK_DIE_AT requests");
         let _ = kill_process(getpid(), Signal::KILL);
     }
     if is_requested("FLOCKWORK_FREEZE_AT") && !HAS_STOPPED.swap(true, Ordering::Relaxed) {
-        warn!(step = step.as_str(), "stopping the process at this step, as FLOCKWORK_FREEZE_AT requests");
+        warn!(step, "stopping the process at this step, as FLOCKWORK_FREEZE_AT requests");
         let mut last = std::time::Instant::now();
         let mut still_runs = kill_process(getpid(), Signal::STOP).is_ok();
         // Another thread may receive the signal first, so this thread may run on for a moment. The pause is over when a

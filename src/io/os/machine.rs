@@ -16,6 +16,7 @@ use std::path::{Component, Path, PathBuf};
 
 use super::procfs::Stat;
 use flockwork_model::resources::{Cpus, Memory, Resources};
+use flockwork_model::stored::Disk;
 use flockwork_model::time::Timestamp;
 
 /// The load of the machine.
@@ -362,6 +363,17 @@ impl DiskSpace {
     pub fn has_space_for_files(self, bytes: u64) -> bool {
         // The database writes new rows to its log first, and both grow in steps.
         self.free_bytes > 0 && self.free_bytes >= bytes.saturating_mul(3).saturating_add(self.kept_bytes())
+    }
+
+    /// The bytes that files outside of the database may take.
+    #[doc(hidden)]
+    pub fn room(self) -> u64 {
+        self.free_bytes.saturating_sub(self.kept_bytes())
+    }
+
+    #[doc(hidden)]
+    pub fn describe(self, stored: u64, cached: u64) -> Disk {
+        Disk { size: self.size_bytes, free: self.free_bytes, reserved: self.kept_bytes(), stored, cached }
     }
 
     /// The bytes that must be freed before a cache may take `bytes` more. Caches leave twice as much free as stored files do,

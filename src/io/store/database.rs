@@ -11,7 +11,7 @@
 //!   starts checkpoints itself, because SQLite ignores errors in its automatic ones.
 //! - The database is not mapped into memory. It is read once from start to end, and for that, reads are faster than a
 //!   mapping. If the disk fails under a mapping, the process is killed by a signal instead of getting an error.
-//! - A blob is stored in parts, one in each row, with consecutive row numbers. So one part can be read without the
+//! - A small blob, or one of schema 3, is stored in parts, one in each row, with consecutive row numbers. So one part can be read without the
 //!   others, and no index is needed.
 //! - The lock is exclusive, so no other process can read the database while the node runs. In return, there is no
 //!   shared memory file. If that file had to grow on a full disk, SQLite would report a broken disk.
@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::{File, Permissions, TryLockError};
 use std::io::{ErrorKind, Read, Write};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -38,6 +39,7 @@ use flockwork_model::packed::PackedRecord;
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::BLOB_PART_BYTES;
 
+use super::blob_files::{BlobFiles, Deleter, MIN_FILE_BYTES};
 use super::disk_reserve::DiskReserve;
 use super::envelope;
 use super::unpacking::{self, StoredRow, UnpackedRow};
@@ -66,6 +68,8 @@ const MIGRATIONS: &[&str] = &[
     "
     ALTER TABLE record ADD COLUMN known_at BLOB;
 ",
+    // Large blobs are files from here on, which an older version would not find.
+    "",
 ];
 
 /// The keys in the table `node`.
@@ -147,6 +151,10 @@ pub(super) struct Database {
     bytes_since_log_check: usize,
     /// Dropped after `connection`.
     reserve: DiskReserve,
+    pub(super) files: BlobFiles,
+    /// The inodes of the database and of its log at the start.
+    inodes: [Option<u64>; 2],
+    _deleter: Deleter,
     /// Dropped after all other fields.
     _lock: Lock,
 }
@@ -201,6 +209,11 @@ impl Database {
             generation: stored.generation,
             last_cluster_addr: stored.cluster_addr,
         };
+        let (files, deleter, in_files) = BlobFiles::open(&dir).map_err(|error| StoreError::Refused {
+            doing: "read the blobs in",
+            path: dir.clone(),
+            reason: error.to_string(),
+        })?;
         let mut database = Self {
             connection,
             dir: dir.clone(),
@@ -216,13 +229,17 @@ impl Database {
             disk_was_full: false,
             bytes_since_log_check: 0,
             reserve: DiskReserve::of(&path),
+            files,
+            inodes: [None; 2],
+            _deleter: deleter,
             _lock: lock,
         };
         database.write_self().map_err(startup_error)?;
         let members = database.read_members().map_err(startup_error)?;
         let ReadRecords { records, known_at, unreadable } = database.read_records().map_err(startup_error)?;
         let damaged = database.quarantine(unreadable, now).map_err(startup_error)?;
-        let blobs = database.find_blobs().map_err(startup_error)?;
+        let blobs = [database.find_blobs().map_err(startup_error)?, in_files].concat();
+        database.inodes = inodes_in(&dir);
         // The pages were read once and are not needed again.
         database.connection.execute_batch("PRAGMA shrink_memory").map_err(startup_error)?;
         Ok((database, Loaded { identity, records, known_at, blobs, members, damaged, was_running }))
@@ -233,6 +250,18 @@ impl Database {
         if let Some(reason) = &self.failed {
             return Err(CommitError::Fatal(reason.clone()));
         }
+        if inodes_in(&self.dir) != self.inodes {
+            // SQLite would go on with the open files, which vanish with this process.
+            return Err(
+                self.fail(format!("the database {} was deleted or replaced", self.dir.join(DATABASE_FILE).display()))
+            );
+        }
+        let large = commit.put_blobs.iter().filter(|blob| blob.size() >= MIN_FILE_BYTES);
+        let _pins = match large.clone().map(|blob| self.files.write(blob)).collect::<Result<Vec<_>, _>>() {
+            Ok(pins) => pins,
+            Err(error) if is_disk_full_error(&error) => return Err(CommitError::Full(error.to_string())),
+            Err(error) => return Err(self.fail(format!("cannot write a blob in {}: {error}", self.dir.display()))),
+        };
         let mut added = Vec::new();
         let mut added_blobs = Vec::new();
         let written = self.write(commit, &mut added, &mut added_blobs);
@@ -241,8 +270,13 @@ impl Database {
                 for id in &commit.delete {
                     self.rows.remove(id);
                 }
+                for blob in large {
+                    crate::crash_points::pass_step("blob-committed");
+                    self.files.set_committed(blob.id(), true);
+                }
                 for id in &commit.drop_blobs {
                     self.blobs.remove(id);
+                    self.files.set_committed(*id, false);
                 }
                 self.blobs.extend(added_blobs);
                 self.damaged_blobs.clear();
@@ -310,7 +344,7 @@ impl Database {
             let mut put_blob =
                 connection.prepare_cached("INSERT INTO blob (row, id, part, value) VALUES (?1, ?2, ?3, ?4)")?;
             for blob in &commit.put_blobs {
-                if self.blobs.contains_key(&blob.id()) {
+                if self.blobs.contains_key(&blob.id()) || blob.size() >= MIN_FILE_BYTES {
                     continue;
                 }
                 // An empty blob has one part too.
@@ -342,7 +376,10 @@ impl Database {
             self.disk_was_full = true;
             return CommitError::Full(error.to_string());
         }
-        let reason = error.to_string();
+        self.fail(error.to_string())
+    }
+
+    fn fail(&mut self, reason: String) -> CommitError {
         error!(%reason, dir = %self.dir.display(), "writing has failed, so the node stops: check the disk");
         self.failed = Some(reason.clone());
         CommitError::Fatal(reason)
@@ -679,6 +716,10 @@ pub fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
         }
     }
     Ok((dir, Lock(lock)))
+}
+
+fn inodes_in(dir: &Path) -> [Option<u64>; 2] {
+    ["db", "db-wal"].map(|extension| Some(dir.join(DATABASE_FILE).with_extension(extension).metadata().ok()?.ino()))
 }
 
 fn open_private(path: &Path) -> std::io::Result<File> {

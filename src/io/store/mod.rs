@@ -14,9 +14,10 @@
 //!   2020).
 //!
 //! All stored records are also in the memory of the `Peer`. So the store reads them once, at the start, and then only
-//! writes. Blobs are not in memory. A [`BlobReader`] reads them in parts, between two commits. The store does not know
+//! writes. Blobs are not in memory. A [`BlobReader`] reads them. The store does not know
 //! what a record means, or which other nodes have it.
 
+mod blob_files;
 mod database;
 mod disk_reserve;
 mod envelope;
@@ -44,6 +45,7 @@ use flockwork_model::time::Timestamp;
 use flockwork_model::wire::BLOB_PART_BYTES;
 
 use crate::log::{error, warn};
+use blob_files::{BlobFiles, MIN_FILE_BYTES};
 use database::Database;
 pub use database::lock_dir;
 
@@ -244,6 +246,7 @@ pub enum BlobError {
 #[derive(Debug, Clone)]
 pub struct BlobReader {
     queue: SyncSender<StoreTask>,
+    files: BlobFiles,
     reading: Arc<Semaphore>,
     damaged: mpsc::UnboundedSender<BlobId>,
 }
@@ -252,6 +255,7 @@ pub struct BlobReader {
 #[derive(Debug)]
 pub struct Store {
     work: SyncSender<StoreTask>,
+    files: BlobFiles,
     reading: Arc<Semaphore>,
     thread: Option<JoinHandle<()>>,
     keeps_reserve: bool,
@@ -270,6 +274,7 @@ impl Store {
         done: impl Fn(CommitDone) + Send + 'static,
     ) -> Result<(Self, Loaded), StoreError> {
         let (database, loaded) = Database::open(dir, name, now)?;
+        let files = database.files.clone();
         let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS + 1);
         let thread = std::thread::Builder::new()
             .name("store".to_owned())
@@ -280,7 +285,13 @@ impl Store {
                 reason: error.to_string(),
             })?;
         Ok((
-            Self { work, reading: Arc::new(Semaphore::new(MAX_READS)), thread: Some(thread), keeps_reserve: false },
+            Self {
+                work,
+                files,
+                reading: Arc::new(Semaphore::new(MAX_READS)),
+                thread: Some(thread),
+                keeps_reserve: false,
+            },
             loaded,
         ))
     }
@@ -318,9 +329,14 @@ impl Store {
         self.keeps_reserve = self.keeps_reserve || self.work.try_send(StoreTask::KeepReserve).is_ok();
     }
 
+    /// Whether the commit of this blob needs no space for its bytes.
+    pub fn is_staged(&self, id: BlobId) -> bool {
+        self.files.has(id)
+    }
+
     /// Creates a reader for blobs. It sends the ids of damaged blobs to `damaged`.
     pub fn blob_reader(&self, damaged: mpsc::UnboundedSender<BlobId>) -> BlobReader {
-        BlobReader { queue: self.work.clone(), reading: Arc::clone(&self.reading), damaged }
+        BlobReader { queue: self.work.clone(), files: self.files.clone(), reading: Arc::clone(&self.reading), damaged }
     }
 
     /// Finishes all queued tasks, records that the node stopped properly, and unlocks the directory. Blocks until this
@@ -332,6 +348,7 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
+        self.reading.close();
         // Without a thread, there is nothing to close.
         let _ = self.work.send(StoreTask::Close);
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
@@ -341,11 +358,48 @@ impl Drop for Store {
 }
 
 impl BlobReader {
+    /// Writes a large blob to the disk, so that its commit is quick. Without a commit, it goes with the returned value.
+    ///
+    /// After an error the blob is returned as it is, and its commit meets that error.
+    pub async fn stage(&self, blob: Blob) -> Blob {
+        if blob.size() < MIN_FILE_BYTES {
+            return blob;
+        }
+        let (files, written) = (self.files.clone(), blob.clone());
+        match tokio::task::spawn_blocking(move || files.stage(&written)).await {
+            Ok(Ok(pin)) => blob.with_guard(pin),
+            Ok(Err(_)) | Err(_) => blob,
+        }
+    }
+
+    async fn read_file<T: Send + 'static>(
+        &self,
+        id: BlobId,
+        read: impl FnOnce(BlobFiles) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T, BlobError> {
+        let (files, _permit) = (self.files.clone(), self.reading.acquire().await.map_err(|_| BlobError::Closed)?);
+        tokio::task::spawn_blocking(move || read(files)).await.map_err(|_| BlobError::Closed)?.map_err(|error| {
+            if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) {
+                return BlobError::Closed;
+            }
+            if !self.files.mark_damaged(id, &error) {
+                return BlobError::Absent;
+            }
+            let _ = self.damaged.send(id);
+            BlobError::Damaged
+        })
+    }
+
     /// Reads part `part` of a blob, counted from 0. Each part except the last has [`BLOB_PART_BYTES`] bytes.
     ///
     /// # Errors
     /// There is no such part, the part is damaged, or the store is closed.
     pub async fn read_part(&self, id: BlobId, part: u32) -> Result<Bytes, BlobError> {
+        if self.files.has(id) {
+            let length = BLOB_PART_BYTES as u64;
+            let bytes = self.read_file(id, move |files| files.read(id, u64::from(part) * length, length)).await?;
+            return if bytes.is_empty() { Err(BlobError::Absent) } else { Ok(bytes.into()) };
+        }
         let permit = Arc::clone(&self.reading).acquire_owned().await.map_err(|_| BlobError::Closed)?;
         let (answer, answered) = oneshot::channel();
         // The queue always has space for a read that has a permit.
@@ -366,6 +420,13 @@ impl BlobReader {
     /// # Errors
     /// The same as those of [`read_part`](Self::read_part).
     pub async fn read(&self, blob: BlobRef) -> Result<Blob, BlobError> {
+        if self.files.has(blob.id) {
+            let read = move |files: BlobFiles| {
+                let found = Blob::new(files.read(blob.id, 0, MAX_BLOB_BYTES as u64)?);
+                if found.id() == blob.id { Ok(found) } else { Err(std::io::Error::other("its hash is wrong")) }
+            };
+            return self.read_file(blob.id, read).await;
+        }
         let mut bytes = Vec::with_capacity(usize::try_from(blob.size).unwrap_or(0).min(MAX_BLOB_BYTES));
         for part in 0..parts_of(blob) {
             bytes.extend_from_slice(&self.read_part(blob.id, part).await?);

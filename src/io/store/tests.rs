@@ -176,7 +176,8 @@ fn other_users_cannot_read_the_data_directory() {
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&data), crate::private::Access::Passage.mode());
     for entry in fs::read_dir(&data).unwrap() {
-        assert_eq!(mode(&entry.unwrap().path()), 0o600);
+        let path = entry.unwrap().path();
+        assert_eq!(mode(&path), if path.is_dir() { 0o700 } else { 0o600 });
     }
 }
 
@@ -577,9 +578,20 @@ fn damaged_blob_is_reported_and_can_be_stored_again() {
     let (good, bad, torn) =
         (Blob::new("good"), Blob::new(vec![7; BLOB_PART_BYTES + 9]), Blob::new(vec![8; BLOB_PART_BYTES + 9]));
     let (mut store, _) = TestStore::open(dir.path());
-    commit_blobs(&mut store, vec![good.clone(), bad.clone(), torn.clone()], vec![]);
+    commit_blobs(&mut store, vec![good.clone()], vec![]);
     store.inner.close();
     edit_closed_database(&dir, |connection| {
+        // Schema 3 keeps large blobs in rows too.
+        for blob in [&bad, &torn] {
+            for (part, bytes) in (0..).zip(blob.bytes().chunks(BLOB_PART_BYTES)) {
+                let mut value = Vec::new();
+                envelope::pack_bytes(bytes, &mut value);
+                connection
+                    .execute("INSERT INTO blob (id, part, value) VALUES (?1, ?2, ?3)", (blob.id().0, part, value))
+                    .unwrap();
+            }
+        }
+
         let flipped = "UPDATE blob SET value = CAST(substr(value, 1, 9) || x'00' || substr(value, 11) AS BLOB) WHERE part = 1 AND id = ?1";
         assert_eq!(connection.execute(flipped, [bad.id().0]).unwrap(), 1);
         assert_eq!(connection.execute("DELETE FROM blob WHERE part = 0 AND id = ?1", [torn.id().0]).unwrap(), 1);
@@ -600,7 +612,7 @@ fn damaged_blob_is_reported_and_can_be_stored_again() {
     store.inner.close();
     edit_closed_database(&dir, |connection| {
         let rows: i64 = connection.query_row("SELECT count(*) FROM blob", [], |row| row.get(0)).unwrap();
-        assert_eq!(rows, 5, "damaged parts are removed");
+        assert_eq!(rows, 1, "damaged parts are removed");
     });
 }
 

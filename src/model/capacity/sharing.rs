@@ -18,6 +18,7 @@ use crate::job::Job;
 use crate::jobs::driver::Driver;
 use crate::member::NodeInfo;
 use crate::resources::Memory;
+use crate::stored::Disk;
 use crate::time::Timestamp;
 
 /// The time after which past use counts half.
@@ -189,6 +190,9 @@ pub struct Sharing {
     /// The GPUs that the node does not give out.
     #[serde(skip_serializing_if = "is_default")]
     pub withheld_gpus: WithheldGpus,
+    /// The disk of the data directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk: Option<Disk>,
 }
 
 impl Sharing {

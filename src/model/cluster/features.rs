@@ -23,6 +23,10 @@ pub const SAVED_WORK_LEVEL: u16 = 3;
 #[doc(hidden)]
 pub const HOLDS_LEVEL: u16 = 3;
 
+/// The lowest feature level of nodes that know [large directories and the uses of files](crate::stored).
+#[doc(hidden)]
+pub const STORAGE_LEVEL: u16 = 3;
+
 /// The lowest feature level of nodes that know `!=` in `require`.
 #[doc(hidden)]
 pub const EXCLUSION_LEVEL: u16 = 3;
@@ -167,6 +171,10 @@ const ATTRIBUTES_LEVEL: u16 = 2;
 /// As [`require_files`]. If the directory can be stored without its attributes, the code is `Conflict`.
 pub fn require_content(content: &crate::file::FileContent, view: &ClusterView) -> Result<(), RequestError> {
     require_files(view)?;
+    if matches!(content, crate::file::FileContent::Directory(files) if files.keys().any(|key| crate::stored::shards::is_key(key)))
+    {
+        return require_of_all(view, STORAGE_LEVEL, "directories of more than 10000 files");
+    }
     let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
     let old = live.find(|info| info.feature_level < ATTRIBUTES_LEVEL && content.needs_attributes_level());
     let refusal =

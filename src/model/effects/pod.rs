@@ -10,6 +10,7 @@ use crate::id::{AttemptKey, Fence, NodeId};
 use crate::job::Submission;
 use crate::report::{LogTail, LogTails, Progress, StoredCheckpoint, TailOrder};
 use crate::service::ServiceInstance;
+use crate::stored::{Save, Transfer};
 use crate::time::Timestamp;
 
 /// Argument of `flockwork pod` with which the program runs the tasks of a job.
@@ -83,6 +84,10 @@ pub enum PodEvent {
 pub enum PodNotice {
     /// The pod is about to report a checkpoint, or has stored the files for one. Without `directory`, the earlier one stays.
     CheckpointFiles { directory: Option<FileRef>, is_behind: bool },
+    /// A checkpoint is durable, and this save belongs to it.
+    Saved(Save),
+    /// A long transfer goes on, or has ended.
+    Transfer(Option<Transfer>),
     /// The pod has failed for lack of memory.
     OutOfMemory,
     /// The processes have ended, and their files cannot be stored yet. The text is for people.

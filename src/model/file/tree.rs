@@ -51,6 +51,9 @@ impl Attributes {
     /// The attributes are invalid, or larger than one piece.
     pub fn encode(&self) -> Result<Vec<u8>, InvalidField> {
         self.validate()?;
+        if self.directories.len() + self.links.len() + self.modes.len() > MAX_INPUT_FILES {
+            return Err(InvalidField::new("attributes", format!("must have at most {MAX_INPUT_FILES} entries")));
+        }
         let bytes = serde_json::to_vec(self).expect("JSON can write maps with text keys");
         if bytes.len() > PIECE_BYTES {
             let message = format!("must have at most {} MiB together: store an archive instead", PIECE_BYTES >> 20);
@@ -69,10 +72,9 @@ impl Attributes {
         attributes.validate().map(|()| attributes)
     }
 
-    fn validate(&self) -> Result<(), InvalidField> {
-        if self.directories.len() + self.links.len() + self.modes.len() > MAX_INPUT_FILES {
-            return Err(InvalidField::new("attributes", format!("must have at most {MAX_INPUT_FILES} entries")));
-        }
+    /// Checks the paths, targets and modes.
+    #[doc(hidden)]
+    pub fn validate(&self) -> Result<(), InvalidField> {
         for (field, modes) in [("attributes.directories", &self.directories), ("attributes.modes", &self.modes)] {
             modes.keys().filter(|path| *path != TOP).try_for_each(|path| check_path(field, path))?;
             if let Some((path, mode)) = modes.iter().find(|(_, mode)| **mode > MODE_BITS) {

@@ -6,7 +6,7 @@
 //! - Merging is commutative, associative and idempotent: every field merges by a maximum, a union or a vector clock. So
 //!   equal sets of writes give equal records (Shapiro et al., "A comprehensive study of Convergent and Commutative
 //!   Replicated Data Types", 2011).
-//! - The owner **seals** an ended record when no node can add anything. Only its expiry can change then. In a merge it
+//! - The owner **seals** an ended record when no node can add anything. Only its expiry and its mark of removal can change then. In a merge it
 //!   replaces an unsealed one, and of two sealed ones the higher seal counts.
 //! - The state of the job ([`Job::state`]) depends only on the merged record and on no clock. So equal records give
 //!   equal states on machines whose clocks differ.
@@ -291,6 +291,11 @@ impl Job {
     /// two sealed ones the one with the higher seal.
     pub fn merge(&mut self, other: &Self) {
         debug_assert_eq!(self.id, other.id, "only copies of one job can be merged");
+        if self.later().removed != other.later().removed {
+            let mut other = other.clone();
+            [&mut *self, &mut other].into_iter().for_each(|copy| copy.update_later(|later| later.removed = true));
+            return self.merge(&other);
+        }
         if self.seal.is_some() || other.seal.is_some() {
             let replaced = match other.seal.cmp(&self.seal) {
                 Ordering::Less => false,
@@ -329,7 +334,11 @@ impl Job {
         }
         Reported::merge_into(&mut self.reported, other.reported.as_deref());
         Reuse::merge_into(&mut self.reused, other.reused.as_deref());
+        let uses = self.later().uses.as_ref().zip(other.later().uses.as_ref()).map(|(own, other)| own.merged(other));
         self.unknown.merge(&other.unknown);
+        if uses.is_some() && uses != self.later().uses {
+            self.update_later(|later| later.uses = uses);
+        }
         for (dot, attempt) in &other.attempts {
             match self.attempts.get_mut(dot) {
                 Some(known) => known.merge(attempt),
@@ -387,7 +396,7 @@ impl Job {
         }
     }
 
-    /// Replaces the seal by one that expires in a later hour. This is the only change of a sealed record.
+    /// Replaces the seal by one that expires in a later hour.
     pub fn postpone_expiry(&mut self, dot: Dot, expires_hour: u32) {
         if let Some(seal) = self.seal.as_deref_mut().filter(|seal| seal.expires_hour < expires_hour) {
             (seal.expires_hour, seal.dot) = (expires_hour, dot);

@@ -258,6 +258,8 @@ impl ClientRequests {
             Some(node) => (Part::Node(node), GATHER_TIMEOUT, None),
             None => route(&request, routing),
         };
+        let is_file = matches!(&request, Request::Submit { jobs, .. } if jobs.iter().any(|job| job.submission.later().file_request.is_some()));
+        let timeout = if is_file { FILE_TIMEOUT } else { timeout };
         self.open(requester, now + request.patience() + timeout, request, answer);
         self.ask(now, requester, part, &BTreeSet::new(), routing);
         self.reply_if_complete(requester);
@@ -341,11 +343,15 @@ impl ClientRequests {
 
     /// Returns the jobs whose submits are still open. Another node may yet be asked to store them.
     pub fn submitting(&self) -> BTreeSet<ObjectId> {
+        self.open_submits().map(|job| job.id).collect()
+    }
+
+    pub(crate) fn open_submits(&self) -> impl Iterator<Item = &JobToCreate> {
         let submits = self.open.values().filter_map(|open| match (&open.request, &open.answer) {
             (Request::Submit { jobs, .. }, Some(Response::Submitted(outcomes))) => Some(jobs.iter().zip(outcomes)),
             _ => None,
         });
-        submits.flatten().filter(|(_, outcome)| **outcome == SubmitOutcome::NotOwner).map(|(job, _)| job.id).collect()
+        submits.flatten().filter(|(_, outcome)| **outcome == SubmitOutcome::NotOwner).map(|(job, _)| job)
     }
 
     /// Returns the next call to send: the receiver, the number of the call, and the message.

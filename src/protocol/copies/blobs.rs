@@ -48,6 +48,7 @@ pub struct Blobs {
     /// Requested blobs, with the node that was asked and the size.
     requested: BTreeMap<BlobId, (NodeId, u64)>,
     bytes_in_transit: u64,
+    stored_bytes: u64,
     own: OwnBlobs,
 }
 
@@ -223,7 +224,7 @@ impl Blobs {
         match entry.location {
             BlobLocation::ToStore(_) => self.bytes_in_transit = self.bytes_in_transit.saturating_sub(entry.size),
             BlobLocation::Missing(search) => self.stop_search(id, &search),
-            BlobLocation::Stored => {}
+            BlobLocation::Stored => self.stored_bytes -= entry.size,
         }
         true
     }
@@ -250,6 +251,9 @@ impl Blobs {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };
+        if !matches!(entry.location, BlobLocation::Stored) {
+            self.stored_bytes += entry.size;
+        }
         match std::mem::replace(&mut entry.location, BlobLocation::Stored) {
             BlobLocation::ToStore(_) => self.bytes_in_transit = self.bytes_in_transit.saturating_sub(entry.size),
             BlobLocation::Missing(search) => self.stop_search(id, &search),
@@ -319,6 +323,20 @@ impl Blobs {
             Some(BlobLocation::ToStore(blob)) => Some(blob),
             Some(BlobLocation::Stored | BlobLocation::Missing(_)) | None => None,
         }
+    }
+
+    pub fn stored_bytes(&self) -> u64 {
+        self.stored_bytes
+    }
+
+    /// The blobs on the disk, beginning after `id` and ending with it.
+    pub fn stored_after(&self, id: BlobId) -> impl Iterator<Item = BlobRef> + '_ {
+        let all = self
+            .entries
+            .range((std::ops::Bound::Excluded(id), std::ops::Bound::Unbounded))
+            .chain(self.entries.range(..=id));
+        all.filter(|(_, entry)| matches!(entry.location, BlobLocation::Stored))
+            .map(|(id, entry)| BlobRef { id: *id, size: entry.size })
     }
 
     /// The size of the blobs that are requested or wait for the disk.
@@ -452,6 +470,7 @@ impl Blobs {
             && matches!(entry.location, BlobLocation::Stored)
         {
             entry.location = BlobLocation::Missing(Box::default());
+            self.stored_bytes -= entry.size;
             self.to_request.insert(id);
         }
     }

@@ -7,4 +7,6 @@ pub mod convergence;
 pub mod handoff;
 pub mod old_copies;
 pub mod replication;
+pub(crate) mod sweep;
 pub mod unlisted_holders;
+pub(crate) mod verification;

@@ -180,6 +180,10 @@ fn input_of(record: &Arc<Job>) -> Input {
 fn hash_of_part(directory: &Job, path: &str) -> CacheKey {
     match directory.submission.file.as_deref() {
         Some(FileContent::Directory(files)) if path != TOP && !path.ends_with('/') => {
+            // A change of another file in the same shard or pack also runs the task again.
+            if let shards @ [_, ..] = &flockwork_model::stored::shards::covering(files, path)[..] {
+                return CacheKey::of(&(path, shards));
+            }
             let below: Vec<_> = files.range(format!("{path}/")..format!("{path}0")).collect();
             CacheKey::of(&(path, files.get(path), below, files.get(ATTRIBUTES_FILE)))
         }

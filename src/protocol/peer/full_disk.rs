@@ -76,6 +76,10 @@ impl FullDisk {
         self.nearly_full_until = Some(now + REFUSAL_TIME);
     }
 
+    pub(super) fn handle_space(&mut self) {
+        self.nearly_full_until = None;
+    }
+
     pub(super) fn is_nearly_full(&self, now: Moment) -> bool {
         self.nearly_full_until.is_some_and(|until| now < until)
     }

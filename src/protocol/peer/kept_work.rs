@@ -29,7 +29,15 @@ impl Peer {
                     record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
                 });
             }
-            PodNotice::StoringGivenUp => {}
+            PodNotice::Saved(save) => self.announce_save(now, key, save),
+            PodNotice::Transfer(transfer) if self.may_write_later_fields() && self.follower_number(key).is_none() => {
+                self.write(now, key.job, |record, dot| {
+                    record.update_attempt(dot, key.claim, |later| {
+                        later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer))
+                    });
+                });
+            }
+            PodNotice::StoringGivenUp | PodNotice::Transfer(_) => {}
             PodNotice::CheckpointFiles { directory, is_behind } => {
                 self.write(now, key.job, |record, dot| {
                     record.update_attempt(dot, key.claim, |later| {

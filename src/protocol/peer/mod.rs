@@ -339,7 +339,7 @@ impl Peer {
             previous_run,
             reported_outcomes: ReportedOutcomes::default(),
             newer_checkpoints: BTreeMap::new(),
-            kept_files: KeptFiles::new(moment, config.file_retention),
+            kept_files: KeptFiles::new(moment, me.generation, config.file_retention),
             unacknowledged_pushes: BTreeMap::new(),
             pending_claims: BTreeMap::new(),
             quarantine: Quarantine::default(),
@@ -616,6 +616,7 @@ impl Peer {
             self.serve(now, caller, request);
         }
         self.blobs.handle_timeout(moment);
+        self.sweep(now);
         self.start_without_checkpoints(now);
         match self.full_disk.handle_timeout(moment) {
             Some(FullDiskStep::Retry) => self.storage_queue.resume(),
@@ -700,6 +701,7 @@ impl Peer {
             self.send(to, message);
         }
         progress |= self.fetch_blobs(now);
+        self.ask_for_verification(now.moment);
         while let Some((to, message)) = self.comparison.poll_message(now.moment, now.wall.hour(), &self.records) {
             progress = true;
             self.send(to, message);

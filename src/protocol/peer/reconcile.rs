@@ -101,7 +101,7 @@ impl Peer {
         let before = self.records.get(job).map(|held| event_state(&held.record()));
         self.update_blob_references(job, &record);
         self.handle_task_change(&record);
-        self.note_new_files(&record);
+        self.note_new_files(now, &record);
 
         let is_running = record.attempts.values().any(|attempt| attempt.is_live());
         // Pods wait until their claims and checkpoints are on disk.
@@ -165,7 +165,11 @@ impl Peer {
             }
             return Some(record.version());
         }
-        if self.full_disk.is_nearly_full(now.moment) && record.is_file() && self.records.get(job).is_none() {
+        if self.full_disk.is_nearly_full(now.moment)
+            && record.is_file()
+            && self.records.get(job).is_none()
+            && !record.is_freed()
+        {
             return None;
         }
         let merged = match self.records.get(job) {
@@ -456,6 +460,10 @@ impl Peer {
         if keep && !active.contains(&self.me.node) {
             return;
         }
+        if !keep && self.awaits_verification(job) {
+            return;
+        }
+        let Some(held) = self.records.get(job) else { return };
         self.replication.forget(job);
         if !keep && (self.leaving.is_none() || self.sabotage.has(Bug::DropCopiesAtStop)) {
             if held.summary.has_attempts() && !held.is_final() {

@@ -21,6 +21,7 @@ use flockwork_model::request::{
 };
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::{Durability, InvalidField};
+use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::{Now, Timestamp};
 use flockwork_model::wire::{MAX_LIST_RECORDS, Message};
 
@@ -256,6 +257,7 @@ impl Peer {
         }
         let submit = self.pending_submits.insert(caller, jobs.len());
         let mut awaited = Vec::new();
+        let removes = jobs.iter().all(|job| job.submission.later().only_removes);
         for (at, job) in jobs.into_iter().enumerate() {
             match self.create_job(now, job, accept_without_ownership) {
                 Ok(created) => awaited.push((at, created)),
@@ -271,6 +273,9 @@ impl Peer {
             if self.storage_queue.is_stored(id) || self.sabotage.has(Bug::AcknowledgeBeforeSync) {
                 self.replication.handle_stored_here(id, revision);
             }
+        }
+        if removes {
+            self.tell_all(now, &StorageMessage::RemovedJobs(distinct.iter().copied().collect()));
         }
         for id in distinct {
             self.check_copies(now, id);
@@ -289,6 +294,16 @@ impl Peer {
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
         if submission.later().only_keeps {
             return self.keep_on_request(now, id, &submission.spec);
+        }
+        if submission.later().only_removes {
+            return self.remove_on_request(now, id);
+        }
+        if submission.later().file_request.is_some() && submission.file.is_none() {
+            return if self.has_file(id) {
+                Ok(self.store_file(now, id, submission, None))
+            } else {
+                refused(RequestError::no_such_job(id.into()))
+            };
         }
         let is_last_replica = || self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node);
         let takes = match self.status() {
@@ -325,7 +340,7 @@ impl Peer {
             }
         }
         // The last free space is for the records of jobs.
-        if submission.file.is_some() && self.full_disk.is_nearly_full(now.moment) && self.records.get(id).is_none() {
+        if submission.file.is_some() && self.full_disk.is_nearly_full(now.moment) && !self.has_file(id) {
             let name = &self.membership.me().name;
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
@@ -424,7 +439,7 @@ impl Peer {
             ),
             (QuotaHolder::Person(_), Exceeded::Disk) => (
                 format!("the disk of node {node} is too full for more jobs of {person}"),
-                "a person may store as much as is still free: wait until ended jobs are deleted, or ask an administrator",
+                "a person may store as much as is still free: `flockwork df` lists jobs, and `flockwork rm` frees their space",
             ),
             (QuotaHolder::Person(_), Exceeded::Unfinished) => (
                 format!(

@@ -30,6 +30,7 @@ use crate::chunked_sorted_set::ChunkedSortedSet;
 use crate::heavy_records::HeavyRecords;
 use crate::queues::Queues;
 use crate::quotas::Quotas;
+use crate::storage::file_index::FileIndex;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::encoding;
 use flockwork_model::id::{JobIdPrefix, ObjectId, Partition};
@@ -63,6 +64,7 @@ pub struct Records {
     arrays: BTreeMap<u128, ObjectId>,
     /// The jobs in queues.
     queues: Queues,
+    files: FileIndex,
     /// The jobs that equal ones may reuse, with their keys.
     reusable: BTreeSet<(CacheKey, ObjectId)>,
     /// The times of all reviews, in order. Each is also in the job's entry.
@@ -185,6 +187,10 @@ impl Records {
         }
         let reusable = held.iter().filter(|(_, entry)| entry.summary.is_reusable());
         let reusable = reusable.filter_map(|(job, entry)| Some((entry.body.record(*job).cache_key()?, *job))).collect();
+        let mut files = FileIndex::default();
+        for (job, entry) in held.iter().filter(|(_, entry)| FileIndex::concerns(entry.summary)) {
+            files.insert(&entry.body.record(*job));
+        }
         let large_bytes = held.values().map(Entry::large_bytes).sum();
         let mut quotas = Quotas::default();
         held.values().for_each(|entry| entry.add_to(&mut quotas));
@@ -196,6 +202,7 @@ impl Records {
             tasks,
             arrays,
             queues,
+            files,
             reusable,
             reviews: ChunkedSortedSet::default(),
             digests,
@@ -271,6 +278,9 @@ impl Records {
         };
         if summary.is_in_queue() {
             self.queues.insert(&record);
+        }
+        if FileIndex::concerns(summary) {
+            self.files.insert(&record);
         }
         if summary.is_reusable() {
             self.reusable.extend(record.cache_key().map(|key| (key, id)));
@@ -422,6 +432,9 @@ impl Records {
     /// it.
     fn unindex(&mut self, job: ObjectId, position: Option<ListPosition>) -> Option<Entry> {
         let entry = self.held.remove(&job)?;
+        if FileIndex::concerns(entry.summary) {
+            self.files.remove(&Held::new(job, &entry, &self.heavy).record());
+        }
         self.large_bytes -= entry.large_bytes();
         entry.subtract_from(&mut self.quotas);
         if entry.summary.is_task() {
@@ -464,6 +477,10 @@ impl Records {
     pub fn reusable(&self, key: CacheKey) -> Option<Held<'_>> {
         let equal = self.reusable.range((key, ObjectId(0))..=(key, ObjectId(u128::MAX))).take(MAX_EQUAL_RECORDS);
         equal.filter_map(|(_, job)| self.get(*job)).filter(|held| !held.lacks_blobs).max_by_key(|held| held.known_since)
+    }
+
+    pub(crate) fn files(&self) -> &FileIndex {
+        &self.files
     }
 
     /// The jobs in queues.

@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef};
+use flockwork_model::id::AttemptKey;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
+use flockwork_model::stored::Purpose;
+use flockwork_protocol::sabotage::StorageBug;
 
 use super::cluster_of;
 use flockwork_simulation::pods::work;
@@ -93,4 +96,110 @@ fn each_new_job_does_not_write_its_files_again() {
         world.peer(0).unwrap().records().get(file.id).unwrap().record().kept_until
     };
     assert_eq!(kept_until_after_job(), kept_until_after_job());
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Starts a job of a minute, and returns its node and its attempt.
+fn attempt(world: &mut World) -> (usize, AttemptKey) {
+    let job = world.submit(0, work(60_000, 0));
+    let node = world.wait_for_pod(job);
+    (node, AttemptKey { job, claim: world.ledger.runs_of(job).next().unwrap().claim })
+}
+
+fn copies(world: &World, content: &'static str) -> usize {
+    world.nodes.iter().filter(|node| node.disk.blobs.contains_key(&Blob::new(content).id())).count()
+}
+
+fn save(world: &mut World, (node, key): (usize, AttemptKey), content: &str) -> FileRef {
+    let file = world.save_file(node, key, content);
+    world.run_for(3 * SECOND);
+    file
+}
+
+fn first_violation(mut world: World) -> String {
+    world.judge_files();
+    world.findings.violations.first().map(ToString::to_string).unwrap_or_default()
+}
+
+#[test]
+fn replaced_save_is_freed_while_a_node_is_off_and_there_after_its_return() {
+    let mut world = cluster_of(Options::new(1, 3));
+    let saver = attempt(&mut world);
+    save(&mut world, saver, "first");
+    let off = world.others(&[saver.0])[0];
+    world.power_off(off);
+    world.wait_until_down(off);
+    save(&mut world, saver, "second");
+    assert_eq!((copies(&world, "first"), copies(&world, "second")), (1, 2));
+    world.start(off);
+    world.wait_until("it has caught up", |world| (copies(world, "first"), copies(world, "second")) == (0, 3));
+    world.assert_recovers();
+}
+
+#[test]
+fn replaced_save_stays_if_another_job_names_it() {
+    let violation_with = |planted_in_storage| {
+        let mut world = cluster_of(Options { planted_in_storage, ..Options::new(1, 3) });
+        let saver = attempt(&mut world);
+        world.use_file(0, "first", Purpose::Read(5));
+        save(&mut world, saver, "first");
+        save(&mut world, saver, "second");
+        world.run_for(200 * SECOND);
+        first_violation(world)
+    };
+    assert_eq!(violation_with(None), "");
+    assert!(violation_with(Some(StorageBug::FreeSharedWithSave)).contains("no needed piece is deleted"));
+}
+
+#[test]
+fn removal_frees_within_a_minute_what_no_client_and_no_other_job_needs() {
+    let mut world = cluster_of(Options::new(1, 4));
+    let savers = ["own", "uploaded", "named"].map(|content| {
+        let saver = attempt(&mut world);
+        save(&mut world, saver, content);
+        saver.1.job
+    });
+    world.use_file(0, "uploaded", Purpose::Upload);
+    world.use_file(0, "named", Purpose::Read(5));
+    world.run_for(90 * SECOND);
+    savers.iter().for_each(|job| world.remove_job(0, *job));
+    world.run_for(60 * SECOND);
+    assert_eq!(["own", "uploaded", "named"].map(|content| copies(&world, content)), [0, 3, 3]);
+    assert!(savers.iter().all(|job| world.is_sealed(*job) && world.merged(*job).unwrap().is_removed()));
+    world.assert_recovers();
+}
+
+#[test]
+fn removal_waits_for_the_other_side_of_a_network_partition() {
+    let violation_with = |planted_in_storage| {
+        let mut world = cluster_of(Options { planted_in_storage, ..Options::new(1, 5) });
+        let saver = attempt(&mut world);
+        let file = save(&mut world, saver, "model");
+        world.run_for(90 * SECOND);
+        let holders = world.disks_with(file.id);
+        let far = world.others(&holders)[0];
+        world.partition_network(&[far]);
+        world.run_for(30 * SECOND);
+        world.submit(far, Spec { files_in: [("model".to_owned(), file)].into(), ..work(100, 0) });
+        world.remove_job(holders[0], saver.1.job);
+        world.run_for(120 * SECOND);
+        world.heal();
+        world.run_for(200 * SECOND);
+        first_violation(world)
+    };
+    assert_eq!(violation_with(None), "");
+    assert!(violation_with(Some(StorageBug::IgnoreAbsentMembers)).contains("no needed piece is deleted"));
+}
+
+#[test]
+fn machines_that_run_for_minutes_a_day_free_expired_files() {
+    let mut world = cluster_that_keeps_files_for(24 * HOUR);
+    let (needed, unused) = (store(&mut world, "needed"), store(&mut world, "unused"));
+    world.submit(0, Spec { files_in: [("data".to_owned(), needed[0])].into(), hold: true, ..work(100, 0) });
+    (0..3).for_each(|node| world.power_off(node));
+    world.run_for(48 * HOUR);
+    (0..3).for_each(|node| world.start(node));
+    world.run_for(300 * SECOND);
+    assert!(exist(&world, &needed) && !unused.iter().any(|file| exist(&world, &[*file])));
 }

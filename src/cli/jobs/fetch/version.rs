@@ -15,6 +15,9 @@ use flockwork_model::job::JobState;
 /// How long a node may take to store the files of a running job.
 const LIVE_FILES_TIMEOUT: Duration = Duration::from_secs(3_600);
 
+/// How long a node may take to list a million files.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Without any of these options, `fetch` copies the files that the job has left.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Args)]
 #[group(multiple = false)]
@@ -46,8 +49,8 @@ impl Version {
         let request = self.with_attempt(Request::get(format!("/v1/jobs/{job}/files")));
         match (self.running, self.checkpoint) {
             (true, _) => request.query("running", true).answer_within(LIVE_FILES_TIMEOUT),
-            (_, true) => request.query("checkpoint", true),
-            _ => request,
+            (_, true) => request.query("checkpoint", true).answer_within(LIST_TIMEOUT),
+            _ => request.answer_within(LIST_TIMEOUT),
         }
     }
 
@@ -60,6 +63,12 @@ impl Version {
         } else {
             self.with_attempt(Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path))))
         }
+    }
+
+    /// The pack that has the file at `path`.
+    pub(super) fn pack(self, job: &str, path: &str, pack: FileRef) -> Request {
+        let request = self.content(job, path, pack);
+        if self.running || self.checkpoint { request } else { request.query("pack", true) }
     }
 
     fn with_attempt(self, request: Request) -> Request {

@@ -3,10 +3,12 @@
 //! Each path of the job has one source. `--data` takes its paths out of the directories of `--in`, and both take theirs
 //! out of the project.
 
+mod directory;
 mod ignore_rules;
 mod places;
 mod project;
 mod scan;
+pub(crate) mod sources;
 mod upload;
 mod written;
 
@@ -14,22 +16,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use self::directory::{send_tree, store_files};
 use flockwork_model::array::Array;
 use flockwork_model::file::{
-    DIRECTORY_MODE, FileContent, FileRef, MAX_INPUT_FILES, TOP, Tree, check_path, is_within, listed, plain_path,
+    FileContent, FileRef, MAX_DIRECTORY_FILES, TOP, check_path, is_within, listed, plain_path,
 };
 use flockwork_model::spec::Spec;
-use serde_json::{Value, json};
+use flockwork_model::stored::MAX_JOB_PATHS;
+use serde_json::Value;
 
 use super::job_options::check;
-use crate::client::{Client, Request, RetrySafety};
-use crate::output::error::{Failure, Kind};
+use crate::client::Client;
+use crate::output::error::Failure;
 use crate::output::render::note;
+pub(crate) use directory::body_of;
 pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
 pub(crate) use project::{PROJECT, Project, StoredProject, TakenOut};
 use scan::{Listing, too_large};
-use upload::upload;
 pub(crate) use upload::{progress_bar, reference_of};
 pub(crate) use written::Written;
 
@@ -146,16 +150,19 @@ impl LocalInputs {
         for (key, _, listing) in &self.listings {
             warn_of_entries(if self.data.contains(key) { "--data" } else { "--in" }, listing);
         }
-        let files = self.listings.iter().flat_map(|(.., listing)| listing.files.values());
-        let files: Vec<(&Path, u64)> = files.map(|file| (&*file.path, file.size)).collect();
-        let mut uploaded = upload(client, &files).await?.into_iter();
+        let uploaded =
+            store_files(client, &self.listings.iter().map(|(.., listing)| listing).collect::<Vec<_>>()).await?;
         let mut stored = Stored { data: self.data, ..Stored::default() };
-        for (name, form, listing) in self.listings {
-            let mut tree = listing.outline();
-            for (file, uploaded) in tree.files.values_mut().zip(&mut uploaded) {
-                *file = FileRef { executable: file.executable, ..uploaded.file };
+        for ((name, form, listing), (mut contents, _)) in self.listings.into_iter().zip(uploaded) {
+            if stored.data.contains(&name) {
+                contents.times.clear();
             }
-            let own_files = tree.files.iter().filter(|(path, _)| !listing.files[*path].is_behind_link);
+            let tree = &contents.tree;
+            let own_files = tree
+                .files
+                .iter()
+                .take(MAX_DIRECTORY_FILES + 1)
+                .filter(|(path, _)| !listing.files[*path].is_behind_link);
             let own_files: BTreeMap<String, FileRef> = own_files.map(|(path, file)| (path.clone(), *file)).collect();
             let plain = match own_files.values().next() {
                 Some(file) if form == Form::File => *file,
@@ -166,7 +173,7 @@ impl LocalInputs {
             let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(&name);
             let file = match tree.files.values().next() {
                 Some(file) if form == Form::File && !is_private() => *file,
-                _ => send_tree(client, tree, form == Form::PerTask && !listing.directories.is_empty()).await?,
+                _ => send_tree(client, contents, form == Form::PerTask && !listing.directories.is_empty()).await?,
             };
             stored.files_in.insert(name, file);
         }
@@ -254,60 +261,29 @@ fn check_limits(listings: &[(String, Form, Listing)]) -> Result<(), Failure> {
     let above = |name: &str| name.matches('/').count();
     let count: usize =
         shared.map(|(name, form, all)| all.count() + if *form == Form::File { 0 } else { above(name) }).sum();
-    if count > MAX_INPUT_FILES {
-        return Err(too_large(&format!("--in has {count} files and directories: a job may get {MAX_INPUT_FILES}")));
+    if count > MAX_JOB_PATHS {
+        return Err(too_large(&format!("--in has {count} files and directories: a job may get {MAX_JOB_PATHS}")));
     }
     let no_content = FileContent::Pieces(Vec::new()).reference();
     let files_in = listings.iter().map(|(name, ..)| (name.clone(), no_content)).collect();
     check(&Spec { command: vec!["true".to_owned()], files_in, ..Spec::default() })
 }
 
-/// Stores a directory. While the cluster has nodes of version 0.2.0, it stores only the files, with a warning. These nodes
-/// cannot give each task a directory, so `has_task_directories` needs the attributes.
-async fn send_tree(client: Option<&Client>, mut tree: Tree, has_task_directories: bool) -> Result<FileRef, Failure> {
-    if has_task_directories {
-        tree.attributes.directories.entry(TOP.to_owned()).or_insert(DIRECTORY_MODE);
-    }
-    let Some(client) = client else {
-        return tree.reference().map_err(|invalid| Failure::usage(format!("--in: {invalid}")));
-    };
-    let post = async |body| client.read(&Request::post("/v1/directories", RetrySafety::Freely).json(&body)).await;
-    if tree.attributes.is_empty() {
-        return post(json!({"files": tree.files})).await;
-    }
-    match post(json!({"files": tree.files, "attributes": tree.attributes})).await {
-        Err(refused) if matches!(refused.kind, Kind::Refused | Kind::Usage) => {
-            // If the files alone are accepted, the attributes were the cause.
-            let stored = post(json!({"files": tree.files})).await?;
-            if has_task_directories {
-                let message = "--in: a node of this cluster is too old to give each task a directory";
-                return Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"));
-            }
-            let paths = || tree.paths_that_need_attributes().map(str::to_owned);
-            if let Some(paths) = listed(paths(), paths().count()) {
-                note(&format!(
-                    "warning: --in: a node of this cluster is too old for links, empty directories and modes: {paths}"
-                ));
-            }
-            Ok(stored)
-        }
-        stored => stored,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use flockwork_model::file::DIRECTORY_MODE;
 
     #[test]
     fn too_many_files_in_several_directories_are_refused() {
         let listing = |number: usize| {
             let mut listing = Listing::default();
-            listing.directories = (0..9_999).map(|name: u32| (name.to_string(), DIRECTORY_MODE)).collect();
+            listing.directories =
+                (0..399).map(|name: u32| (format!("{name}{}", "/a".repeat(499)), DIRECTORY_MODE)).collect();
             (format!("{number}/"), Form::Directory, listing)
         };
         let listings: Vec<_> = (0..11).map(listing).collect();
         assert!(check_limits(&listings[..10]).is_ok());
-        assert!(check_limits(&listings).unwrap_err().message.contains("110000 files and directories"));
+        assert!(check_limits(&listings).unwrap_err().message.contains("2194511 files and directories"));
     }
 }

@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use flockwork_model::array::fill_text;
-use flockwork_model::file::{FileRef, MAX_DIRECTORY_FILES, TOP, Tree, listed, plain_pattern, quoted_pattern};
+use flockwork_model::file::{FileRef, TOP, listed, plain_pattern, quoted_pattern};
 use flockwork_model::resources::Memory;
+use flockwork_model::stored::{Contents, MAX_TREE_FILES};
 use globset::GlobBuilder;
 
 use super::ignore_rules::IgnoreRules;
 use super::scan::{Listing, MAX_COUNTED_FILES};
-use super::upload::upload;
 use super::written::{Notes, real_path, redirected_to, state_dir};
 use super::{of_option, send_tree, warn_of_entries};
 use crate::client::Client;
@@ -121,28 +121,24 @@ impl Project {
     /// Stores the files. Without a client, only computes their ids.
     pub(crate) async fn store(&self, client: Option<&Client>) -> Result<StoredProject, Failure> {
         warn_of_entries("--project", &self.listing);
-        let files: Vec<(&Path, u64)> = self.listing.files.values().map(|file| (&*file.path, file.size)).collect();
-        let uploaded = upload(client, &files).await.map_err(|failure| of_option("--project", failure))?;
-        let mut tree = self.listing.outline();
-        for (file, uploaded) in tree.files.values_mut().zip(&uploaded) {
-            *file = FileRef { executable: file.executable, ..uploaded.file };
-        }
-        let new = tree.files.keys().zip(&uploaded).filter_map(|(name, file)| Some((name, file.new_bytes?)));
-        let new: BTreeMap<&String, u64> = new.collect();
-        let sent = match listed(new.keys().copied().cloned(), new.len()) {
+        let (contents, new) = super::store_files(client, &[&self.listing])
+            .await
+            .map_err(|failure| of_option("--project", failure))?
+            .remove(0);
+        let sent = match listed(new.keys().cloned(), new.len()) {
             _ if client.is_none() => String::new(),
             None => "; the cluster had all of them".to_owned(),
             Some(names) => format!("; sent {}: {names}", size_text(new.values().sum())),
         };
-        let bytes = uploaded.iter().map(|uploaded| uploaded.file.size).sum();
-        note(&format!("the project has {}{sent}", amount_text(files.len(), bytes)));
+        let bytes = contents.tree.files.values().map(|file| file.size).sum();
+        note(&format!("the project has {}{sent}", amount_text(contents.tree.files.len(), bytes)));
         self.note_left_out();
         if let Some(notes) = self.notes.as_ref().filter(|_| client.is_some())
             && let Err(error) = notes.note_submit(&self.taken_out)
         {
             note(&format!("cannot save the notes about this project: {error}"));
         }
-        Ok(StoredProject { tree, variants: BTreeMap::new() })
+        Ok(StoredProject { contents, variants: BTreeMap::new() })
     }
 
     fn note_left_out(&self) {
@@ -166,7 +162,7 @@ impl Project {
 /// A project whose files are stored.
 #[derive(Debug)]
 pub(crate) struct StoredProject {
-    tree: Tree,
+    contents: Contents,
     /// The stored directories, by the paths that they lack.
     variants: BTreeMap<BTreeSet<String>, FileRef>,
 }
@@ -181,9 +177,9 @@ impl StoredProject {
         if let Some(stored) = self.variants.get(without) {
             return Ok(*stored);
         }
-        let mut tree = self.tree.clone();
-        tree.remove_all(without);
-        let stored = send_tree(client, tree, false).await.map_err(|failure| of_option("--project", failure))?;
+        let mut contents = self.contents.clone();
+        contents.tree.remove_all(without);
+        let stored = send_tree(client, contents, false).await.map_err(|failure| of_option("--project", failure))?;
         self.variants.insert(without.clone(), stored);
         Ok(stored)
     }
@@ -192,7 +188,7 @@ impl StoredProject {
 /// Refuses a project that is too large, and names its largest directories and files.
 fn check_limits(listing: &Listing) -> Result<(), Failure> {
     let (files, bytes) = (listing.file_count(), listing.files.values().map(|file| file.size).sum::<u64>());
-    if files <= MAX_DIRECTORY_FILES && bytes <= MAX_PROJECT_BYTES {
+    if files <= MAX_TREE_FILES && bytes <= MAX_PROJECT_BYTES {
         return Ok(());
     }
     let mut parts: BTreeMap<&str, (usize, u64)> = BTreeMap::new();
@@ -210,7 +206,7 @@ fn check_limits(listing: &Listing) -> Result<(), Failure> {
         "--project: the project has {}{}, and may have {}; the largest parts are {}",
         if files >= MAX_COUNTED_FILES { "at least " } else { "" },
         amount_text(files, bytes),
-        amount_text(MAX_DIRECTORY_FILES, MAX_PROJECT_BYTES),
+        amount_text(MAX_TREE_FILES, MAX_PROJECT_BYTES),
         listed(largest, 0).unwrap_or_default(),
     ))
     .with_hint("name what the job does not need in .flockworkignore, and send large inputs with --data PATH"))

@@ -10,30 +10,22 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use flockwork_model::file::{
-    FileContent, MAX_DIRECTORY_FILES, MAX_DIRECTORY_PATH_BYTES, MAX_FILE_BYTES, MAX_INPUT_FILES, TOP, Tree, check_path,
-    count_with_directories, is_within, link_destination,
+    FileContent, MAX_DIRECTORY_FILES, MAX_FILE_BYTES, TOP, Tree, check_path, count_with_directories, is_within,
+    link_destination,
 };
+use flockwork_model::stored::{Contents, MAX_TREE_FILES, needs_packs};
 
 use super::ignore_rules::IgnoreRules;
+use super::sources::LocalFile;
 use crate::output::error::Failure;
 
 /// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
-pub(super) const MAX_COUNTED_FILES: usize = 200_000;
-
-/// A local file that will be sent.
-#[derive(Debug)]
-pub(super) struct Upload {
-    pub(super) path: PathBuf,
-    pub(super) size: u64,
-    pub(super) mode: u32,
-    /// Whether the way to it has a link that leaves the sent directory.
-    pub(super) is_behind_link: bool,
-}
+pub(super) const MAX_COUNTED_FILES: usize = MAX_TREE_FILES + 200_000;
 
 /// The local entries of one stored directory, by their paths in it.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    pub(super) files: BTreeMap<String, Upload>,
+    pub(super) files: BTreeMap<String, LocalFile>,
     links: BTreeMap<String, String>,
     pub(super) directories: BTreeMap<String, u32>,
     /// Pipes, sockets and devices in directories.
@@ -88,14 +80,11 @@ impl Listing {
                     Failure::usage(message).with_hint("split the file, or let the job read it from a shared disk")
                 );
             }
-            if found.is_file() {
+            // In a large directory, the first read finds this error soon enough.
+            if found.is_file() && self.files.len() < MAX_DIRECTORY_FILES {
                 fs::File::open(path).map_err(|error| unreadable(path, &error))?;
             }
-            // The mode of a pipe says nothing about its content.
-            let mode = if found.is_file() { found.mode() } else { 0o644 };
-            let upload =
-                Upload { path: path.to_owned(), size: found.len(), mode, is_behind_link: self.links_above > 0 };
-            self.files.insert(name.to_owned(), upload);
+            self.files.insert(name.to_owned(), LocalFile::new(path.to_owned(), found, self.links_above > 0));
             return self.check_count(path);
         }
         if above.contains(&identity(found)) {
@@ -198,8 +187,8 @@ impl Listing {
 
     fn check_count(&self, at: &Path) -> Result<(), Failure> {
         let too_many = match (self.file_count(), self.directories.len()) {
-            (files, _) if files > MAX_DIRECTORY_FILES && self.rules.is_none() => format!("{MAX_DIRECTORY_FILES} files"),
-            (_, directories) if directories > MAX_INPUT_FILES => format!("{MAX_INPUT_FILES} directories"),
+            (files, _) if files > MAX_TREE_FILES && self.rules.is_none() => format!("{MAX_TREE_FILES} files"),
+            (_, directories) if directories > MAX_TREE_FILES => format!("{MAX_TREE_FILES} directories"),
             _ => return Ok(()),
         };
         Err(too_large(&format!("one --in has more than {too_many}, at {}", at.display())))
@@ -207,13 +196,11 @@ impl Listing {
 
     /// Checks the limits of a node for the whole directory.
     pub(super) fn check_size(&self) -> Result<(), Failure> {
-        if self.files.keys().map(String::len).sum::<usize>() > MAX_DIRECTORY_PATH_BYTES {
-            return Err(too_large(&format!(
-                "the paths of one --in have more than {} MiB",
-                MAX_DIRECTORY_PATH_BYTES >> 20
-            )));
+        if needs_packs(self.files.keys()) {
+            return Ok(());
         }
-        let encoded = self.outline().attributes.encode();
+        let outline = Contents::from(self.outline());
+        let encoded = if outline.needs_shards() { Ok(Vec::new()) } else { outline.tree.attributes.encode() };
         encoded
             .map(drop)
             .map_err(|invalid| Failure::usage(format!("--in: links, directories and modes: {}", invalid.message)))
@@ -225,9 +212,14 @@ impl Listing {
         for (name, upload) in &self.files {
             tree.add_file(name.clone(), no_content, upload.mode);
         }
+        self.complete(&mut tree);
+        tree
+    }
+
+    /// Adds the links and directories to a tree that has all files.
+    pub(super) fn complete(&self, tree: &mut Tree) {
         tree.attributes.links = self.links.clone();
         tree.add_directories(self.directories.clone());
-        tree
     }
 
     /// The number of files, links and directories.
@@ -293,7 +285,7 @@ mod tests {
         file.as_file().set_len(MAX_FILE_BYTES + 1).unwrap();
         assert!(listing.add("large", file.path()).unwrap_err().message.contains("may have 64 GiB"));
         file.as_file().set_len(MAX_FILE_BYTES).unwrap();
-        (0..MAX_DIRECTORY_FILES).for_each(|number| listing.add(&number.to_string(), file.path()).unwrap());
-        assert!(listing.add("more", file.path()).unwrap_err().message.contains("more than 10000 files"));
+        listing.links = (0..MAX_TREE_FILES).map(|number| (format!("{number:07}"), String::new())).collect();
+        assert!(listing.add("more", file.path()).unwrap_err().message.contains("more than 1000000 files"));
     }
 }

@@ -8,21 +8,20 @@
 //! memory holds the bytes of at most [`MAX_PARALLEL_UPLOADS`] whole pieces.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, PIECE_BYTES};
 use flockwork_model::id::ObjectId;
+use flockwork_model::resources::Memory;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-use super::scan::unreadable;
+use super::sources::{Packed, Source, pieces_of};
 use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::add_bar;
@@ -45,58 +44,92 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the upload of one piece may take. All uploads share one line, which may be slow.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// A file after its upload.
-#[derive(Debug, Clone, Copy)]
+/// The number of threads that read files for their ids.
+const MAX_READERS: usize = 4;
+
+/// A content after its upload.
+#[derive(Debug)]
 pub(super) struct Uploaded {
     pub(super) file: FileRef,
+    pub(super) packed: Packed,
     /// The bytes that the cluster did not have, or `None` if it had the whole file.
     pub(super) new_bytes: Option<u64>,
 }
 
-/// The place of a piece: the index of its file, and its offset in bytes.
-type Source = (usize, u64);
+/// The place of a piece: the index of its source, and its offset in bytes.
+type Position = (usize, u64);
 
-/// Stores the files, and returns them in the same order. Without a client, only computes their ids.
-pub(super) async fn upload(client: Option<&Client>, files: &[(&Path, u64)]) -> Result<Vec<Uploaded>, Failure> {
-    let bar = bar_of("reading", files.iter().map(|(_, size)| size).sum());
-    let read = |path: &Path| pieces_of(path, &bar).map_err(|error| unreadable(path, &error));
+/// The pieces of a source, and the files in it. `None` for a pipe that is sent.
+type Hashed = Option<(Vec<FileRef>, Packed)>;
+
+/// Stores the contents, and returns them in the same order. Without a client, only computes their ids.
+pub(super) async fn upload(client: Option<&Client>, sources: &[Source<'_>]) -> Result<Vec<Uploaded>, Failure> {
+    let mut hashed = hash_all(sources, client.is_none()).map_err(unreadable)?;
     let Some(client) = client else {
-        return files.iter().map(|(path, _)| Ok(Uploaded { file: file_of(read(path)?), new_bytes: None })).collect();
+        return Ok(hashed
+            .into_iter()
+            .flatten()
+            .map(|(pieces, packed)| Uploaded { file: file_of(pieces), packed, new_bytes: None })
+            .collect());
     };
-    // A pipe can be read only once.
-    let lists = files.iter().map(|(path, _)| path.is_file().then(|| read(path)).transpose());
-    let lists: Vec<Option<Vec<FileRef>>> = lists.collect::<Result<_, _>>()?;
-    drop(bar);
-    let mut sources: BTreeMap<FileRef, Source> = BTreeMap::new();
-    for (at, pieces) in lists.iter().enumerate() {
-        for (piece, offset) in pieces.iter().flatten().zip((0..).step_by(PIECE_BYTES)) {
-            sources.entry(*piece).or_insert((at, offset));
+    let mut positions: BTreeMap<FileRef, Position> = BTreeMap::new();
+    for (at, hashed) in hashed.iter().enumerate() {
+        for (piece, offset) in hashed.iter().flat_map(|(pieces, _)| pieces).zip((0..).step_by(PIECE_BYTES)) {
+            positions.entry(*piece).or_insert((at, offset));
         }
     }
-    let mut new_bytes: Vec<Option<u64>> = vec![None; files.len()];
-    let unstored = match missing_pieces(client, sources.keys().copied()).await? {
+    let mut new_bytes: Vec<Option<u64>> = vec![None; sources.len()];
+    let unstored = match missing_pieces(client, positions.keys().copied()).await? {
         Some(missing) => {
-            sources.retain(|piece, _| missing.contains(&piece.id));
-            sources.iter().for_each(|(piece, (at, _))| *new_bytes[*at].get_or_insert(0) += piece.size);
-            send_pieces(client, files, sources).await?
+            positions.retain(|piece, _| missing.contains(&piece.id));
+            positions.iter().for_each(|(piece, (at, _))| *new_bytes[*at].get_or_insert(0) += piece.size);
+            send_pieces(client, sources, positions).await?
         }
-        None => sources.into_keys().collect(),
+        None => positions.into_keys().collect(),
     };
-    let stored_lists = lists.into_iter().map(|list| list.filter(|all| !all.iter().any(|it| unstored.contains(it))));
-    let stored_lists: Vec<_> = stored_lists.collect();
-    let whole = files.iter().zip(&stored_lists).filter(|(_, list)| list.is_none());
-    let bar = &bar_of("sending", whole.map(|((_, size), _)| size).sum());
-    let complete = files.iter().zip(stored_lists).zip(new_bytes).map(async |(((path, _), list), new_bytes)| {
-        if let Some(pieces) = list
+    hashed.iter_mut().for_each(|it| _ = it.take_if(|(pieces, _)| pieces.iter().any(|piece| unstored.contains(piece))));
+    let bar = &bar_of(
+        "sending",
+        sources.iter().zip(&hashed).filter(|(_, it)| it.is_none()).map(|(source, _)| source.size()).sum(),
+    );
+    let complete = sources.iter().zip(hashed).zip(new_bytes).map(async |((source, hashed), new_bytes)| {
+        if let Some((pieces, packed)) = hashed
             && let Some(file) = join(client, pieces).await?
         {
-            return Ok(Uploaded { file, new_bytes });
+            return Ok(Uploaded { file, packed, new_bytes });
         }
-        let request = Request::post("/v1/files", RetrySafety::Freely).file(path, bar.clone());
+        let request = Request::post("/v1/files", RetrySafety::Freely);
+        let (request, packed) = if let Source::File((_, file)) = source {
+            (request.file(&file.path, bar.clone()), Vec::new())
+        } else {
+            source
+                .read_whole()
+                .map(|(bytes, packed)| (request.bytes(bytes).answer_within(PIECE_TIMEOUT), packed))
+                .map_err(unreadable)?
+        };
         let file: FileRef = client.read(&request).await?;
-        Ok::<_, Failure>(Uploaded { file, new_bytes: Some(file.size) })
+        Ok::<_, Failure>(Uploaded { file, packed, new_bytes: Some(file.size) })
     });
     stream::iter(complete).buffered(MAX_PARALLEL_UPLOADS).try_collect().await
+}
+
+fn hash_all(sources: &[Source<'_>], with_pipes: bool) -> io::Result<Vec<Hashed>> {
+    let bar = bar_of("reading", sources.iter().map(Source::size).sum());
+    let hash = |source: &Source<'_>| {
+        (with_pipes || source.files().iter().all(|(_, file)| !file.is_pipe)).then(|| source.hash(&bar)).transpose()
+    };
+    std::thread::scope(|scope| {
+        let shares = sources.chunks(sources.len().div_ceil(MAX_READERS).max(1));
+        let readers: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().map(hash).collect::<Vec<_>>())).collect();
+        readers
+            .into_iter()
+            .flat_map(|reader| reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+fn unreadable(error: impl std::fmt::Display) -> Failure {
+    Failure::usage(format!("--in: {error}"))
 }
 
 /// Returns the pieces that the cluster lacks, or `None` if the node is too old for this question.
@@ -107,9 +140,10 @@ async fn missing_pieces(
     #[derive(Deserialize)]
     struct Answer {
         missing: Vec<ObjectId>,
+        room_bytes: Option<u64>,
     }
     let bar = bar_of("comparing", pieces.clone().map(|piece| piece.size).sum());
-    let (mut pieces, mut missing) = (pieces.peekable(), BTreeSet::new());
+    let (all, mut pieces, mut missing, mut room) = (pieces.clone(), pieces.peekable(), BTreeSet::new(), None);
     let mut most = FIRST_ASKED_PIECES;
     while pieces.peek().is_some() {
         let (mut ids, mut bytes) = (Vec::new(), 0);
@@ -119,12 +153,25 @@ async fn missing_pieces(
         }
         let request = Request::post("/v1/pieces/missing", RetrySafety::Freely).json(&json!({"pieces": ids}));
         match client.read::<Answer>(&request.answer_within(ANSWER_TIMEOUT)).await {
-            Ok(answer) => missing.extend(answer.missing),
+            Ok(answer) => {
+                missing.extend(answer.missing);
+                room = answer.room_bytes;
+            }
             Err(failure) if failure.kind == Kind::NotFound => return Ok(None),
             Err(failure) => return Err(failure),
         }
         bar.inc(bytes);
         most = MAX_ASKED_PIECES;
+    }
+    let new_bytes = all.filter(|piece| missing.contains(&piece.id)).map(|piece| piece.size).sum();
+    // The figure is some seconds old. For a small upload, the nodes decide.
+    if let Some(room) = room.filter(|room| new_bytes > (*room).max(PIECE_BYTES as u64)) {
+        let [new, room] = [new_bytes, room].map(|bytes| Memory { bytes }.rounded());
+        return Err(Failure::new(
+            Kind::Refused,
+            format!("the new files have {new}, and the disks of the cluster have space for {room}"),
+        )
+        .with_hint("`flockwork df` shows what fills them, and `flockwork rm ID` frees space"));
     }
     Ok(Some(missing))
 }
@@ -132,16 +179,16 @@ async fn missing_pieces(
 /// Sends the pieces. Returns those that are not stored, because their files have changed meanwhile.
 async fn send_pieces(
     client: &Client,
-    files: &[(&Path, u64)],
-    sources: BTreeMap<FileRef, Source>,
+    sources: &[Source<'_>],
+    positions: BTreeMap<FileRef, Position>,
 ) -> Result<BTreeSet<FileRef>, Failure> {
-    let bar = &bar_of("sending", sources.keys().map(|piece| piece.size).sum());
+    let bar = &bar_of("sending", positions.keys().map(|piece| piece.size).sum());
     // In this order, a disk reads each file from its beginning to its end.
-    let in_order: BTreeMap<Source, FileRef> = sources.into_iter().map(|(piece, source)| (source, piece)).collect();
+    let in_order: BTreeMap<Position, FileRef> = positions.into_iter().map(|(piece, at)| (at, piece)).collect();
     let free_bytes = Semaphore::new(MAX_PARALLEL_UPLOADS * PIECE_BYTES);
     let sending = in_order.into_iter().map(async |((at, offset), piece)| {
-        let (path, _counted) = (files[at].0, free_bytes.acquire_many(piece.size as u32).await);
-        let bytes = read_at(path, offset, piece.size).map_err(|error| unreadable(path, &error))?;
+        let _counted = free_bytes.acquire_many(piece.size as u32).await;
+        let bytes = sources[at].read(offset, piece.size).map_err(unreadable)?;
         let request = Request::post("/v1/files", RetrySafety::Freely).bytes(bytes).answer_within(PIECE_TIMEOUT);
         let stored: FileRef = client.read(&request).await?;
         bar.inc(piece.size);
@@ -161,30 +208,6 @@ async fn join(client: &Client, pieces: Vec<FileRef>) -> Result<Option<FileRef>, 
     match client.read(&request.answer_within(ANSWER_TIMEOUT)).await {
         Err(failure) if failure.kind == Kind::NotFound => Ok(None),
         joined => joined.map(Some),
-    }
-}
-
-fn read_at(path: &Path, offset: u64, size: u64) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::with_capacity(size as usize));
-    file.seek(SeekFrom::Start(offset))?;
-    file.take(size).read_to_end(&mut bytes).map(|_| bytes)
-}
-
-/// Reads a file, and returns its pieces. An empty file has one empty piece.
-fn pieces_of(path: &Path, bar: &ProgressBar) -> io::Result<Vec<FileRef>> {
-    let mut file = File::open(path)?;
-    let (mut pieces, mut left) = (Vec::new(), file.metadata()?.len());
-    loop {
-        let mut bytes = Vec::with_capacity(left.min(PIECE_BYTES as u64) as usize);
-        let length = (&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes)?;
-        if length > 0 || pieces.is_empty() {
-            pieces.push(FileContent::Piece(Blob::new(bytes).reference()).reference());
-        }
-        bar.inc(length as u64);
-        left = left.saturating_sub(length as u64);
-        if length < PIECE_BYTES {
-            return Ok(pieces);
-        }
     }
 }
 

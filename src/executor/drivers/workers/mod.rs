@@ -149,7 +149,7 @@ async fn run_in_idle_worker(
         return Ok(None);
     }
     let inputs = attempt_inputs(start);
-    let fetched = files::fetch_inputs(&core.work_dirs, &core.files, &core.caches.files, pod, &inputs).await?;
+    let fetched = files::fetch_inputs(core, pod, &inputs).await?;
     let own = fetched.as_ref().map(WorkDir::own).unwrap_or_default();
     let paths: Vec<_> = inputs.submission.spec.files_in.keys().map(|name| own.join(name)).collect();
     fetched.into_iter().for_each(|work_dir| pod.keep_work_dir(work_dir));

@@ -64,7 +64,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use bytes::Bytes;
 use flockwork_model::id::NodeId;
+use flockwork_model::stored::StorageMessage;
 use flockwork_model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
 
 pub use self::call_back::{Dialled, ask_to_be_dialled};
@@ -311,6 +313,7 @@ struct Shared {
     directory: Mutex<Directory>,
     relays: Relays,
     tunnel_server: OnceLock<Box<dyn TunnelServer>>,
+    storage_inbox: OnceLock<mpsc::Sender<(NodeId, StorageMessage)>>,
 }
 
 impl Shared {
@@ -332,7 +335,10 @@ impl Shared {
         if self.config.faults.drops_from(peer.addr()) {
             return true;
         }
-        let (from, Received { frame, memory, .. }) = (peer.node, received);
+        let (from, Received { frame, storage, memory, .. }) = (peer.node, received);
+        if let Some((message, inbox)) = storage.zip(self.storage_inbox.get()) {
+            return inbox.send((from, message)).await.is_ok();
+        }
         let frame = match frame {
             Ok(frame) => frame,
             Err(UnreadableFrame { reason, kind }) => {
@@ -363,8 +369,18 @@ impl Shared {
 
     /// See [`Transport::send`].
     fn send(self: &Arc<Self>, to: NodeId, addr: SocketAddr, frame: &Frame) {
-        let is_urgent = matches!(frame, Frame::Probe(_) | Frame::Relay(_));
-        let (dropped, reason) = match connection::encode(frame, self.config.max_frame_bytes) {
+        self.send_encoded(to, addr, Some(frame), connection::encode(frame, self.config.max_frame_bytes));
+    }
+
+    fn send_encoded(
+        self: &Arc<Self>,
+        to: NodeId,
+        addr: SocketAddr,
+        frame: Option<&Frame>,
+        encoded: Result<Bytes, connection::EncodeError>,
+    ) {
+        let is_urgent = matches!(frame, Some(Frame::Probe(_) | Frame::Relay(_)));
+        let (dropped, reason) = match encoded {
             Ok(_) if self.config.faults.drops_to(addr) => (None, "a simulated fault separates the nodes".to_owned()),
             Ok(_) if to == self.config.hello.node => (None, "the receiver is this node itself".to_owned()),
             Ok(encoded) => {
@@ -428,6 +444,7 @@ impl Transport {
             directory: Mutex::default(),
             relays: Relays::default(),
             tunnel_server: OnceLock::new(),
+            storage_inbox: OnceLock::new(),
             config,
             incoming,
             gossip,
@@ -451,6 +468,23 @@ impl Transport {
     /// is in backoff, if the queue is full, or if the frame is too long.
     pub fn send(&self, to: NodeId, addr: SocketAddr, frame: &Frame) {
         self.shared.send(to, addr, frame);
+    }
+
+    /// Sends a message like a frame.
+    pub fn send_storage_message(&self, to: NodeId, addr: SocketAddr, message: &StorageMessage) {
+        self.shared.send_encoded(
+            to,
+            addr,
+            None,
+            flockwork_model::encoding::to_vec(message).map(Into::into).map_err(Into::into),
+        );
+    }
+
+    /// Returns the receiver of these messages. Only that of the first call gets any.
+    pub fn storage_messages(&self) -> mpsc::Receiver<(NodeId, StorageMessage)> {
+        let (inbox, messages) = mpsc::channel(MAX_QUEUED_GOSSIP);
+        self.shared.storage_inbox.get_or_init(|| inbox);
+        messages
     }
 
     /// Accepts connections on a further listener, until `stop` is cancelled or the transport stops.

@@ -61,9 +61,9 @@ impl Meter {
 }
 
 impl Meters {
-    pub(super) fn count_sent(&self, frame: &Frame, encoded_bytes: usize) {
+    pub(super) fn count_sent(&self, frame: Option<&Frame>, encoded_bytes: usize) {
         self.sent.add(encoded_bytes + LENGTH_BYTES);
-        if is_comparison(frame) {
+        if frame.is_some_and(is_comparison) {
             self.comparison_sent.add(encoded_bytes + LENGTH_BYTES);
         }
     }

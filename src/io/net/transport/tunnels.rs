@@ -25,6 +25,15 @@ impl Transport {
         let _ = self.shared.tunnel_server.set(server);
     }
 
+    /// Counts the bytes of a blob that a tunnel has carried, as traffic between the nodes.
+    pub fn count_blob(&self, bytes: usize, is_sent: bool) {
+        if is_sent {
+            self.shared.meters.count_sent(None, bytes)
+        } else {
+            self.shared.meters.count_received(None, bytes)
+        }
+    }
+
     /// Opens a connection to the [`TunnelServer`] of `node`, which listens at `addr`.
     ///
     /// # Errors

@@ -12,8 +12,21 @@ impl Job {
         self.submission.file.is_some()
     }
 
+    /// Whether the job has ended, and `flockwork rm` has removed its files, logs and checkpoints.
+    #[doc(hidden)]
+    pub fn is_removed(&self) -> bool {
+        self.later().removed && self.state().is_terminal()
+    }
+
     /// The stored files to which the record refers.
     pub fn files(&self) -> impl Iterator<Item = FileRef> + '_ {
+        let has_any = !self.is_removed() && !self.is_freed();
+        self.files_before_removal().take_while(move |_| has_any)
+    }
+
+    /// The same, also if the job was removed or the file was freed.
+    #[doc(hidden)]
+    pub fn files_before_removal(&self) -> impl Iterator<Item = FileRef> + '_ {
         let parts = self.submission.file.iter().flat_map(|content| content.parts());
         let specs = std::iter::once(self.spec()).chain(self.spec().steps.iter().map(|step| &step.spec));
         let resumed = specs.clone().flat_map(|spec| &spec.later().resume);
@@ -34,6 +47,9 @@ impl Job {
 
     /// The blobs to which the record refers. Each node that has the record keeps them too.
     pub fn blobs(&self) -> BTreeSet<BlobRef> {
+        if self.is_removed() {
+            return self.attempts.values().filter_map(|attempt| Some(attempt.result?.blob())).collect();
+        }
         let checkpoint = self.checkpoint.as_ref().map(|checkpoint| checkpoint.blob);
         let attempts = self.attempts.values().flat_map(|attempt| attempt.blobs());
         checkpoint.into_iter().chain(attempts).chain(self.piece()).chain(self.hook_tails()).collect()
@@ -49,7 +65,7 @@ impl Job {
 
     fn piece(&self) -> Option<BlobRef> {
         match self.submission.file.as_deref() {
-            Some(FileContent::Piece(blob)) => Some(*blob),
+            Some(FileContent::Piece(blob)) => Some(*blob).filter(|_| !self.is_freed()),
             Some(FileContent::Pieces(_) | FileContent::Directory(_)) | None => None,
         }
     }

@@ -122,6 +122,22 @@ impl Peer {
         }
     }
 
+    pub fn blobs(&self) -> &crate::blobs::Blobs {
+        &self.blobs
+    }
+
+    /// Whether a record of this node lacks the blob, and may get it.
+    pub fn misses_blob(&self, id: BlobId) -> bool {
+        self.blobs.is_missing(id) && self.blobs.jobs_of(id).into_iter().any(|job| self.may_copy_blob(job))
+    }
+
+    /// Takes a blob that this node has fetched for a client, so that it need not be fetched again.
+    pub fn handle_read_blob(&mut self, now: Now, blob: Blob) {
+        let came = self.blobs.add_content([blob]);
+        self.blobs.drop_unreferenced_content();
+        self.save_received_blobs(now, &came);
+    }
+
     /// Returns a blob that this node has in memory and not yet on disk, for nodes that ask for it.
     pub fn unstored_blob(&self, id: BlobId) -> Option<&Blob> {
         self.blobs.unstored(id)

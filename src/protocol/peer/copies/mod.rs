@@ -3,7 +3,9 @@
 mod blobs;
 pub(super) mod comparing;
 mod convergence;
+mod freeing;
 mod pushes;
 pub(super) mod quarantine;
 mod replica_roles;
 mod retention;
+mod verifying;

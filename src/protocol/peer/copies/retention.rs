@@ -281,6 +281,9 @@ impl Peer {
         }
         let hour = if self.sabotage.has(Bug::ExpireTooEarly) { u32::MAX } else { now.wall.hour() };
         let with_files = self.may_drop_files(now.moment);
+        if !with_files {
+            self.sweep_expired_files(now);
+        }
         for job in self.records.expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
             self.counters.expired += 1;
             self.drop_record(job);

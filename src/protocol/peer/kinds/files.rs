@@ -8,20 +8,26 @@
 //!   files, their expiry is postponed too.
 //! - **Delayed deletion.** After a long power failure, all expiry times have passed before the owners can postpone
 //!   them. So a node deletes no file in the first half of the retention after its start, or after it could not reach a
-//!   majority.
+//!   majority, unless all members agree that they do not need it.
+//! - **Recent saves** are not postponed. They have their time from the save, and a postponement would be a shared use.
 
+use std::collections::VecDeque;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::blob::Blob;
-use flockwork_model::file::FileContent;
-use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::file::{FileContent, PIECE_BYTES};
+use flockwork_model::id::{Clock, Generation, NodeId, ObjectId};
 use flockwork_model::job::{Job, Submission};
 use flockwork_model::spec::Durability;
+use flockwork_model::stored::{Disk, StorageMessage};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
+use crate::copies::sweep::Sweep;
+use crate::copies::verification::Verification;
 use crate::peer::Peer;
 use crate::peer::serve::CreatedJob;
 use crate::records::Held;
@@ -33,7 +39,7 @@ const ROUNDS_PER_RETENTION: u32 = 4;
 /// How fast large directories are written again with their new time. Other records would wait behind a burst of them.
 const HEAVY_BYTES_PER_SECOND: f64 = 4e6;
 
-/// The jobs of this node that need files.
+/// Which files this node keeps for longer, and which it may give up.
 #[derive(Debug)]
 pub(in crate::peer) struct KeptFiles {
     /// When the files of all jobs are kept for longer again.
@@ -48,11 +54,16 @@ pub(in crate::peer) struct KeptFiles {
     clear_recent_at: Moment,
     /// Until when no further file is kept, after a heavy one.
     paused_until: Option<Moment>,
+    /// The hour in which expired files last became candidates of `sweep`.
+    swept_hour: u32,
+    pub(in crate::peer) sweep: Sweep,
+    pub(in crate::peer) verification: Verification,
+    pub(in crate::peer) outbox: VecDeque<(NodeId, StorageMessage)>,
 }
 
 impl KeptFiles {
     /// Begins the first round soon after the start, when the node knows what it owns.
-    pub(in crate::peer) fn new(now: Moment, retention: Duration) -> Self {
+    pub(in crate::peer) fn new(now: Moment, start: Generation, retention: Duration) -> Self {
         Self {
             next_round: now + retention / (8 * ROUNDS_PER_RETENTION),
             new: BTreeSet::new(),
@@ -60,6 +71,10 @@ impl KeptFiles {
             recent: BTreeSet::new(),
             clear_recent_at: now,
             paused_until: None,
+            swept_hour: 0,
+            sweep: Sweep::new(start),
+            verification: Verification::default(),
+            outbox: VecDeque::new(),
         }
     }
 
@@ -67,9 +82,8 @@ impl KeptFiles {
         !self.to_keep.is_empty() && self.paused_until.is_none()
     }
 
-    /// Returns when the pause after a heavy file ends.
     pub(in crate::peer) fn poll_timeout(&self) -> Option<Moment> {
-        self.paused_until
+        self.paused_until.into_iter().chain(self.sweep.poll_timeout()).min()
     }
 }
 
@@ -79,22 +93,50 @@ impl Peer {
         &mut self,
         now: Now,
         id: ObjectId,
-        submission: Arc<Submission>,
+        mut submission: Arc<Submission>,
         blob: Option<Blob>,
     ) -> CreatedJob {
-        let until = now.wall + self.config.file_retention;
+        let request = submission.later().file_request.clone();
+        if request.is_some() {
+            Arc::make_mut(&mut submission).update_later(|later| later.file_request = None);
+        }
         let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
         self.save_received_blobs(now, &came);
-        let existed = self.records.get(id).is_some();
-        if existed {
-            self.write(now, id, |record, dot| record.keep_until(dot, until));
+        let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
+        let (existed, retention) = (known.is_some(), self.config.file_retention);
+        let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
+        if record.later().uses.is_some() || lowest_level_of_all(self.membership.view()) >= STORAGE_LEVEL {
+            record.add_use(dot, now.wall, retention, &request.unwrap_or_default());
         } else {
-            let mut record = Job::new(id, submission, self.next_dot());
-            record.kept_until = Some(until);
-            self.save_and_push(now, record);
+            record.keep_until(dot, now.wall + retention);
         }
+        self.save_and_push(now, record);
         self.blobs.drop_unreferenced_content();
-        self.existing_job(now, id, self.copies_wanted(Durability::Majority, self.records.partition_of(id)), existed)
+        // Each piece of a large file would wait for a replica that is off.
+        let wanted = self.copies_wanted(Durability::Majority, self.records.partition_of(id));
+        self.existing_job(now, id, wanted.min(self.targets(id).len() as u32 + 1), existed)
+    }
+
+    /// Whether this node has the record of a file that is not freed.
+    pub(in crate::peer) fn has_file(&self, id: ObjectId) -> bool {
+        self.records.get(id).is_some_and(|held| held.summary.is_file() && !held.record().is_freed())
+    }
+
+    /// Asks the members about expired files, while this node may not delete them by itself.
+    pub(in crate::peer) fn sweep_expired_files(&mut self, now: Now) {
+        if std::mem::replace(&mut self.kept_files.swept_hour, now.wall.hour()) != now.wall.hour() {
+            for file in self.records.expired(now.wall.hour(), usize::MAX, true) {
+                self.kept_files.sweep.add(now.moment, file);
+            }
+        }
+    }
+
+    /// Gossips a measurement of the disk, if it has changed much.
+    pub fn handle_disk(&mut self, disk: Disk) {
+        if disk.free > 2 * disk.reserved + PIECE_BYTES as u64 {
+            self.full_disk.handle_space();
+        }
+        self.dispatcher.report_disk(disk);
     }
 
     /// Whether this is a piece of a file whose bytes are not on disk yet.
@@ -135,15 +177,41 @@ impl Peer {
     }
 
     /// Notes a job that refers to files, so that its owner soon keeps them for longer.
-    pub(in crate::peer) fn note_new_files(&mut self, record: &Job) {
-        let names_any = !record.is_file() && record.files().next().is_some();
-        let known = self.records.get(record.id).map_or(0, |held| match held.summary.names_files() {
-            true => held.record().files().count(),
-            false => 0,
-        });
-        if names_any && known != record.files().count() {
+    pub(in crate::peer) fn note_new_files(&mut self, now: Now, record: &Job) {
+        if record.is_file() || record.files().next().is_none() {
+            return;
+        }
+        let known = self.records.get(record.id).filter(|held| held.summary.names_files());
+        if known.is_none_or(|held| self.files_to_keep(now, &held.record()) != self.files_to_keep(now, record)) {
             self.kept_files.new.insert(record.id);
         }
+    }
+
+    /// The files of a job, without those of a recent checkpoint that the job may still replace.
+    fn files_to_keep(&self, now: Now, record: &Job) -> Vec<ObjectId> {
+        let mut files: Vec<ObjectId> = record.files().map(|file| file.id).collect();
+        let is_recent = |at: Timestamp| {
+            now.wall.since(at).max(at.since(now.wall)) < self.config.file_retention / ROUNDS_PER_RETENTION
+        };
+        if let Some(checkpoint) =
+            record.checkpoint().filter(|it| is_recent(it.saved_at) && !record.state().is_terminal())
+            && lowest_level_of_all(self.membership.view()) >= STORAGE_LEVEL
+        {
+            let beside = record
+                .attempts
+                .get(&checkpoint.claim)
+                .filter(|it| it.is_live())
+                .and_then(|it| it.later().checkpoint_files);
+            let saved = beside
+                .filter(|it| !it.is_behind)
+                .and_then(|it| it.directory)
+                .into_iter()
+                .chain(checkpoint.stored.map(|it| it.content));
+            for saved in saved {
+                files.iter().position(|file| *file == saved.id).map(|at| files.remove(at));
+            }
+        }
+        files
     }
 
     /// Postpones the end of the files to which this node's jobs refer: for new jobs at once, for all from time to time.
@@ -160,12 +228,12 @@ impl Peer {
         }
         let owned = jobs.into_iter().filter(|job| self.decides_for(self.records.partition_of(*job)));
         let records = owned.filter_map(|job| self.records.get(job)).map(|held| held.record());
-        let files = records.flat_map(|record| record.files().map(|file| file.id).collect::<Vec<_>>()).collect();
+        let files = records.flat_map(|record| self.files_to_keep(now, &record)).collect();
         self.keep_files(now, files, now.wall + retention, false);
     }
 
     /// Tells the owners of these files to keep them. `are_parts` is true if the files are parts of other files.
-    fn keep_files(&mut self, now: Now, files: BTreeSet<ObjectId>, until: Timestamp, are_parts: bool) {
+    pub(super) fn keep_files(&mut self, now: Now, files: BTreeSet<ObjectId>, until: Timestamp, are_parts: bool) {
         let mut by_owner: BTreeMap<NodeId, Vec<ObjectId>> = BTreeMap::new();
         for file in files {
             if let Some(owner) = self.ring.owner(self.records.partition_of(file)) {
@@ -224,7 +292,9 @@ impl Peer {
         if let Some(content) = content.filter(|content| !(is_part && matches!(content, FileContent::Directory(_)))) {
             self.keep_files(now, content.parts().map(|part| part.id).collect(), until, true);
         }
-        self.write(now, file, |record, dot| record.keep_until(dot, until));
+        if self.has_file(file) {
+            self.write(now, file, |record, dot| record.keep_until(dot, until));
+        }
         true
     }
 }

@@ -7,6 +7,7 @@
 //! - A short retention counts as [`MIN_KEEP`]. A job that is not sealed yet stores that time for its seal.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::config::MIN_RETENTION;
@@ -123,11 +124,21 @@ impl Peer {
         let keep = retention.max(MIN_KEEP);
         let (half, until) = (now.wall + keep / 2, now.wall + keep);
         let expires_soon = |hour: u32| hour < half.hour();
+        if record.is_removed() && (with_files || record.submission.task_of.is_some()) {
+            // The other job was submitted on the other side of a network partition.
+            self.keep_files(
+                now,
+                record.file_layers().iter().map(|file| file.id).collect(),
+                now.wall + self.config.file_retention,
+                false,
+            );
+        }
         if with_files && record.has_tasks() {
             // The files of an array are those of its tasks, and of the array that it retries.
             let tasks = JobIdPrefix { low: job.of_task(0), high: job.of_task(u32::MAX), task: None };
             let tasks = self.records.with_prefix(tasks);
-            let expiring = tasks.filter(|(_, held)| held.summary.expires_hour().is_some_and(expires_soon));
+            let expiring =
+                tasks.filter(|(_, held)| record.is_removed() || held.summary.expires_hour().is_some_and(expires_soon));
             self.needed_jobs.to_keep.extend(expiring.map(|(task, _)| (task, false)));
             self.ask_to_keep(record.submission.retry_of.map(|earlier| (earlier, true)).into_iter().collect());
         }
@@ -158,15 +169,19 @@ impl Peer {
         request: &Spec,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let partition = self.records.partition_of(job);
-        // The write of any other node could be lost to a seal.
-        if !self.ownership.is_caught_up(partition) {
-            return Err(SubmitOutcome::NotOwner);
-        }
+        let record = self.owned_job(job)?;
         self.check_ttl(request).map_err(SubmitOutcome::Refused)?;
-        let record = self.records.get(job).filter(|held| !held.summary.is_file()).map(|held| held.record());
-        let record = record.ok_or_else(|| SubmitOutcome::Refused(RequestError::no_such_job(job.into())))?;
         self.keep_job(now, &record, now.wall + request.ttl.unwrap_or_default());
         Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, partition), true))
+    }
+
+    /// Returns the record of a job that this node owns. The write of any other node could be lost to a seal.
+    pub(in crate::peer) fn owned_job(&self, job: ObjectId) -> Result<Arc<Job>, SubmitOutcome> {
+        if !self.ownership.is_caught_up(self.records.partition_of(job)) {
+            return Err(SubmitOutcome::NotOwner);
+        }
+        let record = self.records.get(job).filter(|held| !held.summary.is_file()).map(|held| held.record());
+        record.ok_or_else(|| SubmitOutcome::Refused(RequestError::no_such_job(job.into())))
     }
 
     /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
@@ -174,7 +189,7 @@ impl Peer {
         self.needed_jobs.allowed_ttl = ttl;
     }
 
-    /// Limits the `ttl` of the role `submit`. No command deletes an ended job, so its space would be lost to all others.
+    /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
     pub(in crate::peer) fn check_ttl(&self, spec: &Spec) -> Result<(), RequestError> {
         let most = self.config.retention.max(ALWAYS_ALLOWED_TTL).max(self.needed_jobs.allowed_ttl);
         if spec.token_id.is_none() || spec.ttl <= Some(most) {

@@ -28,6 +28,7 @@ use flockwork_model::member::{ClusterView, NodeInfo};
 use flockwork_model::resources::Resources;
 use flockwork_model::ring::Placement;
 use flockwork_model::sharing::{Sharing, Ticket};
+use flockwork_model::stored::Disk;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
@@ -88,6 +89,7 @@ pub(crate) struct Dispatcher {
     reservations: Reservations,
     occupants: BTreeMap<ObjectId, Occupant>,
     withheld_gpus: WithheldGpus,
+    disk: Option<Disk>,
     gpu_failures: Streak,
     holds: Holds,
     bid: Option<Bid>,
@@ -118,6 +120,7 @@ impl Dispatcher {
             reservations: Reservations::new(capacity),
             occupants: BTreeMap::new(),
             withheld_gpus: WithheldGpus::default(),
+            disk: None,
             gpu_failures: Streak::default(),
             holds: Holds::default(),
             bid: None,

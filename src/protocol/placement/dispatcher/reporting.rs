@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::Load;
+use flockwork_model::stored::Disk;
 use flockwork_model::time::{Moment, Timestamp};
 
 use crate::placement::dispatcher::{Context, Dispatcher};
@@ -35,6 +36,10 @@ pub(super) struct Report {
 }
 
 impl Dispatcher {
+    pub(crate) fn report_disk(&mut self, disk: Disk) {
+        self.disk = self.disk.filter(|known| !known.differs_from(disk)).or(Some(disk));
+    }
+
     /// Reads what a member has gossiped about its waiting and its preemptible jobs.
     pub(crate) fn read_sharing_of(&mut self, cx: &Context<'_>, node: NodeId) {
         let member = cx.view.get(&node).filter(|member| member.is_live() && node != cx.me.node);
@@ -132,6 +137,7 @@ impl Dispatcher {
                 (sharing.reclaimable, self.report.reclaimable_at) = (reclaimable, Some(cx.now.moment));
             }
         }
+        sharing.disk = self.disk;
         sharing.fails_gpu_jobs = self.gpu_failures.is_long(cx.now.moment);
         (sharing.bid, sharing.widest, sharing.withheld_gpus) =
             (self.bid, self.scheduler.widest(cx.view), self.withheld_gpus);

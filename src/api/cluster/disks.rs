@@ -1,0 +1,184 @@
+//! Shows the disks of the nodes, and whose jobs fill them.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use axum::extract::State;
+use serde::Serialize;
+
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::NoQuery;
+use crate::http::json::Json;
+use crate::jobs::keeping::kept_until;
+use flockwork_model::file::{FileContent, FileRef};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
+use flockwork_model::member::Member;
+use flockwork_model::request::JobFilter;
+use flockwork_model::stored::{Disk, room_in};
+use flockwork_model::time::Timestamp;
+
+const MAX_LISTED_JOBS: usize = 20;
+
+/// The disk of a node's data directory. Each figure can be a hundredth off.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct DiskView {
+    /// The size of the file system.
+    size_bytes: u64,
+    /// Its free space.
+    free_bytes: u64,
+    /// The node's copies of files, checkpoints, results and log tails.
+    stored_bytes: u64,
+    /// Cached inputs, which give way to stored files.
+    cached_bytes: u64,
+    /// Says that the node refuses files, or soon will.
+    warning: Option<String>,
+}
+
+impl DiskView {
+    pub(crate) fn of(member: &Member) -> Option<Self> {
+        let disk = Disk::of(member)?;
+        Some(Self {
+            size_bytes: disk.size,
+            free_bytes: disk.free,
+            stored_bytes: disk.stored,
+            cached_bytes: disk.cached,
+            warning: warning(member),
+        })
+    }
+}
+
+pub(crate) fn warning(member: &Member) -> Option<String> {
+    Disk::of(member).filter(|_| member.is_live())?.warning(&member.info.name)
+}
+
+/// The use of the disks. Sizes of users and jobs count one copy, and equal directories once.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct SpaceView {
+    /// The members, by name.
+    nodes: Vec<NodeSpaceView>,
+    /// The users, the largest first.
+    users: Vec<UserSpaceView>,
+    /// The 20 largest jobs. An array includes its tasks.
+    jobs: Vec<JobSpaceView>,
+    /// False if jobs are missing, because nodes have not answered.
+    is_complete: bool,
+}
+
+/// A node and its disk.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct NodeSpaceView {
+    /// The name of the node.
+    name: String,
+    /// False if the figures are the last ones before it went away.
+    is_live: bool,
+    /// Null for a node of version 0.3.0 or older.
+    disk: Option<DiskView>,
+}
+
+/// What the jobs of one user keep.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct UserSpaceView {
+    /// The name of the token. Null for jobs without one.
+    user: Option<String>,
+    /// The size of the inputs.
+    input_bytes: u64,
+    /// The size of the files, logs and checkpoints that the jobs have left.
+    left_bytes: u64,
+}
+
+/// What one job keeps.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct JobSpaceView {
+    /// ID of the job.
+    #[schema(value_type = String)]
+    id: ObjectId,
+    /// Its name or command.
+    title: String,
+    /// Its user and its sizes.
+    #[serde(flatten)]
+    space: UserSpaceView,
+    /// When it is deleted. Null before its end.
+    #[schema(value_type = Option<String>, format = DateTime)]
+    kept_until: Option<Timestamp>,
+}
+
+/// The sizes of the inputs of jobs, and of all else that they keep, by their hashes.
+type Stored = [BTreeMap<ObjectId, u64>; 2];
+
+pub(crate) fn stored_by(job: &Job) -> Stored {
+    let (mut stored, specs) = (Stored::default(), job.spec().steps.iter().map(|step| &step.spec).chain([job.spec()]));
+    let inputs: BTreeSet<&FileRef> = specs.flat_map(|spec| spec.files_in.values()).collect();
+    let checkpoint = job.checkpoint().and_then(|it| it.stored).filter(|_| !job.is_removed()).map(|it| it.content);
+    let blobs = job.blobs().into_iter().map(|blob| FileContent::Piece(blob).reference());
+    // The large checkpoint of a job that has succeeded stays for a day.
+    let is_recent =
+        job.ended_at().is_none_or(|end| flockwork_io::clock::wall().since(end) < Duration::from_secs(24 * 3_600));
+    for file in job.files().chain(blobs).chain(checkpoint.filter(|_| is_recent)) {
+        stored[usize::from(!inputs.contains(&file))].insert(file.id, file.size);
+    }
+    stored
+}
+
+impl UserSpaceView {
+    fn new(user: Option<String>, stored: Stored) -> Self {
+        let [input_bytes, left_bytes] = stored.map(|files| files.into_values().fold(0, u64::saturating_add));
+        Self { user, input_bytes, left_bytes }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.input_bytes.saturating_add(self.left_bytes)
+    }
+}
+
+/// Show the use of the disks
+///
+/// The node reads all jobs and tasks for this, which takes a few seconds for a hundred thousand.
+#[utoipa::path(get, path = "/v1/disks", tag = "files", operation_id = "get_disks", security(("token" = ["read"])),
+    responses((status = 200, body = SpaceView)))]
+pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<SpaceView>, ApiError> {
+    let (mut found, retention) = (Vec::new(), app.handle().retention());
+    let note = |job: &Job| {
+        let (space, title) =
+            (UserSpaceView::new(job.spec().submitted_by.clone(), Stored::default()), job.spec().title());
+        found.push((
+            JobSpaceView { id: job.id, title, space, kept_until: kept_until(job, retention) },
+            stored_by(job),
+            job.has_tasks(),
+        ));
+    };
+    let mut is_complete = app.for_each_job(JobFilter::default(), note).await?;
+    let (mut jobs, mut users) = (Vec::new(), BTreeMap::<_, Stored>::new());
+    let add = |all: &mut Stored, own: Stored| all.iter_mut().zip(own).for_each(|(all, own)| all.extend(own));
+    for (job, mut stored, has_tasks) in found {
+        if has_tasks {
+            let filter = JobFilter { array: Some(job.id), ..JobFilter::default() };
+            is_complete &= app.for_each_job(filter, |task| add(&mut stored, stored_by(task))).await.unwrap_or(false);
+        }
+        add(users.entry(job.space.user.clone()).or_default(), stored.clone());
+        jobs.push(JobSpaceView { space: UserSpaceView::new(job.space.user, stored), ..job });
+    }
+    jobs.retain(|job| job.space.bytes() > 0);
+    jobs.sort_by_key(|job| Reverse(job.space.bytes()));
+    jobs.truncate(MAX_LISTED_JOBS);
+    let mut users: Vec<_> = users.into_iter().map(|(user, stored)| UserSpaceView::new(user, stored)).collect();
+    users.sort_by_key(|user| Reverse(user.bytes()));
+    let node =
+        |it: &Member| NodeSpaceView { name: it.info.name.clone(), is_live: it.is_live(), disk: DiskView::of(it) };
+    let mut nodes: Vec<_> = app.handle().snapshot().view.values().map(node).collect();
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(Json(SpaceView { nodes, users, jobs, is_complete }))
+}
+
+pub(crate) fn room(app: &App) -> Option<u64> {
+    room_in(&app.handle().snapshot().view, app.handle().config()?.cluster.replicas as usize)
+}
+
+/// The names of the members without which no shared file is freed.
+pub(crate) fn absent_nodes(app: &App) -> Vec<String> {
+    flockwork_model::stored::absent_holders(&app.handle().snapshot().view)
+        .map(|member| member.info.name.clone())
+        .collect()
+}

@@ -1,0 +1,118 @@
+//! Removes the files, logs and checkpoints of an ended job, with those of its tasks and steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::extract::State;
+use serde::Serialize;
+
+use super::keeping::MAX_JOBS_PER_CALL;
+use crate::app::App;
+use crate::auth::requester::Requester;
+use crate::cluster::disks::{absent_nodes, stored_by};
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{JobPath, NoQuery};
+use crate::http::json::Json;
+use flockwork_model::features::{STORAGE_LEVEL, require_of_all};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
+use flockwork_model::request::{ErrorCode, JobFilter};
+
+/// What a removal has done.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct RemovalView {
+    /// ID of the job.
+    #[schema(value_type = String)]
+    id: ObjectId,
+    /// The size of the files, logs and checkpoints that it had left. Those that another job uses stay.
+    left_bytes: u64,
+    /// The size of its inputs. Each also stays for a day after its last upload.
+    input_bytes: u64,
+    /// The nodes that are away. The space becomes free when they are back or forgotten, and else after a day.
+    waits_for: Vec<String>,
+}
+
+/// Remove the files of a job
+///
+/// Deletes the files, logs and checkpoints of an ended job, and of its tasks and steps. Its record stays, with a small result.
+/// Only the submitter and administrators may do this, and it cannot be undone.
+#[utoipa::path(delete, path = "/v1/jobs/{id}/files", tag = "files", operation_id = "remove_job_files", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 200, body = RemovalView),
+        (status = 409, description = "The job has not ended, another job waits for its files, or a node is too old", body = ErrorBody)))]
+pub(crate) async fn remove(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<RemovalView>, ApiError> {
+    let job = app.job(prefix).await?.record;
+    Requester::current().check_change(job.shown_id(), job.spec())?;
+    prefix.task.map_or(Ok(()), |number| job.check_own_number(number, "rm"))?;
+    require_of_all(&app.handle().snapshot().view, STORAGE_LEVEL, "the removal of files")?;
+    let mut parts = Parts::default();
+    parts.add_with_tasks(&app, &job).await?;
+    for (step, _) in job.steps() {
+        match app.job(step.into()).await {
+            Err(error) if error.status == axum::http::StatusCode::NOT_FOUND => {}
+            found => parts.add_with_tasks(&app, &found?.record).await?,
+        }
+    }
+    let (mut reader, array) = (None, job.submission.task_of.map(|task| task.array));
+    let note_reader = |other: &Job| {
+        if other.spec().files_from.values().any(|source| parts.ids.contains(source) || Some(*source) == array) {
+            reader = Some(other.shown_id());
+        }
+    };
+    app.for_each_job(JobFilter { unfinished: true, dependent: true, ..JobFilter::default() }, note_reader).await?;
+    if let Some(reader) = reader {
+        return Err(not_yet(&reader, &format!("needs the files of job {}", job.shown_id())));
+    }
+    for jobs in Vec::from_iter(parts.ids).chunks(MAX_JOBS_PER_CALL) {
+        let outcomes = app.in_time(app.handle().remove(jobs)).await?;
+        if let Some(error) = outcomes.into_iter().filter_map(Result::err).find(|it| it.code != ErrorCode::NotFound) {
+            return Err(ApiError::from(error).with_hint("a part may be removed already: repeat the request"));
+        }
+    }
+    let [input_bytes, left_bytes] = parts.stored.map(|files| files.into_values().fold(0, u64::saturating_add));
+    Ok(Json(RemovalView { id: job.id, left_bytes, input_bytes, waits_for: absent_nodes(&app) }))
+}
+
+/// The records to which a removal applies.
+#[derive(Default)]
+struct Parts {
+    ids: BTreeSet<ObjectId>,
+    stored: [BTreeMap<ObjectId, u64>; 2],
+    unfinished: Option<String>,
+}
+
+impl Parts {
+    fn add(&mut self, job: &Job) {
+        self.ids.insert(job.id);
+        self.stored.iter_mut().zip(stored_by(job)).for_each(|(all, own)| all.extend(own));
+        if !job.state().is_terminal() {
+            self.unfinished.get_or_insert_with(|| job.shown_id());
+        }
+    }
+
+    async fn add_with_tasks(&mut self, app: &App, job: &Job) -> Result<(), ApiError> {
+        self.add(job);
+        if job.has_tasks() && self.unfinished.is_none() {
+            app.for_each_job(JobFilter { array: Some(job.id), ..JobFilter::default() }, |task| self.add(task)).await?;
+        }
+        self.unfinished.as_ref().map_or(Ok(()), |id| Err(not_yet(id, "has not ended")))
+    }
+}
+
+fn not_yet(job: &str, why: &str) -> ApiError {
+    ApiError::conflict(format!("job {job} {why}"))
+        .with_hint(format!("wait for its end, or end it with `flockwork cancel {job}`"))
+}
+
+pub(super) fn refuse_removed(job: &Job) -> Result<(), ApiError> {
+    if job.is_removed() {
+        return Err(ApiError::not_found(format!(
+            "the files, logs and checkpoints of job {} were removed by `flockwork rm`",
+            job.shown_id()
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,161 @@
+//! `flockwork df` shows what fills the disks, and `flockwork rm` frees the space of ended jobs.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde::Deserialize;
+
+use super::with_spinner;
+use crate::client::{Request, RetrySafety};
+use crate::output::error::{Outcome, exit};
+use crate::output::render::{OutputForm, local_date_and_time, note, printable, short_id};
+use crate::session::Session;
+use flockwork_model::file::listed;
+use flockwork_model::resources::Memory;
+use flockwork_model::time::Timestamp;
+
+/// Both requests read all tasks of their jobs.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Args)]
+pub(crate) struct RmArgs {
+    /// Ended jobs, tasks, arrays or flows
+    #[arg(value_name = "ID", required = true)]
+    jobs: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Space {
+    nodes: Vec<Node>,
+    users: Vec<Kept>,
+    jobs: Vec<Kept>,
+    is_complete: bool,
+}
+
+#[derive(Deserialize)]
+struct Node {
+    name: String,
+    is_live: bool,
+    disk: Option<Disk>,
+}
+
+#[derive(Deserialize)]
+struct Disk {
+    size_bytes: u64,
+    free_bytes: u64,
+    stored_bytes: u64,
+    cached_bytes: u64,
+    warning: Option<String>,
+}
+
+/// What a user or a job keeps, or what a removed job has kept.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Kept {
+    id: String,
+    title: String,
+    user: Option<String>,
+    input_bytes: u64,
+    left_bytes: u64,
+    kept_until: Option<Timestamp>,
+    waits_for: Vec<String>,
+}
+
+impl Kept {
+    fn cells(&self) -> Vec<String> {
+        vec![printable(self.user.as_deref().unwrap_or("-")).into_owned(), size(self.input_bytes), size(self.left_bytes)]
+    }
+}
+
+fn size(bytes: u64) -> String {
+    Memory { bytes }.rounded()
+}
+
+pub(crate) async fn df(session: &Session) -> Outcome {
+    let request = Request::get("/v1/disks").answer_within(ANSWER_TIMEOUT);
+    let answer = with_spinner("reading all jobs", session.client()?.ask(&request)).await?;
+    let (Space { nodes, users, jobs, is_complete }, printer) = (answer.read()?, session.printer);
+    match printer.form {
+        OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
+        OutputForm::Id => jobs.iter().try_for_each(|job| printer.line(&job.id))?,
+        OutputForm::Table | OutputForm::Wide => {
+            let node_row = |Node { name, is_live, disk }: &Node| {
+                let sizes =
+                    disk.as_ref().map(|it| [it.stored_bytes, it.cached_bytes, it.free_bytes, it.size_bytes].map(size));
+                let name = format!("{}{}", printable(name), if *is_live { "" } else { " (away)" });
+                [name].into_iter().chain(sizes.unwrap_or(["-"; 4].map(str::to_owned))).collect()
+            };
+            let job_row = |job: &Kept| {
+                let until = job.kept_until.map_or("-".to_owned(), local_date_and_time);
+                [vec![short_id(&job.id)], job.cells(), vec![until, printable(&job.title).into_owned()]].concat()
+            };
+            let tables = [
+                printer.format_table(
+                    &["NODE", "STORED", "CACHED", "FREE", "SIZE"],
+                    &["NODE"],
+                    nodes.iter().map(node_row).collect(),
+                ),
+                printer.format_table(
+                    &["USER", "INPUTS", "OUTPUTS"],
+                    &["USER"],
+                    users.iter().map(Kept::cells).collect(),
+                ),
+                printer.format_table(
+                    &["JOB", "USER", "INPUTS", "OUTPUTS", "KEPT UNTIL", "NAME"],
+                    &["NAME"],
+                    jobs.iter().map(job_row).collect(),
+                ),
+            ];
+            printer.line(&tables[..if jobs.is_empty() { 1 } else { 3 }].join("\n\n"))?;
+            nodes
+                .iter()
+                .filter_map(|node| node.disk.as_ref()?.warning.as_ref())
+                .for_each(|text| note(&format!("warning: {text}")));
+        }
+    }
+    if !is_complete {
+        note("warning: some jobs are missing, because nodes have not answered");
+    }
+    Ok(exit::SUCCESS)
+}
+
+pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
+    let (client, printer, mut answers, mut absent) = (session.client()?, session.printer, Vec::new(), Vec::new());
+    let names = session.with_whole_list(&args.jobs)?;
+    // A mistyped id must delete nothing.
+    for name in &names {
+        client.ask(&Request::get(format!("/v1/jobs/{}", session.name_in_path(name)?))).await?;
+    }
+    for name in &names {
+        let request = Request::delete(format!("/v1/jobs/{}/files", session.name_in_path(name)?), RetrySafety::Freely)
+            .answer_within(ANSWER_TIMEOUT);
+        let answer = with_spinner("removing", client.ask(&request)).await?;
+        let Kept { id, input_bytes, left_bytes, waits_for, .. } = answer.read()?;
+        match printer.form {
+            OutputForm::Json => answers.push(answer.body),
+            OutputForm::Jsonl => printer.json(&answer.body)?,
+            OutputForm::Id => printer.line(&id)?,
+            OutputForm::Table | OutputForm::Wide => {
+                let inputs = (input_bytes > 0)
+                    .then(|| format!("; its {} of inputs go a day after their last upload", size(input_bytes)));
+                let shown = if name.contains('.') { name.clone() } else { short_id(&id) };
+                printer.message(&format!(
+                    "{shown}: removed {} of outputs{}",
+                    size(left_bytes),
+                    inputs.unwrap_or_default()
+                ))?;
+            }
+        }
+        absent = waits_for;
+    }
+    if printer.form == OutputForm::Json {
+        printer.json(&answers.into())?;
+    }
+    match listed(absent.iter().cloned(), absent.len()) {
+        Some(names) => {
+            note(&format!("the space becomes free after a day, or when these nodes are back or forgotten: {names}"))
+        }
+        None => note("the space becomes free within a minute, except for files that other jobs use"),
+    }
+    Ok(exit::SUCCESS)
+}

@@ -1,0 +1,124 @@
+//! Stores the files of local directories in the cluster, and then their lists.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::scan::Listing;
+use super::sources::Source;
+use super::upload::upload;
+use crate::client::{Client, Request, RetrySafety};
+use crate::cluster::nodes::NodeList;
+use crate::jobs::with_spinner;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
+use flockwork_model::features::STORAGE_LEVEL;
+use flockwork_model::file::{Attributes, DIRECTORY_MODE, FileContent, FileRef, MAX_DIRECTORY_FILES, TOP, Tree, listed};
+use flockwork_model::spec::InvalidField;
+use flockwork_model::stored::shards::{self, Assembly};
+use flockwork_model::stored::{Contents, DirectoryBody, TimeOrder, needs_packs};
+
+/// How long a node may take to check the list of a large directory.
+const LARGE_LIST_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Stores the files. Returns each directory with the bytes that were sent, by the names of their files.
+pub(super) async fn store_files(
+    client: Option<&Client>,
+    listings: &[&Listing],
+) -> Result<Vec<(Contents, BTreeMap<String, u64>)>, Failure> {
+    if let Some(client) = client.filter(|_| listings.iter().any(|listing| needs_packs(listing.files.keys()))) {
+        require_shards(client).await?;
+    }
+    let numbered = listings
+        .iter()
+        .enumerate()
+        .flat_map(|(at, listing)| Source::all_of(&listing.files).into_iter().map(move |it| (at, it)));
+    let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
+    let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
+    for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(upload(client, &sources).await?) {
+        let (contents, sent) = &mut stored[at];
+        source.add_to(contents, uploaded.file, &uploaded.packed);
+        let name = match source.files() {
+            [(first, _), .., (last, _)] => format!("{first} to {last}"),
+            files => files.iter().map(|(name, _)| name.as_str()).collect(),
+        };
+        sent.extend(uploaded.new_bytes.map(|bytes| (name, bytes)));
+    }
+    stored.iter_mut().zip(listings).for_each(|((contents, _), listing)| listing.complete(&mut contents.tree));
+    Ok(stored)
+}
+
+async fn require_shards(client: &Client) -> Result<(), Failure> {
+    let nodes = client.read::<NodeList>(&Request::get("/v1/nodes")).await?.nodes;
+    let old =
+        nodes.iter().find(|it| it["state"] != "left" && it["feature_level"].as_u64() < Some(STORAGE_LEVEL.into()));
+    old.and_then(|node| node["name"].as_str()).map_or(Ok(()), |name| {
+        Err(Failure::usage(format!("node {name} is too old for directories of more than {MAX_DIRECTORY_FILES} files"))
+            .with_hint("upgrade it first, or send an archive"))
+    })
+}
+
+/// Returns the request for a directory. A large one is listed by its stored `shards`.
+pub(crate) fn body_of(contents: &Contents, shards: Vec<FileRef>) -> DirectoryBody {
+    let times = contents.time_order().iter().flat_map(TimeOrder::ranks).collect();
+    let Tree { files, attributes } = if shards.is_empty() { contents.tree.clone() } else { Tree::default() };
+    DirectoryBody { files, attributes, shards, times }
+}
+
+/// Stores a directory. Older nodes get no times, and those of version 0.2.0 only the files, with a warning. These nodes
+/// cannot give each task a directory, so `has_task_directories` needs the attributes.
+pub(super) async fn send_tree(
+    client: Option<&Client>,
+    mut contents: Contents,
+    has_task_directories: bool,
+) -> Result<FileRef, Failure> {
+    if has_task_directories {
+        contents.tree.attributes.directories.entry(TOP.to_owned()).or_insert(DIRECTORY_MODE);
+    }
+    let shards = if contents.needs_shards() { shards::encode(&contents) } else { Vec::new() };
+    let Some(client) = client else {
+        return reference_of(&contents.tree, shards).map_err(|invalid| Failure::usage(format!("--in: {invalid}")));
+    };
+    let request =
+        |body: &DirectoryBody| Request::post("/v1/directories", RetrySafety::Freely).json(&serde_json::json!(body));
+    if !shards.is_empty() {
+        let stored = upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>()).await?;
+        let request = request(&body_of(&contents, stored.iter().map(|shard| shard.file).collect()));
+        return with_spinner("storing the list of files", client.read(&request.answer_within(LARGE_LIST_TIMEOUT)))
+            .await;
+    }
+    let mut body = body_of(&contents, Vec::new());
+    let stored = loop {
+        match client.read(&request(&body)).await {
+            Err(failure) if !matches!(failure.kind, Kind::Refused | Kind::Usage) => return Err(failure),
+            Err(_) if !body.times.is_empty() => body.times.clear(),
+            // If the files alone are accepted, the attributes were the cause.
+            Err(_) if !body.attributes.is_empty() => body.attributes = Attributes::default(),
+            stored => break stored?,
+        }
+    };
+    if body.attributes == contents.tree.attributes {
+        return Ok(stored);
+    }
+    if has_task_directories {
+        let message = "--in: a node of this cluster is too old to give each task a directory";
+        return Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"));
+    }
+    let paths = || contents.tree.paths_that_need_attributes().map(str::to_owned);
+    if let Some(paths) = listed(paths(), paths().count()) {
+        note(&format!(
+            "warning: --in: a node of this cluster is too old for links, empty directories and modes: {paths}"
+        ));
+    }
+    Ok(stored)
+}
+
+fn reference_of(tree: &Tree, shards: Vec<Bytes>) -> Result<FileRef, InvalidField> {
+    if shards.is_empty() {
+        return tree.reference();
+    }
+    let mut assembly = Assembly::default();
+    shards.into_iter().try_for_each(|shard| assembly.add(shard))?;
+    Ok(FileContent::Directory(assembly.finish().1).reference())
+}

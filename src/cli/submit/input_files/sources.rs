@@ -1,0 +1,162 @@
+//! Divides the local files of a directory into what is sent: single files, and packs of small ones.
+
+use std::collections::BTreeMap;
+use std::fs::{File, Metadata};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use indicatif::ProgressBar;
+
+use flockwork_model::blob::Blob;
+use flockwork_model::file::{FileContent, FileRef, PIECE_BYTES};
+use flockwork_model::stored::{Contents, MAX_PACKED_BYTES, Pack, PackCutter, PackPlace, needs_packs};
+
+/// A local file that will be sent.
+#[derive(Debug)]
+pub(crate) struct LocalFile {
+    pub(crate) path: PathBuf,
+    pub(crate) size: u64,
+    pub(crate) mode: u32,
+    /// In nanoseconds since 1970.
+    modified: i64,
+    /// A pipe can be read only once.
+    pub(crate) is_pipe: bool,
+    /// Whether the way to it has a link that leaves the sent directory.
+    pub(crate) is_behind_link: bool,
+}
+
+impl LocalFile {
+    pub(crate) fn new(path: PathBuf, found: &Metadata, is_behind_link: bool) -> Self {
+        let modified = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
+        // The mode of a pipe says nothing about its content.
+        let mode = if found.is_file() { found.mode() } else { 0o644 };
+        Self { path, size: found.len(), mode, modified, is_pipe: !found.is_file(), is_behind_link }
+    }
+
+    fn with_path(&self, error: &io::Error) -> io::Error {
+        io::Error::new(error.kind(), format!("cannot read {}: {error}", self.path.display()))
+    }
+
+    fn read_at(&self, offset: u64, size: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(size as usize);
+        let read = File::open(&self.path).and_then(|mut file| {
+            (offset > 0).then(|| file.seek(SeekFrom::Start(offset))).transpose()?;
+            file.take(size).read_to_end(&mut bytes)
+        });
+        read.map(|_| bytes).map_err(|error| self.with_path(&error))
+    }
+}
+
+/// A local file with its path in the stored directory.
+type Named<'a> = (&'a String, &'a LocalFile);
+
+/// The content of one stored file.
+#[derive(Debug)]
+pub(crate) enum Source<'a> {
+    File(Named<'a>),
+    Pack(Vec<Named<'a>>),
+    Shard(Bytes),
+}
+
+/// The references and offsets of the files in a pack.
+pub(crate) type Packed = Vec<(FileRef, u32)>;
+
+impl<'a> Source<'a> {
+    pub(crate) fn all_of(files: &'a BTreeMap<String, LocalFile>) -> Vec<Self> {
+        let (mut all, mut pack, mut cutter, packs) =
+            (Vec::new(), Vec::new(), PackCutter::default(), needs_packs(files.keys()));
+        for (name, file) in files {
+            if !packs || file.size > MAX_PACKED_BYTES || file.is_pipe {
+                all.push(Self::File((name, file)));
+                continue;
+            }
+            pack.push((name, file));
+            if cutter.ends_with(name, file.size) {
+                all.push(Self::Pack(std::mem::take(&mut pack)));
+            }
+        }
+        all.extend((!pack.is_empty()).then_some(Self::Pack(pack)));
+        all
+    }
+
+    pub(crate) fn files(&self) -> &[Named<'a>] {
+        match self {
+            Self::File(file) => std::slice::from_ref(file),
+            Self::Pack(files) => files,
+            Self::Shard(_) => &[],
+        }
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        if let Self::Shard(bytes) = self {
+            bytes.len() as u64
+        } else {
+            self.files().iter().map(|(_, file)| file.size).sum()
+        }
+    }
+
+    /// Reads the piece at this offset.
+    pub(crate) fn read(&self, offset: u64, size: u64) -> io::Result<Vec<u8>> {
+        match self {
+            Self::File((_, file)) => file.read_at(offset, size),
+            Self::Pack(files) => {
+                Ok(files.iter().map(|(_, file)| file.read_at(0, file.size)).collect::<io::Result<Vec<_>>>()?.concat())
+            }
+            Self::Shard(bytes) => Ok(bytes.to_vec()),
+        }
+    }
+
+    /// Reads a pack or a shard.
+    pub(crate) fn read_whole(&self) -> io::Result<(Vec<u8>, Packed)> {
+        let Self::Pack(files) = self else { return Ok((self.read(0, self.size())?, Vec::new())) };
+        let mut pack = Pack::default();
+        let add = |(_, file): &Named<'_>| match file.read_at(0, file.size + 1)? {
+            content if content.len() as u64 == file.size => Ok(pack.add(content)),
+            _ => Err(file.with_path(&io::Error::other("its size has changed since it was listed"))),
+        };
+        let packed = files.iter().map(add).collect::<io::Result<_>>()?;
+        Ok((pack.bytes, packed))
+    }
+
+    /// Reads the content, and returns its pieces.
+    pub(super) fn hash(&self, bar: &ProgressBar) -> io::Result<(Vec<FileRef>, Packed)> {
+        if let Self::File((_, file)) = self {
+            return Ok((pieces_of(&file.path, bar).map_err(|error| file.with_path(&error))?, Vec::new()));
+        }
+        let (bytes, packed) = self.read_whole()?;
+        bar.inc(bytes.len() as u64);
+        Ok((vec![FileContent::Piece(Blob::new(bytes).reference()).reference()], packed))
+    }
+
+    /// Adds the files to a directory, after this content was stored.
+    pub(crate) fn add_to(&self, contents: &mut Contents, stored: FileRef, packed: &Packed) {
+        for (at, (name, local)) in self.files().iter().enumerate() {
+            let file = packed.get(at).map_or(stored, |(file, offset)| {
+                contents.places.entry(file.id).or_insert(PackPlace { pack: stored, offset: *offset });
+                *file
+            });
+            contents.tree.add_file((*name).clone(), file, local.mode);
+            contents.times.insert((*name).clone(), local.modified);
+        }
+    }
+}
+
+/// Reads a file, and returns its pieces. An empty file has one empty piece.
+pub(super) fn pieces_of(path: &Path, bar: &ProgressBar) -> io::Result<Vec<FileRef>> {
+    let mut file = File::open(path)?;
+    let (mut pieces, mut left) = (Vec::new(), file.metadata()?.len());
+    loop {
+        let mut bytes = Vec::with_capacity(left.min(PIECE_BYTES as u64) as usize);
+        let length = (&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes)?;
+        if length > 0 || pieces.is_empty() {
+            pieces.push(FileContent::Piece(Blob::new(bytes).reference()).reference());
+        }
+        bar.inc(length as u64);
+        left = left.saturating_sub(length as u64);
+        if length < PIECE_BYTES {
+            return Ok(pieces);
+        }
+    }
+}

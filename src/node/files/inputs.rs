@@ -1,0 +1,216 @@
+//! Writes stored files and directories into the directory of a job. A large directory is read shard by shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::SystemTime;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::ClusterFiles;
+use super::directories::Directory;
+use flockwork_executor::{InputFile, JobInputs, Parts};
+use flockwork_io::log::warn;
+use flockwork_model::file::{FileRef, TOP, check_path, usual_mode};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::request::{ErrorCode, JobFilter, RequestError};
+use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
+use flockwork_model::wire::MAX_LIST_RECORDS;
+
+/// The number of directories of tasks that are read at the same time.
+const MAX_PARALLEL_FILES: usize = 8;
+/// A directory of `data` with so many entries is built once. A smaller one is linked for each job in a few milliseconds.
+const MIN_SHARED_ENTRIES: usize = 256;
+
+/// The rank of the newest file of a directory, and the modification time that it gets.
+#[derive(Debug, Clone, Copy)]
+struct Newest(i64, SystemTime);
+
+impl Newest {
+    fn among(ranks: impl Iterator<Item = i64>) -> Self {
+        // File systems take their times from a clock that can be a tick behind.
+        Self(ranks.max().unwrap_or_default(), SystemTime::now() - Duration::from_secs(1))
+    }
+
+    fn of(contents: &Contents) -> Self {
+        Self::among(contents.times.values().copied())
+    }
+}
+
+impl ClusterFiles {
+    /// Writes an input file of a job into its directory `dir`. See `files_in` of [`Spec`](flockwork_model::spec::Spec) for
+    /// the meaning of `name`.
+    pub(super) async fn write_input(
+        &self,
+        file: FileRef,
+        dir: &Path,
+        name: &str,
+        inputs: &JobInputs,
+    ) -> Result<(), RequestError> {
+        let own_path = name.strip_suffix('/').unwrap_or(name);
+        if own_path != TOP {
+            check_path("files_in", own_path)
+                .map_err(|invalid| RequestError::new(ErrorCode::NotFound, invalid.to_string()))?;
+        }
+        let path = if own_path == TOP { dir.to_owned() } else { dir.join(own_path) };
+        let is_data = inputs.is_data(name);
+        let Some(directory) = self.directory(file, inputs.submit.filter(|_| !is_data)).await? else {
+            inputs.add([own_path])?;
+            let input = InputFile { file, path: dir.join(name), mode: usual_mode(file), modified: None, place: None };
+            return inputs.write_files(vec![input], is_data, &|file| self.download(file, inputs)).await;
+        };
+        if name.ends_with('/') {
+            inputs.add([own_path])?;
+            if !is_data || !directory.has_entries(MIN_SHARED_ENTRIES) {
+                return self.write_directory(&directory, &path, is_data, inputs).await;
+            }
+            return inputs
+                .share_tree(file, own_path, &path, &|inputs, path| {
+                    let (this, directory) = (self.clone(), directory.clone());
+                    Box::pin(async move { this.write_directory(&directory, path, true, inputs).await })
+                })
+                .await;
+        }
+        let mut own = self
+            .select(&directory, name)
+            .await?
+            .ok_or_else(|| RequestError::new(ErrorCode::NotFound, "the stored directory has no file with this path"))?;
+        // A job may change a file that it names. The files of a directory keep their modes.
+        if let Some(mode) = own.tree.attributes.modes.get_mut(name) {
+            *mode |= 0o200;
+        }
+        self.write_tree(&own, dir, is_data, Newest::of(&own), inputs).await
+    }
+
+    async fn write_directory(
+        &self,
+        directory: &Directory,
+        dir: &Path,
+        is_data: bool,
+        inputs: &JobInputs,
+    ) -> Result<(), RequestError> {
+        if let Directory::Listed(contents) = directory {
+            return self.write_tree(contents, dir, is_data, Newest::of(contents), inputs).await;
+        }
+        let mut ranks = directory.ranks().into_iter();
+        let newest = Newest::among(ranks.clone());
+        let writing = self.read_shards(directory).map_ok(move |mut shard| {
+            shard.set_times(&mut ranks);
+            async move { self.write_tree(&shard, dir, is_data, newest, inputs).await }
+        });
+        writing.try_buffer_unordered(2).try_collect().await
+    }
+
+    /// Writes a directory. Leaves out the large result and the output of a job: they have absolute names, which must not
+    /// leave the directory.
+    async fn write_tree(
+        &self,
+        contents: &Contents,
+        dir: &Path,
+        is_data: bool,
+        newest: Newest,
+        inputs: &JobInputs,
+    ) -> Result<(), RequestError> {
+        inputs.add_tree(&contents.tree, dir)?;
+        let files = contents.named_files().map(|(name, file)| InputFile {
+            file: *file,
+            path: dir.join(name),
+            mode: contents.tree.mode_of(name, *file),
+            modified: contents.times.get(name).map(|rank| TimeOrder::time_of(*rank, newest.0, newest.1)),
+            place: contents.places.get(&file.id).copied(),
+        });
+        let files = files.collect();
+        inputs.write_files(files, is_data, &|file| self.download(file, inputs)).await
+    }
+
+    /// Writes the files that a job, or all tasks of an array, left into `dir`.
+    pub(super) async fn write_left(&self, job: ObjectId, dir: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
+        let found = self.look_up(job).await?;
+        if !found.record.state().is_terminal() {
+            // The owner has seen the end of the job, but this replica has not.
+            return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
+        }
+        if found.record.is_flow() {
+            let message = format!("job {job} is a flow, and only its steps have files");
+            return Err(RequestError::new(ErrorCode::Conflict, message));
+        }
+        let (_turn, left) = if found.record.has_tasks() {
+            (Some(inputs.uncounted_list.lock().await), self.left_by_array(&found.record).await?)
+        } else {
+            (None, BTreeSet::from([found.record.file_layers()]))
+        };
+        let reading = stream::iter(left).map(|layers| self.combined(layers)).buffered(MAX_PARALLEL_FILES);
+        let mut directories = std::pin::pin!(reading);
+        let (mut all, mut contested) = (Contents::default(), BTreeSet::new());
+        // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
+        while all.tree.entries() + contested.len() <= MAX_JOB_PATHS
+            && let Some((left, _)) = directories.try_next().await?
+        {
+            all.merge(&left, &mut contested).map_err(|name| {
+                let message = format!("several tasks of job {job} have left different files `{name}`");
+                RequestError::new(ErrorCode::Conflict, message)
+            })?;
+        }
+        if let Some(link) = contested.first() {
+            if all.tree.entries() + contested.len() > MAX_JOB_PATHS {
+                let message = format!("the tasks of job {job} have left more than {MAX_JOB_PATHS} files and links");
+                return Err(RequestError::new(ErrorCode::Conflict, message));
+            }
+            warn!(%job, ?link, count = contested.len(), "left out links that differ between tasks");
+        }
+        self.write_tree(&all, dir, false, Newest::of(&all), inputs).await
+    }
+
+    /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
+    ///
+    /// The retry of an array has only the tasks that did not succeed. The other tasks are those of the arrays before it.
+    async fn left_by_array(&self, array: &Job) -> Result<BTreeSet<Vec<FileRef>>, RequestError> {
+        let mut left = BTreeMap::new();
+        self.add_left_by_tasks(array.id, false, &mut left).await?;
+        let mut retried = array.submission.retry_of;
+        while let Some(earlier) = retried {
+            let found = self.look_up(earlier).await.map_err(|error| RequestError {
+                message: format!("array {} repeats some tasks of {earlier}: {}", array.id, error.message),
+                ..error
+            })?;
+            self.add_left_by_tasks(earlier, true, &mut left).await?;
+            retried = found.record.submission.retry_of;
+        }
+        Ok(left.into_values().collect())
+    }
+
+    /// Adds the directory of each task whose number is not in `left`.
+    async fn add_left_by_tasks(
+        &self,
+        array: ObjectId,
+        only_succeeded: bool,
+        left: &mut BTreeMap<u32, Vec<FileRef>>,
+    ) -> Result<(), RequestError> {
+        let (state, mut after) = (only_succeeded.then_some(JobState::Succeeded), None);
+        loop {
+            let filter = JobFilter { array: Some(array), state, ..JobFilter::default() };
+            let _turn = self.task_list.acquire().await;
+            let page = self.handle.list(filter, after, MAX_LIST_RECORDS as u32).await?;
+            if !page.missing.is_empty() {
+                let message = format!("no node answered for some tasks of the array {array}");
+                return Err(RequestError::new(ErrorCode::Unavailable, message));
+            }
+            after = page.next();
+            for task in &page.records {
+                left.entry(task.id.task_number()).or_insert_with(|| task.file_layers());
+            }
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn download(&self, file: FileRef, inputs: &JobInputs) -> Parts {
+        let (this, bytes) = (self.clone(), Arc::clone(&inputs.fetched_bytes));
+        let parts = stream::once(async move { this.read(file, 0).await }).try_flatten();
+        parts.inspect_ok(move |part| _ = bytes.fetch_add(part.len() as u64, Ordering::Relaxed)).boxed()
+    }
+}

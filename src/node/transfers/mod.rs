@@ -1,0 +1,280 @@
+//! Moves large blobs between nodes, on connections of their own.
+//!
+//! - TCP adapts to the link, and no record or probe waits behind these bytes.
+//! - A transfer fails only without progress. After a broken connection, a read continues where it was.
+//! - A node fetches a blob once, also if a job and its own replica need it at the same time.
+//! - Small blobs, and those of older nodes, take the link: see [`BlobExchange`].
+
+mod lines;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
+
+use self::lines::{Line, receive, send};
+use crate::handle::Handle;
+use crate::tunnels::{read_eventually, read_value, write_eventually, write_value};
+use flockwork_io::blob_exchange::{BlobExchange, PeerAddress};
+use flockwork_io::faults::Faults;
+use flockwork_io::http_connection::Stream;
+use flockwork_io::log::debug;
+use flockwork_io::store::{BlobError, BlobReader};
+use flockwork_io::transport::Transport;
+use flockwork_model::blob::{Blob, BlobFetchResult, BlobRef, MAX_CHECKPOINT_BYTES};
+use flockwork_model::features::STORAGE_LEVEL;
+use flockwork_model::file::{FileContent, PIECE_BYTES};
+use flockwork_model::id::NodeId;
+use flockwork_model::request::{ErrorCode, Receipt, RequestError};
+use flockwork_model::stored::{FileRequest, absent_holders};
+
+/// The largest blob that takes the link.
+pub(crate) const MAX_SMALL_BYTES: u64 = 64 << 10;
+/// A piece waits for its copies while this node has sent bytes within `COPY_PAUSE`, but at most for `COPY_TIMEOUT`.
+const COPY_PAUSE: Duration = Duration::from_secs(5);
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Call {
+    /// The answer says whether the bytes from this offset on follow.
+    Read(BlobRef, u64),
+    /// The bytes of the piece follow. The answer is that of [`Transfers::store_here`].
+    Store(BlobRef, FileRequest),
+}
+
+/// The value is the number of connections. A store also waits for the disks of the replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Direction {
+    Read = 2,
+    Store = 4,
+}
+
+/// A blob that is being fetched.
+#[derive(Debug, Default)]
+struct Fetch {
+    bytes: Vec<u8>,
+    whole: Option<Blob>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Transfers {
+    handle: Handle,
+    transport: Transport,
+    faults: Faults,
+    pub(crate) reader: BlobReader,
+    exchange: BlobExchange,
+    lines: Mutex<BTreeMap<(NodeId, Direction), Arc<Line>>>,
+    fetches: Mutex<BTreeMap<BlobRef, Weak<tokio::sync::Mutex<Fetch>>>>,
+    sent_at: Mutex<Option<Instant>>,
+}
+
+impl Transfers {
+    pub(crate) fn new(
+        handle: Handle,
+        transport: Transport,
+        faults: Faults,
+        reader: BlobReader,
+        exchange: BlobExchange,
+    ) -> Self {
+        let (lines, fetches, sent_at) = Default::default();
+        Self { handle, transport, faults, reader, exchange, lines, fetches, sent_at }
+    }
+
+    /// Closes unused connections. Call this every few seconds.
+    pub(crate) fn clean_up(&self) {
+        self.lines.lock().retain(|_, line| line.close_idle() || Arc::strong_count(line) > 1);
+        self.fetches.lock().retain(|_, fetch| fetch.strong_count() > 0);
+    }
+
+    fn line(&self, node: NodeId, direction: Direction) -> Arc<Line> {
+        Arc::clone(
+            self.lines.lock().entry((node, direction)).or_insert_with(|| Arc::new(Line::new(direction as usize))),
+        )
+    }
+
+    async fn connect(&self, (node, addr): PeerAddress, idle: Option<Box<dyn Stream>>) -> io::Result<Box<dyn Stream>> {
+        if let Some(connection) = idle.filter(|_| !self.faults.separates_from(addr)) {
+            return Ok(connection);
+        }
+        let mut connection = self.transport.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+        // An empty request tells this tunnel from those into jobs.
+        connection.write_u32(0).await.map(|()| connection)
+    }
+
+    /// Reads a blob from this node's disk, or from the fastest of `others` that has it.
+    pub(crate) async fn find(&self, blob: BlobRef, mut others: Vec<PeerAddress>) -> Option<Blob> {
+        if let Ok(found) = self.reader.read(blob).await {
+            return Some(found);
+        }
+        others.sort_by_cached_key(|(node, _)| *self.line(*node, Direction::Read).pace.lock());
+        for from in others {
+            if let BlobFetchResult::Found(found) = self.fetch(from, blob).await {
+                return Some(found);
+            }
+        }
+        None
+    }
+
+    /// Whether each member that may hold a copy has answered that it lacks the blob.
+    pub(crate) async fn is_lost(&self, blob: BlobRef) -> bool {
+        let snapshot = self.handle.snapshot();
+        if absent_holders(&snapshot.view).next().is_some() || self.reader.read(blob).await != Err(BlobError::Absent) {
+            return false;
+        }
+        for member in snapshot.view.values() {
+            let from = (member.info.node, member.info.cluster_addr);
+            let is_asked = member.is_live() && from.0 != snapshot.node;
+            if is_asked && !matches!(self.fetch(from, blob).await, BlobFetchResult::Absent) {
+                return false;
+            }
+        }
+        true
+    }
+
+    pub(crate) async fn fetch(&self, from: PeerAddress, blob: BlobRef) -> BlobFetchResult {
+        let has_lines =
+            self.handle.snapshot().view.get(&from.0).is_none_or(|it| it.info.feature_level >= STORAGE_LEVEL);
+        if !has_lines || !(MAX_SMALL_BYTES + 1..=MAX_CHECKPOINT_BYTES).contains(&blob.size) {
+            return self.exchange.fetch(from, blob).await;
+        }
+        let fetch = {
+            let mut fetches = self.fetches.lock();
+            let fetch: Arc<_> = fetches.get(&blob).and_then(Weak::upgrade).unwrap_or_default();
+            fetches.insert(blob, Arc::downgrade(&fetch));
+            fetch
+        };
+        let mut fetch = fetch.lock().await;
+        if fetch.whole.is_none() {
+            match self.read(from, blob, &mut fetch.bytes).await {
+                Ok(true) => fetch.whole = hashed(std::mem::take(&mut fetch.bytes), blob).await.ok(),
+                Ok(false) => return BlobFetchResult::Absent,
+                Err(error) => debug!(node = %from.0, blob = %blob.id, %error, "a blob has not arrived"),
+            }
+        }
+        fetch.whole.clone().map_or(BlobFetchResult::Failed, BlobFetchResult::Found)
+    }
+
+    /// Completes `bytes`. Returns `false` if the other node lacks the blob.
+    async fn read(&self, from: PeerAddress, blob: BlobRef, bytes: &mut Vec<u8>) -> io::Result<bool> {
+        let (line, begun) = (self.line(from.0, Direction::Read), Instant::now());
+        let _turn = line.turns.acquire().await;
+        let mut idle = line.take();
+        let read = loop {
+            let (before, was_idle) = (bytes.len(), idle.is_some());
+            let reading = async {
+                let mut connection = self.connect(from, idle.take()).await?;
+                write_value(&mut connection, &Call::Read(blob, before as u64)).await?;
+                let is_there: bool = read_value(&mut connection).await?;
+                if is_there {
+                    receive(&mut connection, bytes, blob.size).await?;
+                }
+                line.give_back(connection);
+                Ok(is_there)
+            };
+            let read = reading.await;
+            self.transport.count_blob(bytes.len() - before, false);
+            if read.is_ok() || bytes.len() == before && !was_idle {
+                break read;
+            }
+        };
+        *line.pace.lock() =
+            if read.is_ok() { begun.elapsed().mul_f64(PIECE_BYTES as f64 / blob.size as f64) } else { Duration::MAX };
+        read
+    }
+
+    /// Stores a piece on one of its replicas, from which the others fetch it. Returns `None` if no replica has answered.
+    pub(crate) async fn store(&self, piece: &Blob, request: &FileRequest) -> Option<Result<Receipt, RequestError>> {
+        let snapshot = self.handle.snapshot();
+        let partition = snapshot.placement.partition_of(FileContent::Piece(piece.reference()).id());
+        let mut replicas = snapshot.placement.active_replicas(partition).to_vec();
+        replicas.sort_by_cached_key(|node| (*node != snapshot.node, *self.line(*node, Direction::Store).pace.lock()));
+        let mut refusal = None;
+        for info in replicas.iter().filter_map(|node| snapshot.view.get(node)).map(|member| &member.info) {
+            let stored = if info.node == snapshot.node {
+                Ok(self.store_here(piece.clone(), request).await)
+            } else {
+                self.store_there((info.node, info.cluster_addr), piece, request).await
+            };
+            match stored {
+                Ok(Ok(receipt)) => return Some(Ok(receipt)),
+                Ok(Err(error)) if error.code == ErrorCode::Full => refusal = Some(Err(error)),
+                failed => debug!(node = %info.node, ?failed, "a replica has not taken a piece"),
+            }
+        }
+        refusal
+    }
+
+    async fn store_there(
+        &self,
+        to: PeerAddress,
+        piece: &Blob,
+        request: &FileRequest,
+    ) -> io::Result<Result<Receipt, RequestError>> {
+        let (line, begun) = (self.line(to.0, Direction::Store), Instant::now());
+        let _turn = line.turns.acquire().await;
+        let mut connection = self.connect(to, line.take()).await?;
+        write_value(&mut connection, &Call::Store(piece.reference(), request.clone())).await?;
+        send(&mut connection, piece.bytes(), || ()).await?;
+        self.transport.count_blob(piece.bytes().len(), true);
+        let stored = read_eventually(&mut connection).await?;
+        line.give_back(connection);
+        *line.pace.lock() = begun.elapsed();
+        Ok(stored)
+    }
+
+    async fn store_here(&self, piece: Blob, request: &FileRequest) -> Result<Receipt, RequestError> {
+        let (content, me, begun) = (FileContent::Piece(piece.reference()), self.handle.snapshot().node, Instant::now());
+        let piece = self.reader.stage(piece).await;
+        loop {
+            let file = Some((content.clone(), Some(piece.clone())));
+            let receipt = self.handle.submit_file(Some(me), content.id(), file, request.clone()).await?;
+            let is_copying = self.sent_at.lock().is_some_and(|at| at.elapsed() < COPY_PAUSE);
+            if receipt.stored >= receipt.wanted || !is_copying || begun.elapsed() > COPY_TIMEOUT {
+                return Ok(receipt);
+            }
+        }
+    }
+
+    /// Answers the calls on a connection, until it is closed or idle.
+    pub(crate) async fn serve(&self, mut connection: Box<dyn Stream>) -> io::Result<()> {
+        while let Ok(call) = read_value(&mut connection).await {
+            match call {
+                Call::Read(blob, offset) => {
+                    let found = match self.handle.read_blob(blob, Vec::new()).await {
+                        Err(error) if error != not_in_reach() => return Err(io::Error::other(error.message)),
+                        found => found.ok(),
+                    };
+                    let rest = found
+                        .as_ref()
+                        .filter(|it| it.reference() == blob)
+                        .and_then(|it| it.bytes().get(offset as usize..));
+                    write_value(&mut connection, &rest.is_some()).await?;
+                    send(&mut connection, rest.unwrap_or_default(), || *self.sent_at.lock() = Some(Instant::now()))
+                        .await?;
+                    self.transport.count_blob(rest.map_or(0, <[u8]>::len), true);
+                }
+                Call::Store(piece, request) => {
+                    let mut bytes = Vec::new();
+                    receive(&mut connection, &mut bytes, piece.size.min(PIECE_BYTES as u64)).await?;
+                    self.transport.count_blob(bytes.len(), false);
+                    let storing = self.store_here(hashed(bytes, piece).await?, &request);
+                    write_eventually(&mut connection, Box::pin(storing)).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn not_in_reach() -> RequestError {
+    RequestError::new(ErrorCode::Unavailable, "no node in reach has this blob now")
+}
+
+async fn hashed(bytes: Vec<u8>, expected: BlobRef) -> io::Result<Blob> {
+    let blob = tokio::task::spawn_blocking(|| Blob::new(bytes)).await?;
+    if blob.reference() == expected { Ok(blob) } else { Err(io::Error::other("the hash of a blob is wrong")) }
+}

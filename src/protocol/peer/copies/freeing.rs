@@ -1,0 +1,207 @@
+//! `Peer` frees stored files before they expire: those of replaced checkpoints, and those of removed jobs.
+//!
+//! - Each replica ends a replaced save by itself. A replica that is off learns of it from the tombstones.
+//! - All other uses end by a [`Sweep`](crate::copies::sweep::Sweep), from the top: job, directory, file, piece.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::copies::sweep::{MIN_PAUSE, Standing};
+use crate::effect::Effect;
+use crate::peer::Peer;
+use crate::peer::serve::CreatedJob;
+use crate::sabotage::StorageBug;
+use crate::storage::file_index::{first_task, needs_of};
+use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::file::FileContent;
+use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
+use flockwork_model::job::{Job, Version};
+use flockwork_model::member::Status;
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::request::{ErrorCode, RequestError, SubmitOutcome};
+use flockwork_model::spec::Durability;
+use flockwork_model::stored::{Save, SaveKind, StorageMessage};
+use flockwork_model::time::Now;
+use flockwork_model::wire::MAX_KEPT_FILES;
+
+/// The time for which the offer to reuse an attempt, with its directories, can be on its way.
+const OFFER_TIME: Duration = Duration::from_secs(10);
+
+impl Peer {
+    /// Returns the next of these messages to send. Call this after [`poll_effect`](Self::poll_effect).
+    pub fn poll_storage_message(&mut self) -> Option<(NodeId, StorageMessage)> {
+        self.kept_files.outbox.pop_front()
+    }
+
+    pub fn handle_storage_message(&mut self, now: Now, from: NodeId, message: StorageMessage) {
+        match message {
+            _ if self.status() == Status::Left => {}
+            StorageMessage::Replaced(save) => self.end_earlier_saves(now, save),
+            StorageMessage::RemovedJobs(jobs) => {
+                jobs.into_iter().for_each(|job| self.storage_queue.send(Effect::DeleteJobFiles(job)))
+            }
+            StorageMessage::RemovedAttempts(claims) => {
+                for claim in claims {
+                    for file in self.records.files().saved_by(claim) {
+                        self.kept_files.sweep.add_of_removed(now.moment, file, claim);
+                    }
+                }
+            }
+            StorageMessage::Released(files) => {
+                let held = files.into_iter().filter(|file| self.records.get(*file).is_some());
+                held.for_each(|file| self.kept_files.sweep.add(now.moment, file));
+            }
+            StorageMessage::AskNeeded(round, mut ids) => {
+                let dot = Dot { actor: self.me, counter: 0 };
+                let submits =
+                    self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
+                let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
+                ids.retain(|id| {
+                    [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.records.files().refers_to(*id))
+                });
+                self.tell(now, from, StorageMessage::Needed(round, ids));
+            }
+            StorageMessage::Needed(round, ids) => {
+                let unused = self.kept_files.sweep.handle_needed(now.moment, from, round, &ids);
+                self.free(now, unused);
+            }
+            StorageMessage::Verify(jobs) => self.kept_files.verification.handle_question(from, jobs),
+            StorageMessage::Verified(jobs) => {
+                self.kept_files.verification.handle_answer(now.moment, from, &jobs);
+                self.jobs_to_reconcile.extend(jobs);
+            }
+        }
+    }
+
+    fn tell(&mut self, now: Now, to: NodeId, message: StorageMessage) {
+        if to == self.me.node {
+            self.handle_storage_message(now, to, message);
+        } else {
+            self.kept_files.outbox.push_back((to, message));
+        }
+    }
+
+    pub(in crate::peer) fn tell_all(&mut self, now: Now, message: &StorageMessage) {
+        let members =
+            self.membership.view().values().filter(|it| it.is_live() && it.info.feature_level >= STORAGE_LEVEL);
+        for node in members.map(|member| member.info.node).collect::<Vec<_>>() {
+            self.tell(now, node, message.clone());
+        }
+    }
+
+    /// Announces a durable save. It also replaces the checkpoints of the attempts that can save no more.
+    pub(in crate::peer) fn announce_save(&mut self, now: Now, key: AttemptKey, save: Save) {
+        let Some(record) = self.records.get(key.job).map(|held| held.record()) else { return };
+        if lowest_level_of_all(self.membership.view()) < STORAGE_LEVEL {
+            return;
+        }
+        let is_newest =
+            save.series.1 == SaveKind::Checkpoint && record.checkpoint().is_some_and(|it| it.claim == key.claim);
+        let ended = record.attempts.iter().filter(|(claim, it)| {
+            is_newest && **claim != key.claim && !it.is_live() && it.outcome.reported_by_executor
+        });
+        for save in ended.map(|(claim, _)| Save::last(*claim, SaveKind::Checkpoint)).chain([save]) {
+            self.tell_all(now, &StorageMessage::Replaced(save));
+        }
+    }
+
+    fn end_earlier_saves(&mut self, now: Now, newest: Save) {
+        let is_earlier = |save: &Save| save.series == newest.series && save.serial < newest.serial;
+        for file in self.records.files().saved_by(newest.series.0) {
+            let record = self.records.get(file).map(|held| held.record());
+            let Some(mut record) =
+                record.filter(|it| it.saves().any(|save| is_earlier(&save))).map(Arc::unwrap_or_clone)
+            else {
+                continue;
+            };
+            record.end_saves(is_earlier);
+            if self.sabotage.has_in_storage(StorageBug::FreeSharedWithSave) {
+                record.end_shared_uses();
+            }
+            if !record.is_freed() {
+                self.kept_files.sweep.add(now.moment, file);
+            }
+            self.save_and_push(now, record);
+        }
+    }
+
+    /// Marks an ended job as removed.
+    pub(in crate::peer) fn remove_on_request(&mut self, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
+        let mut record = Arc::unwrap_or_clone(self.owned_job(job)?);
+        if !record.state().is_terminal() {
+            let message = format!("job {} has not ended", record.shown_id());
+            return Err(SubmitOutcome::Refused(RequestError::new(ErrorCode::Conflict, message)));
+        }
+        record.update_later(|later| later.removed = true);
+        self.save_and_push(now, record);
+        self.kept_files.sweep.add(now.moment, job);
+        Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, self.records.partition_of(job)), true))
+    }
+
+    /// Returns the members that must agree, or `None` if one that may hold a record cannot answer.
+    fn members_that_must_agree(&self) -> Option<BTreeSet<NodeId>> {
+        let (view, ring) = (self.membership.view(), self.ring.fingerprint());
+        let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
+            && flockwork_model::stored::absent_holders(view).next().is_none()
+            && lowest_level_of_all(view) >= STORAGE_LEVEL
+            && !self.status().is_starting()
+            && self.hold_back.is_none();
+        let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);
+        (is_ready || self.sabotage.has_in_storage(StorageBug::IgnoreAbsentMembers)).then(|| live.collect())
+    }
+
+    /// Asks all members about the candidates that are due.
+    pub(in crate::peer) fn sweep(&mut self, now: Now) {
+        if self.kept_files.sweep.poll_timeout().is_none_or(|at| at > now.moment) {
+            return;
+        }
+        let members = self.members_that_must_agree();
+        let standing = |id| {
+            let Some(held) = self.records.get(id) else { return Standing::Gone };
+            let record = held.record();
+            match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > now.wall)) {
+                (None, _) if !record.is_removed() => Standing::Gone,
+                (Some(_), _) if record.is_freed() && held.counts_at(now.wall.hour()) => Standing::Gone,
+                (Some(_), Some(until)) => Standing::Promised(until.since(now.wall)),
+                // No attempt that can be reused has an expired directory.
+                (Some(FileContent::Directory(_)), None) if held.counts_at(now.wall.hour()) => {
+                    Standing::Open(held.version, OFFER_TIME)
+                }
+                _ => Standing::Open(held.version, MIN_PAUSE),
+            }
+        };
+        if let Some(question) = self.kept_files.sweep.handle_timeout(now.moment, members, standing) {
+            self.tell_all(now, &question);
+        }
+    }
+
+    /// Frees what no member needs, and makes candidates of the files to which it referred.
+    fn free(&mut self, now: Now, unused: Vec<(ObjectId, Version)>) {
+        let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
+        for (id, version) in unused {
+            let Some(held) = self.records.get(id).filter(|held| held.version == version) else {
+                self.kept_files.sweep.add(now.moment, id);
+                continue;
+            };
+            let mut record = Arc::unwrap_or_clone(held.record());
+            files.extend(record.files_before_removal().map(|file| file.id));
+            if !record.is_file() {
+                claims.extend(record.attempts.keys());
+            } else if held.counts_at(now.wall.hour()) {
+                record.end_saves(|save| self.kept_files.sweep.is_removed(save.series.0));
+                record.end_shared_uses();
+                self.save_and_push(now, record);
+            } else {
+                self.counters.expired += 1;
+                self.drop_record(id);
+            }
+        }
+        for claims in claims.chunks(MAX_KEPT_FILES) {
+            self.tell_all(now, &StorageMessage::RemovedAttempts(claims.to_vec()));
+        }
+        for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
+            self.tell_all(now, &StorageMessage::Released(files.to_vec()));
+        }
+    }
+}

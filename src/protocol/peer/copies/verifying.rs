@@ -1,0 +1,57 @@
+//! `Peer` connects [`Verification`](crate::copies::verification::Verification) with its records and blobs.
+
+use crate::peer::Peer;
+use flockwork_model::blob::{BlobId, BlobRef};
+use flockwork_model::features::STORAGE_LEVEL;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::member::Status;
+use flockwork_model::stored::StorageMessage;
+use flockwork_model::time::Moment;
+
+impl Peer {
+    /// Whether this draining node must keep a copy that the other replicas have confirmed, but not read.
+    pub(in crate::peer) fn awaits_verification(&mut self, job: ObjectId) -> bool {
+        let held =
+            self.records.get(job).filter(|held| self.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
+        let Some(bytes) = held.map(|held| held.record().blobs().iter().map(|blob| blob.size).sum()) else {
+            return false;
+        };
+        let can_verify =
+            |node: &NodeId| self.membership.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
+        let replicas: Vec<NodeId> = self.permanent_targets(job).into_iter().filter(can_verify).collect();
+        replicas.into_iter().filter(|node| !self.kept_files.verification.require(*node, job, bytes)).count() > 0
+    }
+
+    fn is_draining(&self) -> bool {
+        self.status() == Status::Draining && self.leaving.is_none()
+    }
+
+    pub(in crate::peer) fn ask_for_verification(&mut self, now: Moment) {
+        let is_draining = self.is_draining();
+        self.jobs_to_reconcile
+            .extend(self.kept_files.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
+        while let Some(question) = self.kept_files.verification.poll_question(now) {
+            self.kept_files.outbox.push_back(question);
+        }
+    }
+
+    /// Returns blobs that must be read from the disk for a draining node. The caller then calls [`handle_verified`](Self::handle_verified).
+    pub fn poll_blobs_to_verify(&mut self) -> Option<(NodeId, Vec<BlobRef>)> {
+        let (node, jobs) = self.kept_files.verification.poll_read()?;
+        Some((
+            node,
+            jobs.iter().filter_map(|job| self.records.get(*job)).flat_map(|held| held.record().blobs()).collect(),
+        ))
+    }
+
+    /// Answers the draining node, and fetches the damaged blobs from it.
+    pub fn handle_verified(&mut self, node: NodeId, damaged: &[BlobId]) {
+        damaged.iter().for_each(|blob| self.handle_blob_damaged(*blob));
+        let mut jobs = self.kept_files.verification.take_question(node);
+        for held in jobs.iter().filter_map(|job| self.records.get(*job)).filter(|held| held.lacks_blobs) {
+            held.record().blobs().iter().for_each(|blob| self.blobs.note_likely_holder(blob.id, node));
+        }
+        jobs.retain(|job| !self.expects_blobs(*job) && self.storage_queue.is_stored(*job));
+        self.kept_files.outbox.push_back((node, StorageMessage::Verified(jobs)));
+    }
+}

@@ -1,0 +1,206 @@
+//! Tests that disk space comes back, and that crashes and damage cost no stored file.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::Desk;
+use crate::cluster::Cluster;
+use crate::disks::TinyDisk;
+use crate::machines::Machines;
+use crate::{eventually, seconds};
+
+fn pieces(cluster: &Cluster, node: usize) -> Vec<PathBuf> {
+    cluster.node(node).data_dir().join("blobs").read_dir().unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+async fn wait_for_pieces(cluster: &Cluster, count: usize) {
+    eventually(&format!("each node has {count} pieces"), seconds(90), async || {
+        let counts: Vec<usize> = cluster.live().into_iter().map(|node| pieces(cluster, node).len()).collect();
+        if counts.iter().all(|found| *found == count) { Ok(()) } else { Err(format!("{counts:?}")) }
+    })
+    .await;
+}
+
+async fn shell(cluster: &Cluster, script: &str) -> String {
+    Desk::at(cluster).shell(script).await.success().trim().to_owned()
+}
+
+/// Runs a job that leaves a file of one piece.
+async fn job_with_piece(cluster: &Cluster) -> String {
+    shell(cluster, "flockwork submit --wait --own-dir --out o -- sh -c 'seq 100000 > o'").await
+}
+
+async fn assert_has_piece(cluster: &Cluster, id: &str) {
+    assert_eq!(shell(cluster, &format!("flockwork fetch {id}; seq 100000 | cmp - o")).await, "o");
+}
+
+#[tokio::test]
+#[ignore = "takes a minute; .ci/run runs it"]
+async fn job_saves_200_checkpoints_on_disks_that_hold_ten_while_a_node_is_killed() {
+    let (mut cluster, mut disks, here) = (Cluster::of(3).await, Vec::new(), tempfile::tempdir().unwrap());
+    for node in 0..3 {
+        let Some(disk) = TinyDisk::of_node(&mut cluster, node, "100m").await else { return };
+        disks.push(disk);
+    }
+    cluster.converge().await;
+    let job = "mkdir state; for i in $(seq 200); do yes $i | head -c 5M > state/weights; yes $i. | head -c 5M > model
+        flockwork pod checkpoint state; touch $i; done";
+    let id = shell(
+        &cluster,
+        &format!(
+            "flockwork submit --cwd {} --require node=node-0 --out model -- sh -ec '{job}'",
+            here.path().display()
+        ),
+    )
+    .await;
+    let reaches = async |step: &str| {
+        eventually(step, seconds(300), async || here.path().join(step).metadata().map_err(|error| error.to_string()))
+            .await;
+    };
+    reaches("40").await;
+    cluster.kill(2).await;
+    reaches("100").await;
+    cluster.restart(&[2]).await;
+    reaches("200").await;
+    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+    wait_for_pieces(&cluster, 4).await;
+    let last = shell(
+        &cluster,
+        &format!("flockwork fetch {id} --checkpoint; flockwork fetch {id}; head -qn1 checkpoint/* model"),
+    )
+    .await;
+    assert!(last.ends_with("200\n200."), "{last}");
+}
+
+#[tokio::test]
+async fn rm_frees_what_no_other_job_uses() {
+    let cluster = Cluster::of(3).await;
+    let submit = "flockwork submit --wait --cache --array 1-2 --own-dir --out 'o*' -- sh -c 'echo log; seq 100000 > o; yes {} | head -c 1M > o{}'";
+    let (array, other) = (shell(&cluster, submit).await, job_with_piece(&cluster).await);
+    wait_for_pieces(&cluster, 3).await;
+    assert_eq!(shell(&cluster, "flockwork df -o id").await, format!("{array}\n{other}"));
+    assert_eq!(shell(&cluster, "flockwork df | grep -cE ' 20..-..-.. ..:.. '").await, "2");
+    let (desk, reader) =
+        (Desk::at(&cluster), shell(&cluster, &format!("flockwork submit --hold --files-from a={array} -- true")).await);
+    assert!(desk.shell(&format!("flockwork rm {reader}")).await.err.contains("has not ended"));
+    assert!(desk.shell(&format!("flockwork rm {array}")).await.err.contains("needs the files"));
+    let stranger = desk
+        .shell(&format!("FLOCKWORK_TOKEN=$(flockwork token create bo --role submit -o id) flockwork rm {other}"))
+        .await;
+    assert!(stranger.code != Some(0) && stranger.err.contains(&other), "{stranger:?}");
+    shell(&cluster, &format!("flockwork cancel {reader}; flockwork rm {array}")).await;
+    for command in ["logs ID.1", "fetch ID.1", "fetch ID", "run --files-from a=ID -- true"] {
+        let refused = desk.shell(&format!("flockwork {}", command.replace("ID", &array))).await;
+        assert!(refused.code != Some(0) && refused.err.contains("removed"), "{refused:?}");
+    }
+    wait_for_pieces(&cluster, 1).await;
+    assert_has_piece(&cluster, &other).await;
+    assert_eq!(shell(&cluster, &format!("flockwork fetch $({submit})")).await, "o\no1\no2");
+}
+
+#[tokio::test]
+async fn crash_at_each_step_of_a_piece_loses_nothing_and_leaks_nothing() {
+    let steps = [("created", 1), ("synced", 1), ("named", 1), ("committed", 2), ("unused", 2), ("deleted", 2)];
+    let crashes = steps.map(async |(step, count)| {
+        let mut cluster = Cluster::of(1).await;
+        let earlier = job_with_piece(&cluster).await;
+        cluster.leave(0).await;
+        cluster.restart_with(0, "FLOCKWORK_DIE_AT", &format!("blob-{step}")).await;
+        let job = "mkdir s; for i in 1 2; do yes $i | head -c 1M > s/w; flockwork pod checkpoint s; done; sleep 600";
+        let id =
+            shell(&cluster, &format!("flockwork submit --own-dir --delay 1s --lost-limit 0 -- sh -c '{job}'")).await;
+        cluster.wait_for_crash(0).await;
+        cluster.restart(&[0]).await;
+        wait_for_pieces(&cluster, count).await;
+        assert_has_piece(&cluster, &earlier).await;
+        if ["unused", "deleted"].contains(&step) {
+            assert!(
+                shell(&cluster, &format!("flockwork fetch {id} --checkpoint; uniq checkpoint/w"))
+                    .await
+                    .ends_with("\n2")
+            );
+        }
+        cluster.ended(0, &id).await;
+        shell(&cluster, &format!("flockwork rm {id}")).await;
+        wait_for_pieces(&cluster, 1).await;
+    });
+    futures_util::future::join_all(crashes).await;
+}
+
+#[tokio::test]
+async fn damaged_copy_is_replaced_in_the_background_and_before_a_drain_ends() {
+    let mut cluster = Cluster::of(2).await;
+    let id = job_with_piece(&cluster).await;
+    wait_for_pieces(&cluster, 1).await;
+    let piece = pieces(&cluster, 0).remove(0);
+    cluster.leave(0).await;
+    fs::write(&piece, "damaged").unwrap();
+    cluster.restart(&[0]).await;
+    eventually("it is repaired", seconds(60), async || {
+        fs::read(&piece).unwrap().starts_with(b"1\n").then_some(()).ok_or_else(String::new)
+    })
+    .await;
+    cluster.converge().await;
+    fs::write(&piece, "damaged").unwrap();
+    shell(&cluster, "flockwork drain node-1").await;
+    cluster.leave(1).await;
+    assert_has_piece(&cluster, &id).await;
+}
+
+#[tokio::test]
+async fn node_stops_if_its_database_is_deleted() {
+    let mut cluster = Cluster::of(1).await;
+    fs::remove_file(cluster.node(0).data_dir().join("node.db")).unwrap();
+    let _submit = cluster.begin(&[0], &["submit", "--", "true"]);
+    cluster.wait_for_crash(0).await;
+    assert!(cluster.node(0).log().contains("node.db was deleted"));
+}
+
+#[tokio::test]
+async fn nearly_full_disk_is_named_and_refuses_a_submit_before_its_upload() {
+    let mut cluster = Cluster::of(1).await;
+    let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
+    fs::write(disk.dir().join("ballast"), vec![0; 86 << 20]).unwrap();
+    for command in ["status", "nodes", "df"] {
+        eventually(command, seconds(30), async || {
+            let shown = format!("{:?}", cluster.flockwork(&[0], &[command]).await);
+            if shown.contains("will soon refuse files") { Ok(()) } else { Err(shown) }
+        })
+        .await;
+    }
+    let refused = Desk::at(&cluster).shell("seq 2000000 > in; flockwork submit --in in -- true").await;
+    assert!(refused.err.contains("have space for") && pieces(&cluster, 0).is_empty(), "{refused:?}");
+}
+
+#[tokio::test]
+#[ignore = "takes a minute; .ci/run runs it"]
+async fn input_and_output_cross_a_slow_link() {
+    let Some(machines) = Machines::start_all(2, 1).await else { return };
+    let slow = "for link in $(ip -br link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx lo); do tc qdisc add dev $link root tbf rate 5mbit burst 32k latency 50ms; done";
+    (0..2).for_each(|machine| machines.shell(machine, slow));
+    let input = machines.dir().join("in").display().to_string();
+    machines.shell(0, &format!("seq 1300000 > {input}"));
+    let far = machines
+        .json(1, &["nodes"])
+        .await
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|node| node["is_self"] == true)
+        .unwrap()["name"]
+        .clone();
+    let require = format!("node={}", far.as_str().unwrap());
+    let id = machines
+        .flockwork(0, &["submit", "--in", &input, "--out", "o", "--require", &require, "--", "sh", "-c", "tac in > o"])
+        .await
+        .success();
+    eventually("`job` shows the transfer", seconds(60), async || {
+        let shown = machines.flockwork(0, &["job", id.trim()]).await.success();
+        if shown.contains("stores its files") { Ok(()) } else { Err(shown) }
+    })
+    .await;
+    machines.flockwork(0, &["wait", id.trim()]).await.success();
+    machines.disconnect(1);
+    machines.flockwork(0, &["fetch", id.trim(), "--to", &format!("{input}.back")]).await.success();
+    machines.shell(0, &format!("tac {input}.back/o | cmp - {input}"));
+}
