@@ -166,9 +166,8 @@ A paused schedule begins no run, and its --overlap applies.";
 pub(crate) const RM: &str = "\
 Examples:
   flockwork rm last
-  flockwork rm 3f2a 9c04.17
 
-This cannot be undone. An array or a flow includes its tasks and steps.
+This cannot be undone. An array or a flow includes its tasks and steps. \
 Files that another job uses stay, and so do uploads of the last day.";
 
 pub(crate) const DF: &str = "\

@@ -320,7 +320,7 @@ impl World {
                 }
             }
             (ClientRequest::Other(Request::Submit { jobs, .. }), Response::Submitted(outcomes)) => {
-                self.handle_used_file(node, &jobs[0], outcomes)
+                self.handle_used_file(node, &jobs[0], outcomes);
             }
             (ClientRequest::File(content, _), Response::Submitted(outcomes)) => {
                 self.handle_stored_file(node, content.reference(), outcomes);

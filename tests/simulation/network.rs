@@ -423,7 +423,7 @@ impl World {
                 self.call(node, |peer| peer.handle_message(now, sender, *message));
             }
             Packet::Storage { message, .. } => {
-                self.call(node, |peer| peer.handle_storage_message(now, sender, message))
+                self.call(node, |peer| peer.handle_storage_message(now, sender, message));
             }
             Packet::Probe { addressee, from_addr, probe } => {
                 self.call(node, |peer| peer.handle_probe(now, from_addr, probe, addressee.is_some()));

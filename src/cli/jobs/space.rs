@@ -153,7 +153,7 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
     }
     match listed(absent.iter().cloned(), absent.len()) {
         Some(names) => {
-            note(&format!("the space becomes free after a day, or when these nodes are back or forgotten: {names}"))
+            note(&format!("the space becomes free after a day, or when these nodes are back or forgotten: {names}"));
         }
         None => note("the space becomes free within a minute, except for files that other jobs use"),
     }

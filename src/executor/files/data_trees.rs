@@ -89,7 +89,7 @@ fn link_all(from: &Path, to: &Path, links: &mut BTreeMap<String, String>) -> io:
             } else {
                 match fs::hard_link(entry.path(), to.join(&name)) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                        _ = fs::copy(entry.path(), to.join(name))?
+                        _ = fs::copy(entry.path(), to.join(name))?;
                     }
                     linked => linked?,
                 }

@@ -132,7 +132,7 @@ impl Job {
         };
         match request.purpose {
             Purpose::Save(save) if has_place(save) => {
-                self.update_uses(|uses| uses.raise(save.series, (save.serial, false)))
+                self.update_uses(|uses| uses.raise(save.series, (save.serial, false)));
             }
             Purpose::Save(_) | Purpose::Upload => self.promise(dot, now + retention),
             Purpose::Read(seconds) => self.promise(dot, now + retention.min(Duration::from_secs(seconds.into()))),

@@ -138,7 +138,7 @@ impl Sweep {
             match self.candidates.remove(&id) {
                 Some(candidate) if candidate.unused == Some(version) => unused.push((id, version)),
                 Some(candidate) => {
-                    _ = self.candidates.insert(id, Candidate { due: now + gap, unused: Some(version), ..candidate })
+                    _ = self.candidates.insert(id, Candidate { due: now + gap, unused: Some(version), ..candidate });
                 }
                 None => {}
             }

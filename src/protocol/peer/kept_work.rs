@@ -33,7 +33,7 @@ impl Peer {
             PodNotice::Transfer(transfer) if self.may_write_later_fields() && self.follower_number(key).is_none() => {
                 self.write(now, key.job, |record, dot| {
                     record.update_attempt(dot, key.claim, |later| {
-                        later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer))
+                        later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer));
                     });
                 });
             }

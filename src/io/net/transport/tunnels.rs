@@ -28,9 +28,9 @@ impl Transport {
     /// Counts the bytes of a blob that a tunnel has carried, as traffic between the nodes.
     pub fn count_blob(&self, bytes: usize, is_sent: bool) {
         if is_sent {
-            self.shared.meters.count_sent(None, bytes)
+            self.shared.meters.count_sent(None, bytes);
         } else {
-            self.shared.meters.count_received(None, bytes)
+            self.shared.meters.count_received(None, bytes);
         }
     }
 

@@ -39,7 +39,7 @@ impl Peer {
             _ if self.status() == Status::Left => {}
             StorageMessage::Replaced(save) => self.end_earlier_saves(now, save),
             StorageMessage::RemovedJobs(jobs) => {
-                jobs.into_iter().for_each(|job| self.storage_queue.send(Effect::DeleteJobFiles(job)))
+                jobs.into_iter().for_each(|job| self.storage_queue.send(Effect::DeleteJobFiles(job)));
             }
             StorageMessage::RemovedAttempts(claims) => {
                 for claim in claims {
