@@ -68,7 +68,7 @@ def rsync() -> Iterator[Callable[[Path], None]]:
 def stored_bytes(cluster: Cluster) -> list[int]:
     """The size of the pieces on each node."""
     sizes = []
-    for blobs in cluster.desk.parent.glob("nodes/*/blobs"):
+    for blobs in cluster.desk.parent.glob("nodes/*/data/blobs"):
         sizes.append(0)
         for piece in blobs.glob("?" * 64):
             with suppress(FileNotFoundError):
