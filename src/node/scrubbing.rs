@@ -12,7 +12,7 @@ use flockwork_io::store::{BlobError, BlobReader};
 use flockwork_model::blob::{BlobId, BlobRef};
 use flockwork_protocol::blobs::Blobs;
 
-/// What one step reads. With a step every two seconds, a terabyte takes three days.
+/// The bytes that one step reads. With a step every two seconds, a terabyte takes three days.
 const STEP_BYTES: u64 = 8 << 20;
 const STEP_BLOBS: usize = 64;
 /// The shortest time between the beginnings of two passes.

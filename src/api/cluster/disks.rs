@@ -78,7 +78,7 @@ pub(crate) struct NodeSpaceView {
     disk: Option<DiskView>,
 }
 
-/// What the jobs of one user keep.
+/// The space that the jobs of one user take.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct UserSpaceView {
     /// The name of the token. Null for jobs without one.
@@ -89,7 +89,7 @@ pub(crate) struct UserSpaceView {
     left_bytes: u64,
 }
 
-/// What one job keeps.
+/// The space that one job takes.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct JobSpaceView {
     /// ID of the job.

@@ -17,7 +17,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobFilter};
 
-/// What a removal has done.
+/// The result of a removal.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct RemovalView {
     /// ID of the job.

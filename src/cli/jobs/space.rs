@@ -48,7 +48,7 @@ struct Disk {
     warning: Option<String>,
 }
 
-/// What a user or a job keeps, or what a removed job has kept.
+/// The space that a user or a job takes, or that a removed job took.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Kept {
