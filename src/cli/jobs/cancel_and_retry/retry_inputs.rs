@@ -95,10 +95,10 @@ fn remark_of_old_files(kept: &BTreeSet<&str>) -> Option<String> {
 
 /// Whether one of the jobs, or of the first failed or cancelled tasks of the first array, has saved a checkpoint.
 async fn has_checkpoint(client: &Client, old: &[Job]) -> bool {
-    if old.iter().any(Job::can_resume) {
+    if old.iter().any(|job| !job.removed && job.can_resume()) {
         return true;
     }
-    let Some(array) = old.iter().find(|job| job.spec["array"].is_object()) else { return false };
+    let Some(array) = old.iter().find(|job| !job.removed && job.spec["array"].is_object()) else { return false };
     let has_one = async |state: &str| {
         let list = Request::get("/v1/jobs").query("array", &array.id).query("state", state).query("limit", MAX_SAMPLES);
         let page: Value = client.read(&list).await.unwrap_or_default();
