@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
 use flockwork_model::file::{FileRef, MAX_FILE_BYTES, TOP, Tree, check_path, link_destination};
+use flockwork_model::stored::REPLACEABLE_HEADER;
 use flockwork_model::stored::{Contents, MAX_TREE_FILES, shards};
 use futures_util::TryStreamExt;
 use futures_util::{StreamExt, stream};
@@ -67,7 +68,7 @@ async fn save_directory(api: &PodApi, top: &Path) -> Result<Answer, Failure> {
 
 async fn send_all(api: &PodApi, sources: &[Source<'_>]) -> Result<Vec<(FileRef, Packed)>, Failure> {
     let sending = sources.iter().map(async |source| {
-        let request = api.request("checkpoint-file")?;
+        let request = api.request("checkpoint-file")?.header(REPLACEABLE_HEADER, "true");
         let (request, packed) = if let Source::File((_, LocalFile { path, .. })) = source {
             let cannot_read = |error| unreadable(path, &error);
             let file = tokio::fs::File::open(path).await.map_err(cannot_read)?;

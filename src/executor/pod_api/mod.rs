@@ -60,6 +60,7 @@ use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEvent, PodReport, RankStart, Rejected};
 use flockwork_model::report::{MAX_MESSAGE_BYTES, MIN_PROGRESS_INTERVAL, Progress};
 use flockwork_model::request::Receipt;
+use flockwork_model::stored::REPLACEABLE_HEADER;
 use flockwork_model::time::Timestamp;
 
 use self::stored_checkpoints::{StreamedBody, Uploads};
@@ -879,12 +880,19 @@ enum ReceivedBody {
 async fn read_body(session: &PodSession, kind: Kind, request: Request) -> Result<ReceivedBody, ErrorResponse> {
     let limit = kind.limit_bytes();
     let too_large = || ErrorResponse::from(ReportError::TooLarge { what: kind.as_str(), limit_bytes: limit });
+    let is_replaceable =
+        kind == Kind::Checkpoint || request.headers().get(REPLACEABLE_HEADER).is_some_and(|value| value == "true");
     let body = request.into_body();
     // Without the header Content-Length, the length is not known yet.
     let length = body.size_hint().upper();
     let max_bytes = length.unwrap_or(limit);
     if kind == Kind::CheckpointFile || kind == Kind::Checkpoint && max_bytes > limit {
-        return Ok(ReceivedBody::Streamed(StreamedBody { head: None, rest: body.into_data_stream(), bytes: length }));
+        return Ok(ReceivedBody::Streamed(StreamedBody {
+            head: None,
+            rest: body.into_data_stream(),
+            bytes: length,
+            is_replaceable,
+        }));
     }
     if max_bytes > limit {
         discard(body).await;
@@ -915,7 +923,7 @@ async fn read_body(session: &PodSession, kind: Kind, request: Request) -> Result
     if head.bytes.len() as u64 <= limit {
         Ok(ReceivedBody::Complete(head))
     } else if kind == Kind::Checkpoint {
-        Ok(ReceivedBody::Streamed(StreamedBody { head: Some(head), rest: stream, bytes: None }))
+        Ok(ReceivedBody::Streamed(StreamedBody { head: Some(head), rest: stream, bytes: None, is_replaceable }))
     } else {
         Err(too_large())
     }

@@ -24,7 +24,7 @@ use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, check_path};
 use flockwork_model::pod::PodReport;
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{ErrorCode, Receipt, RequestError};
-use flockwork_model::stored::{DirectoryBody, Purpose};
+use flockwork_model::stored::{DirectoryBody, Purpose, Save, SaveKind};
 
 /// The memory of one upload in KiB: the pieces that are being stored, and the one that is being read.
 const MAX_UPLOAD_KIB: u64 = 5 * (PIECE_BYTES as u64 >> 10);
@@ -77,12 +77,14 @@ pub(super) struct StreamedBody {
     pub(super) rest: BodyDataStream,
     /// The whole length, if it is known.
     pub(super) bytes: Option<u64>,
+    /// Whether the file goes with its checkpoint. Otherwise any later checkpoint may name it, until it expires.
+    pub(super) is_replaceable: bool,
 }
 
 impl PodSession {
     /// Stores a body as a file.
     pub(super) async fn store_file(&self, body: StreamedBody) -> Result<FileRef, ErrorResponse> {
-        let StreamedBody { head, mut rest, bytes } = body;
+        let StreamedBody { head, mut rest, bytes, is_replaceable } = body;
         if bytes.is_some_and(|bytes| bytes > MAX_FILE_BYTES) {
             return Err(ReportError::TooLarge { what: "checkpoint", limit_bytes: MAX_FILE_BYTES }.into());
         }
@@ -105,7 +107,8 @@ impl PodSession {
         };
         let storing = async move {
             let uploads = &self.shared.uploads;
-            let store = uploads.store(self.saves.purpose(self.key.claim))?;
+            let lasting = Purpose::Save(Save::last(self.key.claim, SaveKind::Checkpoint));
+            let store = uploads.store(if is_replaceable { self.saves.purpose(self.key.claim) } else { lasting })?;
             let _memory = uploads.reserve(self.person.as_deref(), bytes).await;
             let head = stream::iter(head.map(|head| Ok(head.bytes)));
             let content = head.chain(stream::poll_fn(move |context| parts.poll_recv(context)));

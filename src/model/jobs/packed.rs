@@ -83,7 +83,7 @@ impl Summary {
             | flag_if(record.spec().queue.is_some(), SummaryFlags::IS_IN_QUEUE)
             | flag_if(!record.spec().after.is_empty() || is_retried_step, SummaryFlags::IS_DEPENDENT)
             | flag_if(record.is_file(), SummaryFlags::IS_FILE)
-            | flag_if(record.files().next().is_some(), SummaryFlags::NAMES_FILES);
+            | flag_if(record.files().next().is_some() || record.is_removed(), SummaryFlags::NAMES_FILES);
         let unsealed = if record.owes_hooks() { OWES_HOOKS } else { NEVER };
         let hour = record.expires_hour().map_or(unsealed, |hour| hour.min(OWES_HOOKS - 1)).to_le_bytes();
         Self {
@@ -165,7 +165,7 @@ impl Summary {
         self.has(SummaryFlags::IS_FILE)
     }
 
-    /// Whether the record refers to any stored file.
+    /// Whether the record refers to any stored file, or its files were removed.
     pub fn names_files(&self) -> bool {
         self.has(SummaryFlags::NAMES_FILES)
     }

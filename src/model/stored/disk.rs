@@ -34,7 +34,7 @@ impl Disk {
     /// Whether the difference is worth gossip: a hundredth of a value, and at least 1 MiB.
     pub fn differs_from(self, other: Self) -> bool {
         let pairs = [(self.free, other.free), (self.stored, other.stored), (self.cached, other.cached)];
-        pairs.iter().any(|(one, other)| one.abs_diff(*other) >= (one / 100).max(1 << 20))
+        pairs.iter().any(|(one, other)| one.abs_diff(*other) >= (one / 100).max(128 << 10))
     }
 
     /// Says for people that the node `name` takes no files, or soon takes none.

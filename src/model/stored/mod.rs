@@ -12,3 +12,6 @@ pub use disk::{Disk, Transfer, absent_holders, room_in};
 pub use message::StorageMessage;
 pub use packs::{MAX_PACKED_BYTES, Pack, PackCutter, PackPlace};
 pub use uses::{FileRequest, FileUses, Purpose, Save, SaveKind, Series};
+
+/// With this header, a job says that it needs a file of a checkpoint only until a checkpoint without that file is durable.
+pub const REPLACEABLE_HEADER: &str = "flockwork-replaceable";

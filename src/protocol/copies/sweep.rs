@@ -3,7 +3,7 @@
 //! - A *candidate* is unused if all members say so in two rounds, and its record is the same in both. One round could miss a
 //!   reference that moves between two members.
 //! - A candidate that is needed is asked about again for two minutes, because the record that needed it may have been an old copy.
-//! - Nothing here is stored. A file that is forgotten goes when its record expires.
+//! - Nothing here is stored. After a start, the removed jobs are the first candidates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -339,7 +339,7 @@ impl Peer {
             previous_run,
             reported_outcomes: ReportedOutcomes::default(),
             newer_checkpoints: BTreeMap::new(),
-            kept_files: KeptFiles::new(moment, me.generation, config.file_retention),
+            kept_files: KeptFiles::new(moment, me.generation, config.file_retention, records.files()),
             unacknowledged_pushes: BTreeMap::new(),
             pending_claims: BTreeMap::new(),
             quarantine: Quarantine::default(),

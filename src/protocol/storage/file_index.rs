@@ -12,6 +12,7 @@ pub(crate) struct FileIndex {
     /// The number of references to each file, and to each job whose files are awaited.
     references: BTreeMap<ObjectId, u32>,
     saved: BTreeSet<(Dot, ObjectId)>,
+    removed_jobs: BTreeSet<ObjectId>,
 }
 
 /// The files that a record needs, and the jobs whose files it needs. A task 0 stands for all tasks of its array.
@@ -31,11 +32,13 @@ impl FileIndex {
     }
 
     pub(super) fn insert(&mut self, record: &Job) {
+        self.removed_jobs.extend(record.is_removed().then_some(record.id));
         needs_of(record).for_each(|id| *self.references.entry(id).or_default() += 1);
         self.saved.extend(record.saves().map(|save| (save.series.0, record.id)));
     }
 
     pub(super) fn remove(&mut self, record: &Job) {
+        self.removed_jobs.remove(&record.id);
         for id in needs_of(record) {
             if let Entry::Occupied(mut count) = self.references.entry(id) {
                 *count.get_mut() -= 1;
@@ -45,6 +48,10 @@ impl FileIndex {
             }
         }
         record.saves().for_each(|save| _ = self.saved.remove(&(save.series.0, record.id)));
+    }
+
+    pub(crate) fn removed_jobs(&self) -> &BTreeSet<ObjectId> {
+        &self.removed_jobs
     }
 
     pub(crate) fn refers_to(&self, id: ObjectId) -> bool {

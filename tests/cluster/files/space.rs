@@ -99,6 +99,36 @@ async fn rm_frees_what_no_other_job_uses() {
 }
 
 #[tokio::test]
+async fn removed_flow_is_freed_after_a_crash() {
+    let mut cluster = Cluster::of(1).await;
+    let flow =
+        r#"printf '[steps.a]\nrun = "seq 100000 > o"\nout = ["o"]\n' > f.toml; flockwork submit --wait -f f.toml"#;
+    let id = shell(&cluster, flow).await;
+    wait_for_pieces(&cluster, 1).await;
+    shell(&cluster, &format!("flockwork rm {id}")).await;
+    cluster.kill(0).await;
+    cluster.restart(&[0]).await;
+    wait_for_pieces(&cluster, 0).await;
+}
+
+#[tokio::test]
+async fn retry_offers_no_resume_of_a_removed_task() {
+    let script = "id=$(flockwork submit --array 1 -- sh -c 'echo 1 | flockwork pod checkpoint -; false'); flockwork wait $id >&2 || true
+        flockwork retry $id 2>&1 | grep -c resume; flockwork rm $id.1 >&2; flockwork retry $id 2>&1 | grep -c resume || true";
+    assert_eq!(shell(&Cluster::of(1).await, script).await, "1\n0");
+}
+
+#[tokio::test]
+async fn checkpoint_by_http_may_name_a_file_of_any_earlier_one() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"set -e; post() { curl -sSf "$FLOCKWORK_POD_URL?kind=checkpoint-$1" -H "Authorization: Bearer $FLOCKWORK_POD_TOKEN" --data-binary @-; }
+        first=$(echo 1 | post file); second=$(echo 2 | post file)
+        for files in "$first" "$second" "$second" "$second" "$first"; do echo "{\"files\": $files}" | post directory; done"#;
+    let job = cluster.ended(0, &cluster.shell(0, script).await).await;
+    assert_eq!(job["state"], "succeeded", "{job}");
+}
+
+#[tokio::test]
 async fn crash_at_each_step_of_a_piece_loses_nothing_and_leaks_nothing() {
     let steps = [("created", 1), ("synced", 1), ("named", 1), ("committed", 2), ("unused", 2), ("deleted", 2)];
     let crashes = steps.map(async |(step, count)| {

@@ -102,7 +102,9 @@ async fn has_checkpoint(client: &Client, old: &[Job]) -> bool {
     let has_one = async |state: &str| {
         let list = Request::get("/v1/jobs").query("array", &array.id).query("state", state).query("limit", MAX_SAMPLES);
         let page: Value = client.read(&list).await.unwrap_or_default();
-        page["jobs"].as_array().is_some_and(|tasks| tasks.iter().any(|task| task["checkpoint"].is_object()))
+        page["jobs"]
+            .as_array()
+            .is_some_and(|tasks| tasks.iter().any(|task| task["checkpoint"].is_object() && task["removed"] != true))
     };
     has_one("failed").await || has_one("cancelled").await
 }

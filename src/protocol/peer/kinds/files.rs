@@ -32,6 +32,7 @@ use crate::peer::Peer;
 use crate::peer::serve::CreatedJob;
 use crate::records::Held;
 use crate::sabotage::Bug;
+use crate::storage::file_index::FileIndex;
 
 /// How many times an owner postpones the end of a file within its retention. Single messages may be lost.
 const ROUNDS_PER_RETENTION: u32 = 4;
@@ -63,7 +64,9 @@ pub(in crate::peer) struct KeptFiles {
 
 impl KeptFiles {
     /// Begins the first round soon after the start, when the node knows what it owns.
-    pub(in crate::peer) fn new(now: Moment, start: Generation, retention: Duration) -> Self {
+    pub(in crate::peer) fn new(now: Moment, start: Generation, retention: Duration, files: &FileIndex) -> Self {
+        let mut sweep = Sweep::new(start);
+        files.removed_jobs().iter().for_each(|job| sweep.add(now, *job));
         Self {
             next_round: now + retention / (8 * ROUNDS_PER_RETENTION),
             new: BTreeSet::new(),
@@ -72,7 +75,7 @@ impl KeptFiles {
             clear_recent_at: now,
             paused_until: None,
             swept_hour: 0,
-            sweep: Sweep::new(start),
+            sweep,
             verification: Verification::default(),
             outbox: VecDeque::new(),
         }
