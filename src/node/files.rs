@@ -38,8 +38,9 @@ use flockwork_model::stored::{Contents, FileRequest, MAX_JOB_PATHS, Purpose, Tim
 #[doc(hidden)]
 pub const MAX_PARALLEL_PIECES: usize = 4;
 
-/// The initial size of the buffer for a piece. It doubles until it has the size of a piece.
+/// The initial size of the buffer for a piece. Each doubling copies the bytes, so a large buffer grows to a piece at once.
 const FIRST_READ_BYTES: usize = 8 << 10;
+const MAX_DOUBLED_BYTES: usize = 512 << 10;
 
 /// The number of records that are requested at the same time. Each can be a heavy one.
 const MAX_PARALLEL_LOOKUPS: usize = 32;
@@ -441,7 +442,15 @@ impl FileStore for ClusterFiles {
 async fn read_piece(content: &mut (impl AsyncRead + Unpin)) -> io::Result<Blob> {
     let (mut bytes, mut content) = (Vec::with_capacity(FIRST_READ_BYTES), content.take(PIECE_BYTES as u64));
     // `read_to_end` would double the buffer of a whole piece before it finds the end.
-    while bytes.len() < PIECE_BYTES && content.read_buf(&mut bytes).await? > 0 {}
+    while bytes.len() < PIECE_BYTES && content.read_buf(&mut bytes).await? > 0 {
+        if bytes.len() >= MAX_DOUBLED_BYTES {
+            bytes.reserve_exact(PIECE_BYTES - bytes.len());
+        }
+    }
+    if bytes.len() <= FIRST_READ_BYTES {
+        return Ok(Blob::new(bytes));
+    }
+    bytes.shrink_to_fit();
     // Hashing takes about two milliseconds.
     tokio::task::spawn_blocking(move || Blob::new(bytes)).await.map_err(io::Error::other)
 }
