@@ -75,6 +75,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(schedules::retire))
         .routes(routes!(updates::resume))
         .routes(routes!(tunnels::open))
+        .routes(routes!(tunnels::end_workers))
         .routes(routes!(read::locate))
         .routes(routes!(read::explain))
         .routes(routes!(queues::list))

@@ -62,10 +62,12 @@ impl Tunnels {
         let member = self.snapshots.borrow().view.get(&node).map(|member| member.info.clone());
         let refusal = |message: String| RequestError::new(ErrorCode::Conflict, message);
         let info = member.ok_or_else(|| refusal(format!("node {node}, which runs the job, is no member")))?;
-        let (level, lack) = if matches!(request.target, Target::Files(_)) {
-            (SAVED_WORK_LEVEL, "sends no files of running jobs")
-        } else {
-            (TUNNELS_LEVEL, "lets no client into a job")
+        let (level, lack) = match request.target {
+            Target::Files(_) => (SAVED_WORK_LEVEL, "sends no files of running jobs"),
+            Target::EndOfWorkers(_) => (SAVED_WORK_LEVEL, "ends no workers on request"),
+            Target::Command { .. } | Target::Task { .. } | Target::Terminal(_) | Target::Port(_) => {
+                (TUNNELS_LEVEL, "lets no client into a job")
+            }
         };
         if info.feature_level < level {
             let message = format!("node {} runs {}, which {lack}", info.name, info.version);
@@ -123,6 +125,11 @@ impl TunnelServer for PodTunnels {
             if let Target::Files(purpose) = request.target {
                 write_value(&mut connection, &Ok::<(), RequestError>(())).await?;
                 write_eventually(&mut connection, executor.store_live_files(request.attempt, purpose).boxed()).await?;
+                return connection.shutdown().await;
+            }
+            if let Target::EndOfWorkers(spec) = request.target {
+                executor.end_workers(spec).await;
+                write_value(&mut connection, &Ok::<(), RequestError>(())).await?;
                 return connection.shutdown().await;
             }
             let opened = executor.open_tunnel(request).await;

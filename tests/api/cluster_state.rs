@@ -203,6 +203,7 @@ async fn openapi_document_has_every_route() {
         "delete /v1/invites",
         "delete /v1/jobs/{id}",
         "delete /v1/jobs/{id}/files",
+        "delete /v1/jobs/{id}/workers",
         "delete /v1/nodes/{id}",
         "delete /v1/nodes/{id}/drain",
         "delete /v1/nodes/{id}/key",

@@ -55,6 +55,7 @@ mod networks;
 mod node_caches;
 mod old_behaviour;
 mod options;
+mod ordinary_programs;
 mod outages;
 mod output;
 mod parallel;

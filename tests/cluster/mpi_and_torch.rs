@@ -1,4 +1,4 @@
-//! Runs Open MPI and PyTorch on machines with addresses and host names of their own.
+//! Runs MPI and PyTorch on machines with addresses and host names of their own.
 //!
 //! The test of PyTorch is too long for each change. `tests/training/run.sh` installs PyTorch and starts it.
 
@@ -24,14 +24,27 @@ async fn network_with(count: usize, file: &str) -> Option<Network> {
 
 #[tokio::test]
 async fn mpi_program_sums_over_two_nodes() {
-    let Some(compiler) = find("mpicc") else { return skip("the test of MPI needs libopenmpi-dev".to_owned()) };
+    // `tests/training/mpi.sh` names other kinds of MPI.
+    let named = std::env::var_os("MPI_BIN").map(|dir| Path::new(&dir).join("mpicc"));
+    let Some(compiler) = named.or_else(|| find("mpicc")) else {
+        return skip("the test of MPI needs libopenmpi-dev".to_owned());
+    };
     let Some(network) = network_with(2, "sum.c").await else { return };
     let home = network.machines.home(0);
-    let compiled = std::process::Command::new(compiler).args(["-o", "sum", "sum.c"]).current_dir(&home).status();
+    let compiled = std::process::Command::new(&compiler).args(["-o", "sum", "sum.c"]).current_dir(&home).status();
     assert!(compiled.unwrap().success());
-    let mpirun = "mpirun --allow-run-as-root --bind-to none ./sum";
+    let bridge = "ip link add docker0 type veth peer name inner; ip address add 172.17.0.1/16 dev docker0; ip link set inner up; ip link set docker0 up";
+    (0..2).for_each(|machine| network.machines.shell(machine, bridge));
+    // Only root can create the machines.
+    let variables = format!(
+        "OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1 PATH={}:{}:/usr/bin:/bin",
+        compiler.parent().unwrap().display(),
+        Path::new(env!("CARGO_BIN_EXE_flockwork")).parent().unwrap().display()
+    );
+    let (env, mpirun) = (variables.replace(' ', " -e "), &*format!("{variables} mpirun ./sum"));
 
-    let sent = network.run(0, &format!("run --nodes 2 --cpus 2 --in sum -- {mpirun}")).await;
+    let sent = network.run(0, &format!("run -e {env} --nodes 2 --cpus 2 --in sum -- mpirun ./sum")).await;
+    assert!(!sent.err.contains("started nothing"), "{sent:?}");
     assert_eq!(sent.success(), "4 processes on 2 hosts have the sum 10\n");
 
     let options = "slurm call sbatch -- -W -N2 -n3 -o out --wrap".split(' ');
@@ -40,6 +53,9 @@ async fn mpi_program_sums_over_two_nodes() {
 
     let twice = network.begin(0, &["run", "--nodes=2", "--in=sum", "--", "sh", "-c", mpirun]).finish().await;
     assert!(twice.code != Some(0) && twice.err.contains("with --launcher"), "{twice:?}");
+
+    let alone = network.run(0, "run --nodes 2 --launcher -- true").await;
+    assert!(alone.err.contains("started nothing on the other nodes"), "{alone:?}");
 }
 
 #[tokio::test]

@@ -154,6 +154,19 @@ async fn srun_spreads_its_tasks_over_the_nodes_of_the_job() {
     assert_ne!(site.run(&cluster, &[0], &["sbatch", "-W", "job.sh"]).await.code, Some(0));
     let tasks = "0: 0 0 0 x in\n1: 0 1 0 x in\n2: 1 0 1 x in\n3: 1 1 1 x in\n";
     assert_eq!(site.read("out"), format!("2 2(x2) 2 2\n{tasks}free on 1\nstopped\n"));
-    let alone = site.run(&cluster, &[1], &["srun", "-N2", "--input=none", "printenv", "SLURMD_NODENAME"]).await;
+    let alone = site
+        .run(
+            &cluster,
+            &[1],
+            &[
+                "srun",
+                "-N2",
+                "--input=none",
+                "sh",
+                "-c",
+                "scontrol show hostnames | grep -qxF $SLURMD_NODENAME && echo $FLOCKWORK_NODE",
+            ],
+        )
+        .await;
     assert_eq!(sorted(&alone.success()), ["node-0", "node-1"]);
 }

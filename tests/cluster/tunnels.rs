@@ -180,6 +180,8 @@ async fn containers_have_commands_terminals_and_ports() {
             .await;
     check_pipes(&desk, &format!("flockwork exec {id}")).await;
     check_shell(Terminal::start(&desk, &format!("flockwork exec -it {id} -- sh"))).await;
+    let like_a_frame = format!(r#"flockwork exec -it {id} -- sh -c 'printf "\001no header, but $COLOR"; read x'"#);
+    Terminal::start(&desk, &like_a_frame).answers("", "but red").await;
     let (_forwarding, address) = forward(&cluster, &id, &port).await;
     await_page(&desk, &address).await;
     cluster.cancel(0, &id, "the test is over").await;

@@ -1,4 +1,4 @@
-//! Turns the connection of a client into a tunnel to a running attempt.
+//! Reaches the processes of a job for a client: opens a tunnel to a running attempt, or ends idle workers.
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -11,11 +11,11 @@ use crate::app::App;
 use crate::auth::access::TokenWatch;
 use crate::auth::requester::Requester;
 use crate::http::errors::{ApiError, ErrorBody};
-use crate::http::input::{JobPath, Query, read_json};
+use crate::http::input::{JobPath, NoQuery, Query, read_json};
 use flockwork_io::log::info;
 use flockwork_io::tunnel::upgrade::Upgrade;
 use flockwork_model::id::{AttemptKey, NodeId};
-use flockwork_model::job::{Job, JobState};
+use flockwork_model::job::{CacheKey, Job, JobState};
 use flockwork_model::kind::Kind;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::{Driver, Spec};
@@ -23,6 +23,29 @@ use flockwork_model::tunnel::{Target, Terminal, TunnelRequest};
 
 /// The largest body of a request.
 const MAX_BODY_BYTES: usize = 256 << 10;
+
+/// End the workers of a job
+///
+/// Ends the idle workers that would take a job like this one, on the node of its last attempt. Only the submitter and administrators may do this.
+#[utoipa::path(delete, path = "/v1/jobs/{id}/workers", tag = "jobs", operation_id = "end_job_workers", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 204, description = "The workers have ended"),
+        (status = 409, description = "The node is too old, or no member", body = ErrorBody)))]
+pub(crate) async fn end_workers(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<StatusCode, ApiError> {
+    let job = app.job(prefix).await?.record;
+    Requester::current().check_change(job.shown_id(), job.spec())?;
+    if let Some((claim, attempt)) = job.attempts.iter().max_by_key(|(_, attempt)| attempt.fence()) {
+        let (tunnels, _slot) = (app.handle().tunnels()?, app.long_slot()?);
+        let target = Target::EndOfWorkers(CacheKey::of(&job.spec().of_worker()));
+        let request = TunnelRequest { attempt: AttemptKey { job: job.id, claim: *claim }, target };
+        tunnels.open(attempt.claim.executor.node, &request).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
 
 /// The far end of a tunnel: a command, a port, or with only `terminal` the terminal of the job itself.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]

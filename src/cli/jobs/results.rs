@@ -9,6 +9,7 @@ use std::io::{IsTerminal, Write};
 
 use clap::Args;
 use flockwork_model::array::TaskCounts;
+use flockwork_model::attempt::Phase;
 use flockwork_model::file::listed;
 use flockwork_model::job::JobState;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -129,14 +130,17 @@ fn note_gaps(tasks: &[Task], found: &[Found]) {
 async fn result_of(client: &Client, job: Option<&Job>) -> Result<Found, Failure> {
     let Some(job) = job.filter(|job| job.state.is_terminal()) else { return Ok(Found::Nothing("that have expired")) };
     let result = format!("/v1/jobs/{}/result", job.id);
-    if job.result_bytes.is_some() || job.spec.get("files_out").is_none() {
-        return read_text(client, result).await;
+    // A list of jobs does not show a large result, which replaces a small one of an earlier attempt.
+    let is_stale =
+        has_stale_result(job) && has_stale_result(&client.read(&Request::get(format!("/v1/jobs/{}", job.id))).await?);
+    let found = if is_stale { NO_RESULT } else { read_text(client, result).await? };
+    if found != NO_RESULT || job.spec.get("files_out").is_none() {
+        return Ok(found);
     }
     let Files { mut files } = client.read(&Request::get(format!("/v1/jobs/{}/files", job.id))).await?;
     files.retain(|file| file.path.to_lowercase().ends_with(".json"));
     Ok(match files.as_slice() {
-        // A list of jobs does not show a large result.
-        [] => read_text(client, result).await?,
+        [] => NO_RESULT,
         [file] if file.size > MAX_RESULT_BYTES => TOO_LARGE,
         [file] => match read_text(client, format!("/v1/jobs/{}/files/{}", job.id, encoded(&file.path))).await? {
             Found::Text(text) if read_json(&text).is_none() => Found::Nothing("with a JSON file that is invalid"),
@@ -144,6 +148,12 @@ async fn result_of(client: &Client, job: Option<&Job>) -> Result<Found, Failure>
         },
         _ => Found::Nothing("with several JSON files, of which none counts"),
     })
+}
+
+/// Whether the job has succeeded, but its result is that of an attempt that failed.
+fn has_stale_result(job: &Job) -> bool {
+    let source = job.attempts.iter().find(|attempt| Some(attempt.number) == job.result_attempt);
+    job.state == JobState::Succeeded && source.is_some_and(|attempt| attempt.phase == Phase::Failed)
 }
 
 async fn read_text(client: &Client, path: String) -> Result<Found, Failure> {

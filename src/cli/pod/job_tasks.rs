@@ -227,7 +227,7 @@ fn run_task(template: &Spec, number: u32, input: &str) -> io::Result<ExitStatus>
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());
     // This program has inherited the variables without placeholders. The node may have replaced some of them.
-    command.envs(task.env.iter().filter(|(name, value)| template.env.get(*name) != Some(*value)));
+    command.envs(task.variables().filter(|(name, value)| template.env.get(*name) != Some(*value)));
     for name in VARIABLES_OF_THE_JOB {
         command.env_remove(name);
     }

@@ -4,6 +4,7 @@
 //! settings file nor `--addr`. Outside a job, it fails with a usage error.
 
 mod checkpoint;
+mod inheritance;
 mod job_tasks;
 pub(super) mod remote;
 

@@ -123,8 +123,11 @@ impl Content {
     }
 
     /// The bytes of a script. Its interpreter may read any encoding, and data may follow the commands. So line ends change
-    /// only if the first line has that of Windows.
+    /// only if the first line has that of Windows or of the old Mac OS.
     pub(crate) fn script(self) -> Vec<u8> {
+        if !self.bytes.contains(&b'\n') {
+            return self.bytes.into_iter().map(|byte| if byte == b'\r' { b'\n' } else { byte }).collect();
+        }
         let lines = || self.bytes.split_inclusive(|byte| *byte == b'\n');
         if !lines().next().is_some_and(|first| first.ends_with(b"\r\n")) {
             return self.bytes;

@@ -4,6 +4,7 @@
 
 use clap::Args;
 use flockwork_model::hook::Trigger;
+use flockwork_model::hook::spec::script_of;
 use flockwork_model::spec::Spec;
 use serde_json::Value;
 
@@ -47,6 +48,11 @@ impl Hooks {
     pub(super) fn fields(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let all = [(Trigger::Failure, &self.on_failure), (Trigger::End, &self.on_end)].into_iter();
         all.filter_map(|(trigger, command)| Some((trigger.field(), command.as_deref().filter(|it| !it.is_empty())?)))
+    }
+
+    /// The paths of the scripts that the commands run.
+    pub(super) fn scripts(&self) -> Vec<String> {
+        self.fields().filter_map(|(_, command)| script_of(command)).collect()
     }
 
     /// Adds the commands to the specs that lack them, unless these are many single jobs.

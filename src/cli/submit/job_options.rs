@@ -301,14 +301,16 @@ impl JobOptions {
         tasks: &[Task],
         with_project: bool,
     ) -> Result<(), Failure> {
-        if self.inputs.is_empty() && self.data.is_empty() && !with_project {
+        let has_files = !self.inputs.is_empty() || !self.data.is_empty() || with_project;
+        let scripts = self.hooks.or(&session.hooks).scripts();
+        if !has_files && (scripts.is_empty() || !self.own_dir && self.files_from.is_empty()) {
             return Ok(());
         }
         let here = Path::new("");
         let mut inputs = LocalInputs::scan(here, &self.inputs, &self.data, tasks)?;
         self.taken_out.add(inputs.taken_out());
         let project = with_project.then(|| Project::scan(&self.taken_out)).transpose()?;
-        if let Some(program) = program {
+        for program in program.filter(|_| has_files).into_iter().chain(scripts.iter().map(String::as_str)) {
             inputs.add_program(here, program, project.as_ref())?;
         }
         if let Some(project) = &project {

@@ -89,11 +89,16 @@ pub(super) fn of_shell_command(command: &[String], lines: &[String]) {
 }
 
 /// Warns if a line of a step looks like several arguments, because `{}` passes it as one.
-pub(super) fn of_options_in_one_word<'a>(step: &str, mut lines: impl Iterator<Item = &'a str>) {
+pub(super) fn of_options_in_one_word<'a>(
+    step: &str,
+    placeholder: &str,
+    expansion: &str,
+    mut lines: impl Iterator<Item = &'a str>,
+) {
     if let Some(line) = lines.find(|line| line.contains(' ') && (line.starts_with('-') || line.contains(" --"))) {
         let line = shortened(line, 40);
         warn(format!(
-            "step {step}: {{}} passes `{line}` as one word; for several, write $FLOCKWORK_INPUT without quotes"
+            "step {step}: {placeholder} passes `{line}` as one word; for several, write ${expansion} without quotes"
         ));
     }
 }

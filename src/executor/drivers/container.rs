@@ -55,7 +55,7 @@ use crate::launch::account::Identity;
 use crate::launch::failure::{could_not_start, node_cannot_start};
 use crate::launch::gpu_access::{self, GpuVariables};
 use crate::launch::permits::with_permit;
-use crate::launch::{AttemptPaths, NODE_WAS_FROZEN, UNBUFFERED, account_of, job_variables, pod_access};
+use crate::launch::{AttemptPaths, NODE_WAS_FROZEN, account_of, environment, job_variables, pod_access};
 use crate::output::log::AttemptLog;
 use crate::pod::Pod;
 use crate::ranks;
@@ -65,6 +65,7 @@ use crate::sandbox::seccomp;
 use crate::sandbox::shares::Shares;
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use crate::tunnels::container::RunningContainer;
+use crate::tunnels::docker_terminal;
 use crate::tunnels::entrance::Inside;
 use flockwork_io::crash_points::{self, CrashPoint};
 use flockwork_io::log::{debug, warn};
@@ -199,7 +200,12 @@ impl Container<'_> {
         for warning in &warnings {
             warn!(job = %self.mark.key.job, warning, "Docker warns about a container");
         }
-        let attached = call(self.client.attach_container(&self.name, Some(attach_options(stdin)))).await;
+        let attached = if pod.spec().terminal {
+            let path = format!("/containers/{}/attach?stream=1&stdin=1&stdout=1&stderr=1", self.name);
+            call(docker_terminal::open(self.core.config.docker.as_deref(), &path, "")).await
+        } else {
+            call(self.client.attach_container(&self.name, Some(attach_options(stdin)))).await
+        };
         let attached = attached.map_err(|error| self.failure(&error))?;
         if pod.stop.is_cancelled() {
             return Err(Cause::Stopped.before_start());
@@ -332,7 +338,13 @@ impl Container<'_> {
     /// Lets tunnels into the container. Returns the streams for the log, which are empty if a client gets the terminal.
     async fn open_entrance(&self, pod: &Pod, attached: AttachContainerResults) -> AttachContainerResults {
         let (client, name, marker) = (self.client.clone(), self.name.clone(), self.mark.clone());
-        let running = RunningContainer { client, name, marker, ended: pod.entrance.ended().clone() };
+        let running = RunningContainer {
+            client,
+            socket: self.core.config.docker.clone(),
+            name,
+            marker,
+            ended: pod.entrance.ended().clone(),
+        };
         pod.entrance.open(Inside::Container(Box::new(running.clone())));
         let Some(terminal) = pod.entrance.terminal() else { return attached };
         pod.entrance.hand_over(running.terminal(attached, terminal.size).await);
@@ -483,7 +495,7 @@ fn prepare_directories(
         let written = fs::write(&checkpoint_file, saved.bytes()).and_then(|()| open_up(&checkpoint_file, 0o644));
         written.map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
     }
-    ranks::variables::write_host_file(start, &dirs[1].0)
+    ranks::variables::write_files(start, &dirs[1].0)
         .map_err(|error| node_cannot_start(&format!("the file with the hosts cannot be written: {error}")))?;
     let account = account?;
     // If the image decides about the user, the node needs no rights of its own either.
@@ -539,13 +551,11 @@ fn container_request<'a>(
         (docker::LABEL_OF_ATTEMPT, start.number.to_string()),
         (docker::LABEL_OF_NODE, core.node_name().to_owned()),
     ];
-    let unbuffered = [UNBUFFERED].into_iter().map(|(name, value)| format!("{name}={value}"));
     let gpus = GpuVariables::of_container(start);
     let text = |(name, value): (&str, String)| format!("{name}={value}");
-    let unbuffered = unbuffered.chain(crate::launch::grace_of_torchrun(spec).map(text));
     let of_rank = ranks::variables::defaults(start, &std::path::Path::new(MOUNT_DIR).join("exchange"));
-    let env = unbuffered.chain(gpus.defaults.into_iter().chain(of_rank).map(text));
-    let env = env.chain(spec.env.iter().map(|(name, value)| format!("{name}={value}")));
+    let env = environment::defaults_for_programs(spec).chain(gpus.defaults).chain(of_rank).map(text);
+    let env = env.chain(spec.variables().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
     let has_files = spec.has_input_files() || !spec.files_out.is_empty();
     let has_input = spec.terminal || spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());

@@ -18,8 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, with_rights_of};
-use super::search::{Links, find_outputs};
+use super::search::{Links, Outputs, find_outputs, find_with_fallback};
+use super::work_dirs::WorkDir;
 use super::{FileStore, MAX_PARALLEL_FILES};
+use crate::launch::temporary_dir;
 use crate::output::reader::log_reader;
 use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
@@ -166,8 +168,31 @@ impl Collected {
         let (searched, view, stop) = (dir.clone(), View::of(pod), CancellationToken::new());
         // If nobody waits for the result any more, the search ends, too.
         let _guard = stop.clone().drop_guard();
-        let found =
-            with_rights_of(pod.sandbox.rights(), move || find_outputs(&searched, &view, &patterns, &stop)).await?;
+        let tmp =
+            pod.work_dir_path().filter(|_| temporary_dir::is_separate(pod.spec())).map(|it| WorkDir::kept(it).tmp());
+        let search = move || find_with_fallback(&searched, tmp, &view, &patterns, &stop);
+        let mut all: Option<Self> = None;
+        for (dir, found) in with_rights_of(pod.sandbox.rights(), search).await? {
+            let mut part = Self::of_dir(store, pod, &dir, found, occasion, purpose).await?;
+            if let Some(earlier) = all {
+                part.contents.overlay(&earlier.contents);
+                part.notes.extend(earlier.notes);
+            }
+            all = Some(part);
+        }
+        let all = all.unwrap_or_default();
+        pod.outputs.known.lock().retain(|path, _| all.contents.tree.files.contains_key(path));
+        Ok(all)
+    }
+
+    async fn of_dir(
+        store: &dyn FileStore,
+        pod: &Pod,
+        dir: &Path,
+        found: Outputs,
+        occasion: Occasion,
+        purpose: Purpose,
+    ) -> Result<Self, NotStored> {
         let unmatched = found.note_of_unmatched().filter(|_| occasion == Occasion::AtEnd { expects_all: true });
         let mut notes: Vec<String> = unmatched.into_iter().chain(found.note_of_left_out()).collect();
         match found.bad_name {
@@ -196,7 +221,7 @@ impl Collected {
             }
         }
         notes.extend(listed(behind.iter().cloned(), behind.len()).map(|paths| format!("older or missing: {paths}")));
-        pod.outputs.known.lock().retain(|path, _| contents.tree.files.contains_key(path));
+
         contents.tree.attributes.links.extend(found.links);
         contents.tree.add_directories(found.directories);
         Ok(Self { contents, notes })

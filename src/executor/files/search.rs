@@ -126,6 +126,21 @@ impl Outputs {
     }
 }
 
+/// Searches `dir`, and then `tmp` for the patterns that have matched nothing. Returns each directory with its matches. Blocks.
+pub(super) fn find_with_fallback(
+    dir: &Path,
+    tmp: Option<PathBuf>,
+    view: &View,
+    patterns: &[String],
+    stop: &CancellationToken,
+) -> io::Result<Vec<(PathBuf, Outputs)>> {
+    let mut found = find_outputs(dir, view, patterns, stop)?;
+    let Some(tmp) = tmp.filter(|_| !found.unmatched.is_empty()) else { return Ok(vec![(dir.to_owned(), found)]) };
+    let mut further = find_outputs(&tmp, view, &found.unmatched, stop)?;
+    found.unmatched = std::mem::take(&mut further.unmatched);
+    Ok(vec![(dir.to_owned(), found), (tmp, further)])
+}
+
 /// Returns the entries below `dir` that match one of the patterns, or are in a directory that does. Blocks.
 ///
 /// # Errors

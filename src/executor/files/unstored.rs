@@ -20,11 +20,12 @@ use tokio_util::sync::CancellationToken;
 use super::access::View;
 use super::outputs::Stamp;
 use super::removal;
-use super::search::find_outputs;
+use super::search::find_with_fallback;
 use super::work_dirs::{self, WorkDir};
 use crate::Executor;
 use crate::context::Core;
 use crate::launch::account::{Identity, Rights};
+use crate::launch::temporary_dir;
 use crate::output::log::AttemptLog;
 use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
@@ -68,11 +69,13 @@ pub(crate) enum Stage {
 
 impl Manifest {
     fn of(pod: &Pod, key: AttemptKey) -> Self {
-        let Spec { files_out, keep_output, user, submitted_by, token_id, .. } = pod.spec().clone();
+        let Spec { mut files_in, files_out, keep_output, user, submitted_by, token_id, .. } = pod.spec().clone();
+        // A project decides where the temporary files are.
+        files_in.retain(|path, _| path == "./");
         let ids = |it: &Rights| (it.identity.uid, it.identity.gid, it.groups.iter().map(|gid| gid.as_raw()).collect());
         Self {
             key,
-            spec: Spec { files_out, keep_output, user, submitted_by, token_id, ..Spec::default() },
+            spec: Spec { files_in, files_out, keep_output, user, submitted_by, token_id, ..Spec::default() },
             cwd: pod.facts.cwd.get().cloned().unwrap_or_default(),
             user: pod.sandbox.rights().map(ids),
             inputs: pod.outputs.inputs.get().cloned().unwrap_or_default(),
@@ -133,9 +136,18 @@ pub(crate) fn is_kept(dir: &Path) -> bool {
 pub(crate) fn make_space(dir: &Path) {
     let (Some((manifest, _)), work_dir) = (Manifest::read(dir), WorkDir::kept(dir.to_owned())) else { return };
     let remove = || {
-        let found = find_outputs(&manifest.cwd, &View::OfNode, &manifest.spec.files_out, &CancellationToken::new());
-        if let Some(needed) = found.ok().and_then(|found| found.needed_paths(&manifest.cwd)) {
-            remove_all_but(&work_dir.own(), &needed);
+        let tmp = temporary_dir::is_separate(&manifest.spec).then(|| work_dir.tmp());
+        let found = find_with_fallback(
+            &manifest.cwd,
+            tmp.clone(),
+            &View::OfNode,
+            &manifest.spec.files_out,
+            &CancellationToken::new(),
+        );
+        let needed =
+            found.ok().and_then(|all| all.iter().map(|(dir, it)| it.needed_paths(dir)).collect::<Option<Vec<_>>>());
+        if let Some(needed) = needed.map(|all| all.into_iter().flatten().collect()) {
+            [work_dir.own()].iter().chain(&tmp).for_each(|dir| remove_all_but(dir, &needed));
         }
         remove_all_but(&work_dir.exchange(), &BTreeSet::from([work_dir.result_file()]));
     };

@@ -38,6 +38,9 @@ use flockwork_io::log::{info, warn};
 /// Mode of the directories: only the node's user can read them.
 const MODE: u32 = 0o700;
 
+/// The name of [`WorkDir::tmp`].
+pub(crate) const TMP_NAME: &str = "tmp";
+
 /// The name of the checkpoint in the directory `exchange`.
 pub(super) const CHECKPOINT_NAME: &str = "checkpoint";
 
@@ -57,7 +60,7 @@ pub(crate) fn public_dir(dir: &Path, node: u64, start: u64) -> Option<PathBuf> {
     let is_passage = |dir: &Path| fs::metadata(dir).is_ok_and(|found| found.mode() & 0o003 == 0o001);
     let is_suitable = dir.ancestors().all(is_passage);
     (!is_suitable && rustix::process::geteuid().is_root())
-        .then(|| Path::new(PUBLIC_PARENT).join(format!("{}{start:016x}", public_prefix(node))))
+        .then(|| Path::new(PUBLIC_PARENT).join(format!("{}{:08x}", public_prefix(node), start as u32)))
 }
 
 fn public_prefix(node: u64) -> String {
@@ -119,8 +122,8 @@ impl WorkDir {
         Self { path, number: 0, is_reusable: true, changed: None, is_settled: false }
     }
 
-    /// A directory that an earlier start of the node has left.
-    pub(super) fn kept(path: PathBuf) -> Self {
+    /// A directory that exists already, and does not return to a pool.
+    pub(crate) fn kept(path: PathBuf) -> Self {
         Self { is_reusable: false, ..Self::at(path) }
     }
 
@@ -147,6 +150,11 @@ impl WorkDir {
     /// The directory for the job's own files.
     pub(crate) fn own(&self) -> PathBuf {
         self.path.join("own")
+    }
+
+    /// The directory for temporary files. It exists only for a job with a project or with private mounts.
+    pub(crate) fn tmp(&self) -> PathBuf {
+        self.path.join(TMP_NAME)
     }
 
     /// The number of this work directory. No other one of this start of the node has it.
@@ -225,7 +233,8 @@ impl WorkDirPool {
     /// If the directory cannot be created.
     pub(crate) fn take_unique(&self) -> io::Result<WorkDir> {
         self.make_parent()?;
-        let path = self.dir.join(format!("{:016x}", rand::random::<u64>()));
+        // The name is short, because it is a part of `TMPDIR`.
+        let path = self.dir.join(data_encoding::BASE32_DNSSEC.encode(&rand::random::<[u8; 7]>()));
         let work_dir =
             WorkDir { number: self.made.fetch_add(1, Ordering::Relaxed), is_reusable: false, ..WorkDir::at(path) };
         work_dir.make()?;
@@ -285,6 +294,7 @@ impl WorkDirPool {
         }
         // This fails if a job could not be ended. The next start then removes the rest.
         let _ = fs::remove_dir(&self.dir);
+        crate::launch::temporary_dir::remove_link(&self.dir);
     }
 }
 

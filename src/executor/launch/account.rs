@@ -1,7 +1,7 @@
 //! Looks up the OS user of a pod, and acts with the rights of that user.
 //!
 //! - A name or `UID` gets the groups of its account (`name_service`). `UID:GID` gets only that group, as in Docker.
-//! - An isolated attempt gets a user id that no other attempt has. It has no account and no further groups.
+//! - An isolated attempt gets a user id that no other attempt has. It has no further groups, and only its job sees its account.
 
 use std::fs;
 use std::io;
@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::name_service::{NameService, PasswdEntry, parse_id};
 use flockwork_io::isolated_users::{self, FEW_ISOLATED_USERS, ISOLATED_USERS};
 use flockwork_io::procfs;
+use flockwork_model::spec::ISOLATED_USER;
 
 /// A user id and a group id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +103,20 @@ impl Account {
         let tries = 0..u64::from(FEW_ISOLATED_USERS.1);
         let mut candidates = tries.map(|skipped| isolated_uid(&uid_map, start, work_dir.wrapping_add(skipped)));
         let uid = candidates.find(|uid| take(*uid))?;
-        Some(Self { rights: Identity { uid, gid: uid }.into(), name: None, home: home.to_string_lossy().into_owned() })
+        Some(Self {
+            rights: Identity { uid, gid: uid }.into(),
+            name: Some(ISOLATED_USER.to_owned()),
+            home: home.to_string_lossy().into_owned(),
+        })
+    }
+
+    /// For an isolated user, the lines that `/etc/passwd` and `/etc/group` lack.
+    pub(crate) fn missing_entries(&self) -> Option<[String; 2]> {
+        let Identity { uid, gid } = self.rights.identity;
+        let home = if self.home.contains([':', '\n']) { "/" } else { &self.home };
+        isolated_users::range_of(uid).map(|_| {
+            [format!("{ISOLATED_USER}:x:{uid}:{gid}::{home}:/bin/sh\n"), format!("{ISOLATED_USER}:x:{gid}:\n")]
+        })
     }
 
     /// Sets `HOME`, `USER` and `LOGNAME` to those of this user.

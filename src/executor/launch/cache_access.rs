@@ -66,7 +66,10 @@ impl CacheAccess {
     }
 
     /// Moves the caches of tools into the directory. A temporary directory would be worse than their usual places.
-    pub(super) fn set_tool_variables(&self, command: &mut Command) {
+    pub(super) fn set_tool_variables(&self, command: &mut Command, has_home: bool) {
+        if self.is_lasting && !has_home {
+            command.env("UV_PYTHON_INSTALL_DIR", self.dir.join("uv-python"));
+        }
         if self.is_lasting {
             command.envs(TOOL_CACHES.map(|(variable, name)| (variable, self.dir.join(name))));
         }

@@ -1,7 +1,10 @@
-//! Chooses the environment variables that pods inherit from their node.
+//! Chooses the environment variables that pods inherit from their node, and the defaults for common programs.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
+
+use crate::ranks::mpi;
+use flockwork_model::spec::{Spec, is_mpi_launcher};
 
 /// Variables of the node's environment that every pod inherits beside `PATH`: the user, the shell, the language and the
 /// time zone. All others are left out, so that a job does not depend on how its node was started.
@@ -30,4 +33,28 @@ pub(crate) fn inherited_environment() -> Vec<(&'static str, OsString)> {
         INHERITED_VARIABLES.into_iter().chain(GPU_VARIABLES).filter_map(|name| Some((name, std::env::var_os(name)?)));
     let program = program.map(|program| ("FLOCKWORK_PROGRAM", program.into_os_string()));
     [("PATH", path)].into_iter().chain(others).chain(program).collect()
+}
+
+/// The variables that let common programs follow the options of a job. The job's own `env` replaces them.
+pub(crate) fn defaults_for_programs(spec: &Spec) -> impl Iterator<Item = (&'static str, String)> {
+    // Python would collect its output until the end, and users could not follow a running job.
+    let unbuffered = ("PYTHONUNBUFFERED", "1".to_owned());
+    // torchrun would kill its workers 30 s after SIGTERM.
+    let grace = spec.stop_grace.map(|grace| ("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", grace.as_secs().max(30).to_string()));
+    let threads = threads_of_process(spec).map(|threads| ("OMP_NUM_THREADS", threads.to_string()));
+    [unbuffered].into_iter().chain(grace).chain(threads).chain(mpi::without_binding(spec))
+}
+
+/// Divides the reserved CPUs among the processes of a job. `None` if a script decides their number, as with `sbatch`.
+fn threads_of_process(spec: &Spec) -> Option<u32> {
+    let (cpus, gpus) = (spec.cpus.millis.div_ceil(1_000), spec.gpus.millis / 1_000);
+    let processes = match (is_mpi_launcher(&spec.command), gpus) {
+        _ if cpus == 0 || spec.env.contains_key("SLURM_JOB_USER") => return None,
+        (true, 0) => cpus,
+        (true, _) => gpus,
+        (false, _) if spec.launcher => return None,
+        (false, 1..) if spec.nodes.is_some() => gpus,
+        (false, _) => 1,
+    };
+    Some((cpus / processes).max(1))
 }

@@ -15,6 +15,7 @@ pub(super) mod name_service;
 pub(super) mod permits;
 pub(super) mod pod_access;
 mod start_dir;
+pub(super) mod temporary_dir;
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -68,10 +69,6 @@ use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::spec::{Driver, ISOLATED_USER, Limit, OnPartition, Spec};
 use flockwork_model::trace::Span;
 
-/// Makes Python write output at once. Otherwise it collects output until the end, unless it writes to a terminal, and
-/// users could not follow a running job.
-pub(super) const UNBUFFERED: (&str, &str) = ("PYTHONUNBUFFERED", "1");
-
 /// Why the node cannot enforce a job's limit of processes.
 const PROCESS_LIMIT_UNAVAILABLE: &str = "the limit of processes has no effect for root on this node, because it \
      cannot make a pids control group: run the job as another user (--user) or remove the limit";
@@ -107,7 +104,7 @@ pub(super) fn spawn(
             .map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
         owned.push(checkpoint_file);
     }
-    let host_file = ranks::variables::write_host_file(start, &exchange);
+    let host_file = ranks::variables::write_files(start, &exchange);
     owned.extend(
         host_file.map_err(|error| node_cannot_start(&format!("the file with the hosts cannot be written: {error}")))?,
     );
@@ -126,10 +123,13 @@ pub(super) fn spawn(
         }
         if pod.sandbox.isolation() >= Isolation::Confined {
             let [_, work_dir] = &above;
-            mounts = PrivateMounts::prepare(account.rights.identity, work_dir)
+            mounts = PrivateMounts::prepare(account, work_dir)
                 .map_err(|error| node_cannot_start(&format!("cannot create the job's own /tmp: {error}")))?;
         }
     }
+    let tmp = temporary_dir::prepare(spec, &above[1], pod.sandbox.user(), mounts.is_some())
+        .map_err(|error| node_cannot_start(&format!("cannot create the job's TMPDIR: {error}")))?;
+    variables.extend(start.rank.as_ref().map(|_| ("FLOCKWORK_RANK_TMPDIR", tmp.clone().into())));
     let cache = CacheAccess::prepare(core, pod, spec, &above[1], mounts.as_mut())
         .map_err(|error| node_cannot_start(&format!("cannot create the job's cache directory: {error}")))?;
     variables.push(("FLOCKWORK_CACHE_DIR", cache.dir.clone().into()));
@@ -156,8 +156,21 @@ pub(super) fn spawn(
     };
     let mut start_dir = chosen.map_err(|why| could_not_start(126, why))?;
     let path = search_path(core, spec, &safe_paths);
-    let launch =
-        Launch { core, pod, start, account, variables, access, path, safe_paths, others, mounts, cache, own: &own };
+    let launch = Launch {
+        core,
+        pod,
+        start,
+        account,
+        variables,
+        access,
+        path,
+        safe_paths,
+        others,
+        mounts,
+        cache,
+        own: &own,
+        tmp,
+    };
     let mut launched = launch.start_in(&start_dir.path);
     if let (Err(NotStarted::NoEntry(user)), Some(cwd)) = (&launched, &spec.cwd)
         && spec.cwd_optional
@@ -188,11 +201,6 @@ pub(super) fn spawn(
         }
         NotStarted::Ended(end) => end,
     })
-}
-
-/// Without this variable, torchrun kills its workers 30 s after SIGTERM.
-pub(super) fn grace_of_torchrun(spec: &Spec) -> Option<(&'static str, String)> {
-    spec.stop_grace.map(|grace| ("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", grace.as_secs().max(30).to_string()))
 }
 
 /// Returns the user who runs the pod. `None` for the user of the node.
@@ -245,6 +253,8 @@ struct Launch<'a> {
     cache: CacheAccess,
     /// The job's directory within the attempt's work directory.
     own: &'a Path,
+    /// The value of `TMPDIR`.
+    tmp: PathBuf,
 }
 
 /// The node's ends of the outputs of a process.
@@ -403,7 +413,7 @@ impl Launch<'_> {
             Some(_) => Stdio::piped(),
             None => self.core.launching.dev_null.try_clone()?.into(),
         });
-        let (stdout, stderr) = (streams::output(threads.clone())?, streams::output(threads)?);
+        let [stdout, stderr] = streams::outputs(threads, self.pod.sandbox.user())?;
         command.stdout(stdout.1).stderr(stderr.1);
         Ok(Outputs::Pipes([stdout.0, stderr.0]))
     }
@@ -431,14 +441,15 @@ impl Launch<'_> {
         if let Some(addr) = self.core.config.client_addr.filter(|_| self.account.is_none()) {
             command.env("FLOCKWORK_ADDR", addr.to_string());
         }
-        self.cache.set_tool_variables(command);
-        command.env("TMPDIR", self.own).envs([UNBUFFERED]).envs(grace_of_torchrun(spec)).envs(&spec.submitter_env);
+        self.cache
+            .set_tool_variables(command, self.account.is_none() || self.pod.sandbox.isolation() < Isolation::OwnUser);
+        command.env("TMPDIR", &self.tmp).envs(environment::defaults_for_programs(spec)).envs(&spec.submitter_env);
         if self.start.rank.is_some() {
             let result = self.pod.result_file().unwrap_or_default();
             command.envs(ranks::variables::defaults(self.start, result.parent().unwrap_or(self.own)));
         }
         let gpus = GpuVariables::of_process(self.start);
-        command.envs(gpus.defaults).envs(&spec.env).envs(gpus.fixed);
+        command.envs(gpus.defaults).envs(spec.variables()).envs(gpus.fixed);
         for (name, list) in &self.safe_paths {
             // For some programs, an empty list means the working directory.
             if list.is_empty() {

@@ -23,6 +23,8 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::fs::MemfdFlags;
 use rustix::io::{Errno, retry_on_intr};
 
+use crate::launch::account::Identity;
+
 /// The capacity of a pipe on Linux.
 const PIPE_BYTES: usize = 64 << 10;
 
@@ -58,11 +60,23 @@ pub(crate) fn input(content: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
+/// Returns standard output and standard error. They belong to `user`, who could not open `/dev/stderr` otherwise.
+///
+/// # Errors
+/// As [`output`].
+pub(crate) fn outputs(count: Option<ThreadCount>, user: Option<Identity>) -> io::Result<[(OwnedFd, OwnedFd); 2]> {
+    let both = [output(count.clone())?, output(count)?];
+    if let Some(user) = user {
+        both.iter().try_for_each(|(_, of_job)| std::os::unix::fs::fchown(of_job, Some(user.uid), None))?;
+    }
+    Ok(both)
+}
+
 /// Returns the node's end and the job's end of an output. With a `count`, a thread copies between them.
 ///
 /// # Errors
 /// The node has reached its limit of open files or of threads.
-pub(crate) fn output(count: Option<ThreadCount>) -> io::Result<(OwnedFd, OwnedFd)> {
+fn output(count: Option<ThreadCount>) -> io::Result<(OwnedFd, OwnedFd)> {
     let Some(count) = count else { return io::pipe().map(|(of_node, of_job)| (of_node.into(), of_job.into())) };
     let ((send_paths, paths), (are_open, until_open)) = (channel(), channel::<()>());
     // After an error both pipes are closed, so the node sees the end of the output.

@@ -259,6 +259,7 @@ impl PodApi {
             revoked: CancellationToken::new(),
             time_limit: time_limit::ChangedTimeLimit::default(),
             rank: OnceLock::new(),
+            entered_other_rank: OnceLock::new(),
             checkpoint_hook: OnceLock::new(),
             saves: saves::Saves::default(),
             stopping: CancellationToken::new(),
@@ -308,6 +309,8 @@ pub(crate) struct PodSession {
     pub(crate) time_limit: time_limit::ChangedTimeLimit,
     /// Set before the start, if the pod is a rank.
     pub(crate) rank: OnceLock<Arc<RankStart>>,
+    /// Set when the pod starts a command in another rank.
+    pub(crate) entered_other_rank: OnceLock<()>,
     /// Set before the start, if the job has `files_out`.
     pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
     pub(crate) saves: saves::Saves,

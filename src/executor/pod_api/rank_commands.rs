@@ -62,5 +62,8 @@ pub(super) async fn start(session: &PodSession, request: Request) -> Result<Resp
     };
     let opened = session.revoked.run_until_cancelled(opening).await.ok_or(ReportError::Stale)?;
     let tunnel = opened.map_err(|error| conflict(&error.message))?;
+    if node != rank.hosts[0].node {
+        session.entered_other_rank.get_or_init(|| ());
+    }
     Ok(upgrade.join(tunnel, session.shared.closing.clone().cancelled_owned()))
 }

@@ -4,6 +4,7 @@
 //! - The pod of rank 0 outlives its command until the other ranks have ended. Their files then join its own.
 //! - Rank 0 may start commands in the other ranks, as `mpirun` and `srun` do.
 
+pub(super) mod mpi;
 mod output;
 pub(super) mod variables;
 
@@ -177,6 +178,13 @@ pub(super) async fn run(
             Ok(()) => command.await,
             Err(error) => node_cannot_start(&format!("port {} is not free: {error}", rank.start.port)),
         };
+        let has_other_hosts = rank.start.hosts.iter().any(|host| host.address != rank.start.hosts[0].address);
+        let has_stayed_here = pod.spec().launcher && has_other_hosts && pod.session.entered_other_rank.get().is_none();
+        if has_stayed_here && end == PodEnd::Exited(Exit::Code(0)) {
+            pod.note(
+                "warning: the launcher has started nothing on the other nodes, so only rank 0 has worked".to_owned(),
+            );
+        }
         rank.own_output.iter().for_each(|log| log.close());
         pod.session.report_start();
         core.registry.report(PodEvent::Reported { key: start.key, report: PodReport::Exited(end.clone()) });

@@ -1,4 +1,4 @@
-//! Tells a rank its place and the other nodes, in the variables that torchrun, gloo and Open MPI read.
+//! Tells a rank its place and the other nodes, in the variables that torchrun, Lightning, gloo and NCCL read.
 
 use std::ffi::OsString;
 use std::io;
@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use super::mpi;
 use flockwork_model::pod::{Host, PodStart, RankStart};
-use flockwork_model::round::host_file;
-use flockwork_model::spec::{Spec, is_mpi_launcher};
+use flockwork_model::round::{INTERFACE_VARIABLES, for_hydra, host_file};
 
 /// The name of the file with the hosts, in the directory of the checkpoint.
-const HOST_FILE: &str = "hosts";
+pub(super) const HOST_FILE: &str = "hosts";
 
 /// Returns the variables that describe the round. They replace those of the job's own `env`. `exchange` is the directory of
 /// the checkpoint, as the job sees it.
@@ -33,39 +33,27 @@ pub(crate) fn defaults(start: &PodStart, exchange: &Path) -> Vec<(&'static str, 
     let mut variables = vec![("MASTER_ADDR", first.clone()), ("MASTER_PORT", port.clone())];
     // Gloo would use the address of the host name, which is often one of the loopback interface.
     if let Some(name) = interface_with(&rank.hosts[rank.number].address) {
-        variables.extend([("FLOCKWORK_INTERFACE", name.clone()), ("GLOO_SOCKET_IFNAME", name)]);
+        // With InfiniBand, NCCL and UCX choose a better network by themselves.
+        let has_infiniband =
+            std::fs::read_dir("/sys/class/infiniband").is_ok_and(|mut devices| devices.next().is_some());
+        let names = INTERFACE_VARIABLES
+            .into_iter()
+            .filter(|it| !has_infiniband || !it.starts_with("NCCL") && !it.starts_with("UCX"));
+        variables.extend(names.map(|variable| (variable, name.clone())));
     }
     // Every rank gets these. So `mpirun` in another rank than 0 fails with a hint, instead of doing the work once more.
-    variables.extend(of_mpirun(spec, exchange));
+    variables.extend(mpi::variables(spec, rank, exchange));
     // A launcher may start torchrun on only some of its nodes.
     if !spec.launcher {
         let gpus = spec.gpus.millis / 1_000;
         variables.extend([
             ("PET_NNODES", rank.hosts.len().to_string()),
             ("PET_NODE_RANK", rank.number.to_string()),
+            ("NODE_RANK", rank.number.to_string()),
             ("PET_MASTER_ADDR", first.clone()),
             ("PET_MASTER_PORT", port),
         ]);
         variables.extend((gpus > 0).then(|| ("PET_NPROC_PER_NODE", gpus.to_string())));
-    }
-    variables
-}
-
-fn of_mpirun(spec: &Spec, exchange: &Path) -> Vec<(&'static str, String)> {
-    let mut variables = vec![
-        ("OMPI_MCA_orte_default_hostfile", exchange.join(HOST_FILE).display().to_string()),
-        // In a script of sbatch, Open MPI would ask Slurm.
-        ("OMPI_MCA_ras", "^slurm".to_owned()),
-        ("OMPI_MCA_plm", "rsh".to_owned()),
-        ("OMPI_MCA_plm_rsh_agent", "flockwork pod rsh".to_owned()),
-        // Its daemons stay in their tunnels, and end with them.
-        ("OMPI_MCA_orte_leave_session_attached", "1".to_owned()),
-        // Only rank 0 may start commands in other ranks.
-        ("OMPI_MCA_plm_rsh_no_tree_spawn", "1".to_owned()),
-    ];
-    // `mpirun` sends this path to the other nodes, where the job has its files in another directory.
-    if is_mpi_launcher(&spec.command) {
-        variables.push(("PWD", "/proc/self/cwd".to_owned()));
     }
     variables
 }
@@ -75,13 +63,23 @@ fn interface_with(address: &str) -> Option<String> {
     if_addrs::get_if_addrs().ok()?.into_iter().find(|interface| interface.ip() == address).map(|found| found.name)
 }
 
-/// Writes the file with the hosts into `exchange`, if the pod is a rank. Returns its path. Blocks.
-pub(crate) fn write_host_file(start: &PodStart, exchange: &Path) -> io::Result<Option<PathBuf>> {
-    let Some(rank) = &start.rank else { return Ok(None) };
-    let path = exchange.join(HOST_FILE);
+/// Writes the files for launchers into `exchange`, if the pod is a rank. Returns their paths. Blocks.
+pub(crate) fn write_files(start: &PodStart, exchange: &Path) -> io::Result<Vec<PathBuf>> {
+    let Some(rank) = &start.rank else { return Ok(Vec::new()) };
     let spec = &start.submission.spec;
     let slots = [spec.gpus.millis / 1_000, spec.cpus.millis / 1_000].into_iter().find(|amount| *amount > 0);
-    std::fs::write(&path, host_file(rank.hosts.iter().map(|host| (&*host.address, slots.unwrap_or(spec.slots)))))?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644))?;
-    Ok(Some(path))
+    let hosts = host_file(rank.hosts.iter().map(|host| (&*host.address, slots.unwrap_or(spec.slots))));
+    let write = |(name, content, mode): (&str, &str, u32)| {
+        let path = exchange.join(name);
+        std::fs::write(&path, content)?;
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).map(|()| path)
+    };
+    [
+        (HOST_FILE, &*hosts, 0o644),
+        (mpi::HYDRA_HOST_FILE, &for_hydra(&hosts), 0o644),
+        (mpi::RSH_FILE, mpi::RSH_SCRIPT, 0o755),
+    ]
+    .into_iter()
+    .map(write)
+    .collect()
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `/proc` shows only processes of the job's user | arguments can contain tokens and passwords |
 //! | own `/tmp`, `/var/tmp` and `/run/lock` | the job could plant programs there for other jobs |
+//! | `/etc/passwd` and `/etc/group` with an isolated user | ssh, Git and PyTorch look up their user |
 //! | only its own work directory | other jobs can have the same user |
 //! | own `/dev/shm`, message queues and System V objects | their memory would outlive the job |
 //!
@@ -16,6 +17,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -26,16 +28,19 @@ use rustix::thread::UnshareFlags;
 
 use super::isolation::Isolation;
 use super::mapped_mount::MappedMount;
-use crate::launch::account::Identity;
+use crate::files::work_dirs::TMP_NAME;
+use crate::launch::account::{Account, Identity};
 use flockwork_io::log::warn;
 
 /// The directories that are replaced, with the names of their replacements in the work directory.
-const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", "tmp"), (c"/var/tmp", VAR_TMP), (c"/run/lock", "lock")];
+const TEMPORARY_DIRS: [(&CStr, &str); 3] = [(c"/tmp", TMP_NAME), (c"/var/tmp", VAR_TMP), (c"/run/lock", "lock")];
 
 const VAR_TMP: &str = "var-tmp";
 
 /// The cache directory of the job's person. All jobs find it at the same path, because tools store absolute paths there.
 const CACHE_DIR: &CStr = c"/var/tmp/.cache";
+
+const ACCOUNT_FILES: [(&CStr, &str); 2] = [(c"/etc/passwd", "passwd"), (c"/etc/group", "group")];
 
 const SHARED_MEMORY_DIR: &CStr = c"/dev/shm";
 
@@ -62,8 +67,8 @@ pub(crate) fn may_mount() -> bool {
 /// The mounts of one job.
 #[derive(Debug, Clone)]
 pub(crate) struct PrivateMounts {
-    /// The replacements for [`TEMPORARY_DIRS`].
-    temporary: Vec<CString>,
+    /// Paths in the work directory, each with the path of the machine that it covers.
+    replacements: Vec<(CString, &'static CStr)>,
     work_dir: CString,
     /// The directory with the work directories of all jobs.
     work_dirs: CString,
@@ -75,19 +80,25 @@ impl PrivateMounts {
     ///
     /// # Errors
     /// A directory cannot be created.
-    pub(crate) fn prepare(user: Identity, work_dir: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn prepare(account: &Account, work_dir: &Path) -> io::Result<Option<Self>> {
         if !*CAN_CREATE_NAMESPACES {
             return Ok(None);
         }
-        let mut temporary = Vec::new();
-        for (_, name) in TEMPORARY_DIRS {
+        let (user, mut replacements) = (account.rights.identity, Vec::new());
+        for ((shared, name), line) in ACCOUNT_FILES.into_iter().zip(account.missing_entries().into_iter().flatten()) {
+            let (copy, known) = (work_dir.join(name), std::fs::read(&*shared.to_string_lossy()).unwrap_or_default());
+            std::fs::write(&copy, [known.trim_ascii_end(), b"\n", line.as_bytes()].concat())?;
+            std::fs::set_permissions(&copy, std::fs::Permissions::from_mode(0o644))?;
+            replacements.push((c_string(&copy)?, shared));
+        }
+        for (shared, name) in TEMPORARY_DIRS {
             let dir = work_dir.join(name);
             DirBuilder::new().mode(0o700).create(&dir)?;
             user.owns(std::slice::from_ref(&dir))?;
-            temporary.push(c_string(&dir)?);
+            replacements.push((c_string(&dir)?, shared));
         }
         let work_dirs = c_string(work_dir.parent().unwrap_or(work_dir))?;
-        Ok(Some(Self { temporary, work_dir: c_string(work_dir)?, work_dirs, cache: None }))
+        Ok(Some(Self { replacements, work_dir: c_string(work_dir)?, work_dirs, cache: None }))
     }
 
     /// Adds the cache directory of the job's person, and returns the path at which the job finds it. Blocks.
@@ -142,8 +153,8 @@ impl PrivateMounts {
         let cache = self.cache.as_ref().map(MappedMount::open).transpose()?;
         ignore_unsupported(hide_other_processes())?;
         ignore_unsupported(self.hide_other_work_dirs())?;
-        for (own, (shared, _)) in self.temporary.iter().zip(TEMPORARY_DIRS) {
-            ignore_unsupported(mount_bind(own.as_c_str(), shared))?;
+        for (own, shared) in &self.replacements {
+            ignore_unsupported(mount_bind(own.as_c_str(), *shared))?;
         }
         if let Some(cache) = cache {
             let from_file = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;

@@ -134,7 +134,7 @@ impl Visitor {
             Some(_) => UnixStream::pair().map(|(one, other)| (one.into(), other.into()))?,
             None => io::pipe().map(|(reader, writer)| (reader.into(), writer.into()))?,
         };
-        let (stdout, stderr) = (streams::output(threads.clone())?, streams::output(threads)?);
+        let [stdout, stderr] = streams::outputs(threads, self.pod.sandbox.user())?;
         command.stdin(stdin).stdout(stdout.1).stderr(stderr.1);
         let ended = self.pod.entrance.ended();
         let output =

@@ -1,5 +1,6 @@
 //! Connects tunnels to a container through Docker: to a further command, or to the container's own terminal.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bollard::container::{AttachContainerResults, LogOutput};
@@ -15,6 +16,7 @@ use futures_util::{FutureExt, StreamExt};
 use rustix::process::Pid;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::docker_terminal;
 use super::process_io::{ProcessIo, Resize, failure};
 use crate::drivers::docker::{call, error_text};
 use crate::reaping::pod_marker::{self, PodMarker};
@@ -28,6 +30,7 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone)]
 pub(crate) struct RunningContainer {
     pub(crate) client: bollard::Docker,
+    pub(crate) socket: Option<PathBuf>,
     pub(crate) name: String,
     pub(crate) marker: PodMarker,
     /// Cancelled when the pod has ended.
@@ -51,8 +54,15 @@ impl RunningContainer {
         };
         let id = call(self.client.create_exec(&self.name, config)).await.map_err(refused)?.id;
         let options = StartExecOptions { detach: false, tty, output_capacity: Some(MAX_CONTENT_BYTES) };
-        let started = call(self.client.start_exec(&id, Some(options))).await.map_err(refused)?;
-        let StartExecResults::Attached { output, input } = started else {
+        let started = if tty {
+            let opened =
+                call(docker_terminal::open(self.socket.as_deref(), &format!("/exec/{id}/start"), r#"{"Tty": true}"#))
+                    .await;
+            opened.map(|AttachContainerResults { output, input }| StartExecResults::Attached { output, input })
+        } else {
+            call(self.client.start_exec(&id, Some(options))).await
+        };
+        let StartExecResults::Attached { output, input } = started.map_err(refused)? else {
             return Err("Docker has started the command without its streams".to_owned());
         };
         let resize = match terminal {

@@ -5,6 +5,7 @@
 
 mod command;
 pub(super) mod container;
+pub(super) mod docker_terminal;
 pub(super) mod entrance;
 mod port;
 pub(super) mod process_io;
@@ -74,7 +75,7 @@ impl Executor {
             return Err(RequestError::new(ErrorCode::SlowDown, message));
         };
         let far_end = match request.target {
-            Target::Files(_) => Err("files need no open tunnel".to_owned()),
+            Target::Files(_) | Target::EndOfWorkers(_) => Err("this request needs no open tunnel".to_owned()),
             Target::Terminal(terminal) => pod.entrance.attach(terminal).map(FarEnd::Terminal),
             Target::Port(port) => {
                 let (inside, _visit) = pod.entrance.enter().ok_or_else(not_running)?;

@@ -2,7 +2,8 @@
 //!
 //! - Each node gossips a *feature level*: a number that grows with every feature that older nodes cannot handle.
 //! - A coordinator refuses a job that needs a higher level than the lowest one among the live members.
-//! - A new feature adds one line to `FEATURES`. [`FEATURE_LEVEL`] is raised once for each release.
+//! - A new field gets its level in [`fields`](crate::spec::fields), and a new kind of value a line in `FEATURES`.
+//! - [`FEATURE_LEVEL`] is raised once for each release.
 
 use super::member::{ClusterView, MemberState, NodeInfo};
 use crate::request::{ErrorCode, RequestError};
@@ -58,7 +59,7 @@ pub const TUNNELS_LEVEL: u16 = 2;
 /// The lowest feature level of nodes that create and run [hooks](crate::hook).
 pub(crate) const HOOKS_LEVEL: u16 = 2;
 
-/// A field of a spec that some older versions do not support.
+/// A value or a hint in a spec that some older versions do not support.
 #[derive(Debug, Clone, Copy)]
 struct Feature {
     /// The lowest feature level that supports it.
@@ -72,42 +73,12 @@ struct Feature {
 }
 
 const FEATURES: &[Feature] = &[
-    Feature { level: 1, name: "after", is_used: |spec| !spec.after.is_empty(), leave_out: None },
-    Feature { level: 1, name: "api", is_used: |spec| spec.api.is_some(), leave_out: None },
-    Feature { level: 1, name: "array", is_used: |spec| spec.array.is_some(), leave_out: None },
-    Feature { level: 2, name: "cache", is_used: |spec| spec.cache, leave_out: None },
-    Feature { level: 2, name: "data", is_used: |spec| !spec.data.is_empty(), leave_out: None },
-    Feature { level: 1, name: "files_from", is_used: |spec| !spec.files_from.is_empty(), leave_out: None },
-    Feature { level: 1, name: "files_in", is_used: |spec| !spec.files_in.is_empty(), leave_out: None },
-    Feature { level: 1, name: "files_out", is_used: |spec| !spec.files_out.is_empty(), leave_out: None },
-    Feature { level: 1, name: "gpus", is_used: |spec| spec.gpus.millis > 0, leave_out: None },
-    Feature { level: 3, name: "gpu_memory", is_used: |spec| spec.later().gpu_memory.is_some(), leave_out: None },
     Feature {
         level: EXCLUSION_LEVEL,
         name: "`!=` in require",
         is_used: |spec| spec.require.keys().any(|label| label.ends_with('!')),
         leave_out: None,
     },
-    Feature { level: 2, name: "hold", is_used: |spec| spec.hold, leave_out: None },
-    Feature { level: 2, name: "preemptible", is_used: |spec| spec.preemptible, leave_out: None },
-    Feature { level: 2, name: "stop_grace", is_used: |spec| spec.stop_grace.is_some(), leave_out: None },
-    Feature { level: 2, name: "lost_after", is_used: |spec| spec.lost_after.is_some(), leave_out: None },
-    Feature { level: 2, name: "nodes", is_used: |spec| spec.nodes.is_some(), leave_out: None },
-    Feature { level: HOOKS_LEVEL, name: "on_end", is_used: |spec| spec.on_end.is_some(), leave_out: None },
-    Feature { level: HOOKS_LEVEL, name: "on_failure", is_used: |spec| spec.on_failure.is_some(), leave_out: None },
-    Feature { level: 1, name: "queue", is_used: |spec| spec.queue.is_some(), leave_out: None },
-    Feature { level: 1, name: "resources", is_used: |spec| !spec.resources.is_empty(), leave_out: None },
-    Feature {
-        level: SAVED_WORK_LEVEL,
-        name: "resume",
-        is_used: |spec| !spec.later().resume.is_empty(),
-        leave_out: None,
-    },
-    Feature { level: 1, name: "schedule", is_used: |spec| spec.schedule.is_some(), leave_out: None },
-    Feature { level: 1, name: "secrets", is_used: |spec| !spec.secrets.is_empty(), leave_out: None },
-    Feature { level: 1, name: "serve", is_used: |spec| !spec.serve.is_empty(), leave_out: None },
-    Feature { level: TUNNELS_LEVEL, name: "terminal", is_used: |spec| spec.terminal, leave_out: None },
-    Feature { level: FLOWS_LEVEL, name: "steps", is_used: |spec| !spec.steps.is_empty(), leave_out: None },
     Feature {
         level: 1,
         name: "user isolated",
@@ -261,7 +232,12 @@ pub fn fit_to_members(spec: &mut Spec, view: &ClusterView) -> Result<(), Request
 
 /// The lowest feature level of a node that can run the job.
 pub fn required_level(spec: &Spec) -> u16 {
-    FEATURES.iter().filter(|feature| (feature.is_used)(spec)).map(|feature| feature.level).max().unwrap_or(0)
+    let mut level =
+        FEATURES.iter().filter(|feature| (feature.is_used)(spec)).map(|feature| feature.level).max().unwrap_or(0);
+    while let Some(field) = spec.first_set(|field| field.level > level) {
+        level = field.level;
+    }
+    level
 }
 
 /// The lowest feature level among the live members.
@@ -281,6 +257,9 @@ fn fit(features: &[Feature], spec: &mut Spec, view: &ClusterView) -> Result<(), 
     let Some(oldest) = live.min_by_key(|info| info.feature_level) else {
         return Ok(());
     };
+    if let Some(field) = spec.first_set(|field| field.level > oldest.feature_level) {
+        return Err(unsupported(oldest, field.name));
+    }
     for feature in features.iter().filter(|feature| feature.level > oldest.feature_level) {
         match feature.leave_out {
             _ if !(feature.is_used)(spec) => {}

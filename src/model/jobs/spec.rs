@@ -4,6 +4,8 @@
 //! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
 
 mod backoff;
+#[doc(hidden)]
+pub mod fields;
 mod nodes;
 mod stdin;
 mod validation;
@@ -13,7 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::array::Array;
+use super::array::{Array, Row};
 use super::dependency::Dependency;
 use super::flow::{self, Step};
 use super::headline::TitleParts;
@@ -38,6 +40,10 @@ pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
 pub use super::driver::{Driver, Pull};
 pub use crate::invalid_field::InvalidField;
 pub use crate::time::MAX_DURATION;
+
+/// The longest value of `FLOCKWORK_INPUT` with which Linux starts a process.
+#[doc(hidden)]
+pub const MAX_ROW_VARIABLE_BYTES: usize = (128 << 10) - "FLOCKWORK_INPUT=\0".len();
 
 /// The variables that [`Spec::submitter_env`] may hold.
 pub const SUBMITTER_VARIABLES: [&str; 3] = ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX"];
@@ -472,6 +478,17 @@ impl Spec {
     /// Whether the job has a delay or a time limit that starts with the submit.
     pub fn waits_for_a_time(&self) -> bool {
         self.delay.is_some() || self.queue_timeout.is_some() || self.total_timeout.is_some()
+    }
+
+    /// The variables of `env` that a process gets. A row that is too long for Linux is left out, unless the command names it.
+    #[doc(hidden)]
+    pub fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.env.iter().filter(|(name, value)| {
+            value.len() <= MAX_ROW_VARIABLE_BYTES
+                || *name != "FLOCKWORK_INPUT"
+                || Row::parse(value).is_none()
+                || self.command.iter().any(|word| word.contains(*name))
+        })
     }
 
     /// The resources that the job reserves on its node.

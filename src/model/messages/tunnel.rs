@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::file::FileRef;
 use crate::id::AttemptKey;
+use crate::job::CacheKey;
 
 /// The first message on a tunnel between two nodes. The executor answers with `Result<(), RequestError>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +29,8 @@ pub enum Target {
     Port(u16),
     /// The executor stores the files of `files_out` as they are now, and then names the [`StoredFiles`].
     Files(FilesFor),
+    /// The executor ends the idle workers whose spec has this hash, and then answers.
+    EndOfWorkers(CacheKey),
 }
 
 /// The purpose for which the files of a running attempt are stored.

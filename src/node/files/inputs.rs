@@ -140,20 +140,15 @@ impl ClusterFiles {
         let (_turn, left) = if found.record.has_tasks() {
             (Some(inputs.uncounted_list.lock().await), self.left_by_array(&found.record).await?)
         } else {
-            (None, BTreeSet::from([found.record.file_layers()]))
+            (None, BTreeMap::from([(0, found.record.file_layers())]))
         };
-        let reading = stream::iter(left).map(|layers| self.combined(layers)).buffered(MAX_PARALLEL_FILES);
-        let mut directories = std::pin::pin!(reading);
-        let (mut all, mut contested) = (Contents::default(), BTreeSet::new());
-        // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
-        while all.tree.entries() + contested.len() <= MAX_JOB_PATHS
-            && let Some((left, _)) = directories.try_next().await?
-        {
-            all.merge(&left, &mut contested).map_err(|name| {
-                let message = format!("several tasks of job {job} have left different files `{name}`");
-                RequestError::new(ErrorCode::Conflict, message)
-            })?;
+        // Equal tasks have left equal directories.
+        let mut merged = self.merge_left(left.values().map(|layers| (None, layers.clone())).collect()).await?;
+        if merged.is_none() {
+            merged = self.merge_left(left.into_iter().map(|(task, layers)| (Some(task), layers)).collect()).await?;
         }
+        let (all, contested) =
+            merged.ok_or_else(|| RequestError::new(ErrorCode::Internal, "two tasks have one directory"))?;
         if let Some(link) = contested.first() {
             if all.tree.entries() + contested.len() > MAX_JOB_PATHS {
                 let message = format!("the tasks of job {job} have left more than {MAX_JOB_PATHS} files and links");
@@ -164,10 +159,33 @@ impl ClusterFiles {
         self.write_tree(&all, dir, false, Newest::of(&all), inputs).await
     }
 
-    /// Returns the directories that the tasks of an array have left. Equal tasks have left equal directories.
+    /// Merges directories, each below its number if it has one. Also returns the links that differ. `None` if two files differ.
+    async fn merge_left(
+        &self,
+        left: BTreeSet<(Option<u32>, Vec<FileRef>)>,
+    ) -> Result<Option<(Contents, BTreeSet<String>)>, RequestError> {
+        let reading = stream::iter(left).map(|(task, layers)| async move {
+            let (contents, _) = self.combined(layers).await?;
+            Ok::<_, RequestError>((task, contents))
+        });
+        let mut directories = std::pin::pin!(reading.buffered(MAX_PARALLEL_FILES));
+        let (mut all, mut contested) = (Contents::default(), BTreeSet::new());
+        // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
+        while all.tree.entries() + contested.len() <= MAX_JOB_PATHS
+            && let Some((task, left)) = directories.try_next().await?
+        {
+            let moved = task.map(|task| left.moved_below(&task.to_string()));
+            if all.merge(moved.as_ref().unwrap_or(&left), &mut contested).is_err() {
+                return Ok(None);
+            }
+        }
+        Ok(Some((all, contested)))
+    }
+
+    /// Returns the directories that the tasks of an array have left, by their numbers.
     ///
     /// The retry of an array has only the tasks that did not succeed. The other tasks are those of the arrays before it.
-    async fn left_by_array(&self, array: &Job) -> Result<BTreeSet<Vec<FileRef>>, RequestError> {
+    async fn left_by_array(&self, array: &Job) -> Result<BTreeMap<u32, Vec<FileRef>>, RequestError> {
         let mut left = BTreeMap::new();
         self.add_left_by_tasks(array.id, false, &mut left).await?;
         let mut retried = array.submission.retry_of;
@@ -179,7 +197,7 @@ impl ClusterFiles {
             self.add_left_by_tasks(earlier, true, &mut left).await?;
             retried = found.record.submission.retry_of;
         }
-        Ok(left.into_values().collect())
+        Ok(left)
     }
 
     /// Adds the directory of each task whose number is not in `left`.

@@ -26,7 +26,7 @@ use std::time::Duration;
 use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, Submission, Version};
-use flockwork_model::spec::{Driver, OnPartition, Spec};
+use flockwork_model::spec::{Driver, Spec};
 use flockwork_model::time::Moment;
 
 /// The longest run time of a short task. Longer tasks gain little.
@@ -60,14 +60,10 @@ pub fn array_of_eligible(task: &Job) -> Option<ObjectId> {
 /// Like [`array_of_eligible`], but a single job may be claimed early too. Returns its [group](group_of).
 pub fn group_of_eligible(task: &Job) -> Option<ObjectId> {
     let spec = task.spec();
-    let is_eligible = spec.queue.is_none()
-        && !task.is_hook()
-        && spec.nodes.is_none()
-        && spec.on_partition == OnPartition::Run
+    let is_eligible = !task.is_hook()
         && spec.lost_limit > 0
-        && !spec.has_input_files()
-        && spec.serve.is_empty()
-        && spec.driver != Driver::Container;
+        && spec.driver != Driver::Container
+        && spec.first_set(|field| !field.allows_early_claim).is_none();
     is_eligible.then(|| group_of(task))
 }
 
@@ -85,9 +81,7 @@ pub fn group_of(job: &Job) -> ObjectId {
 /// Whether the pod of a task with this spec can be part of a sequence: it is a process that needs no input from the node,
 /// and whose end needs no search for the processes of another user.
 pub fn fits_into_sequence(spec: &Spec) -> bool {
-    let needs_input =
-        spec.stdin.is_some() || spec.terminal || spec.has_input_files() || !spec.later().resume.is_empty();
-    spec.driver == Driver::Process && spec.user.is_none() && !needs_input
+    spec.first_set(|field| !field.allows_sequence).is_none()
 }
 
 /// Returns for how long the pod of an ended attempt ran. `None` if it never started.

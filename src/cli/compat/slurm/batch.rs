@@ -26,6 +26,7 @@ use super::signals::{Receivers, relay};
 use super::step_nodes::JobNodes;
 use super::values::EarlySignal;
 use crate::output::error::{Failure, Outcome};
+use flockwork_model::round::{HOST_FILE_VARIABLES, for_hydra};
 
 /// Signals that end this program by default, although the script may handle them.
 const HANDLED_SIGNALS: [Signal; 5] = [Signal::HUP, Signal::INT, Signal::TERM, Signal::USR1, Signal::USR2];
@@ -152,7 +153,7 @@ impl JobIdentity {
             ("SLURM_JOB_NODELIST", hosts.join(",")),
             ("SLURM_NODELIST", hosts.join(",")),
             ("SLURM_GTIDS", zero()),
-            ("SLURMD_NODENAME", self.node.clone()),
+            ("SLURMD_NODENAME", if hosts.len() > 1 { &hosts[0] } else { &self.node }.clone()),
             ("SLURM_JOB_NUM_NODES", hosts.len().to_string()),
             ("SLURM_NNODES", hosts.len().to_string()),
             ("SLURM_NODEID", zero()),
@@ -205,9 +206,11 @@ pub(super) async fn run() -> Outcome {
 
     let mut command = Command::new(program);
     if let Some(nodes) = JobNodes::of_this_job() {
-        let hosts = own_dir.join("hosts");
-        std::fs::write(&hosts, nodes.host_file(&job.tasks_on_nodes))?;
-        command.env("OMPI_MCA_orte_default_hostfile", hosts);
+        let (text, hosts, hydra_hosts) =
+            (nodes.host_file(&job.tasks_on_nodes), own_dir.join("hosts"), own_dir.join("hydra-hosts"));
+        std::fs::write(&hosts, &text)?;
+        std::fs::write(&hydra_hosts, for_hydra(&text))?;
+        command.envs(HOST_FILE_VARIABLES.map(|name| (name, &hosts))).env("HYDRA_HOST_FILE", hydra_hosts);
     }
     command.args(arguments).envs(&job.environment).envs(identity.variables()).env("PATH", &path);
     if job.has_terminal {

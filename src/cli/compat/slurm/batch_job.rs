@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use flockwork_model::round::INTERFACE_VARIABLES;
 use flockwork_model::spec::Stdin;
 use serde::{Deserialize, Serialize};
 
@@ -115,8 +116,12 @@ pub(super) fn exported(
     let mut environment: BTreeMap<String, String> = variables.collect();
     let is_in_job = environment.contains_key("SLURM_JOB_ID");
     let is_in_round = environment.contains_key("FLOCKWORK_RANK");
-    let describes_round =
-        |name: &str| ["MASTER_", "PET_", "GLOO_SOCKET_", "OMPI_MCA_"].iter().any(|it| name.starts_with(it));
+    let describes_round = |name: &str| {
+        INTERFACE_VARIABLES.contains(&name)
+            || ["MASTER_", "PET_", "NODE_RANK", "OMPI_MCA_", "PRTE_MCA_", "HYDRA_"]
+                .iter()
+                .any(|it| name.starts_with(it))
+    };
     let belongs_to_submitter = |name: &str| {
         OWN_VARIABLES.contains(&name)
             || DEVICE_VARIABLES.contains(&name)

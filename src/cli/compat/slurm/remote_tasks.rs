@@ -25,8 +25,11 @@ pub(super) fn stand_in_command(rank: usize, words: &[String]) -> Result<Command,
 }
 
 pub(super) async fn stand_in(rank: usize, words: Vec<String>) -> Outcome {
-    let task = ["/bin/sh", "-c", "exec \"${FLOCKWORK_PROGRAM:-flockwork}\" slurm task -- \"$@\"", "sh"];
-    remote::run_in_same_directory(&rank.to_string(), task.map(str::to_owned).into_iter().chain(words).collect()).await
+    remote::run_flockwork(
+        &rank.to_string(),
+        ["slurm", "task", "--"].map(str::to_owned).into_iter().chain(words).collect(),
+    )
+    .await
 }
 
 /// Replaces this process by a task, with the variables that describe this node.
@@ -40,7 +43,7 @@ pub(super) fn run(words: &[String]) -> Outcome {
     let path = std::env::join_paths([links].into_iter().chain(std::env::split_paths(&inherited)));
     let path = path.map_err(|error| Failure::internal(format!("PATH cannot be extended: {error}")))?;
     let mut command = std::process::Command::new(find_program(name, None));
-    command.arg0(name).args(arguments).env("PATH", path).env("SLURMD_NODENAME", &identity.node);
+    command.arg0(name).args(arguments).env("PATH", path);
     let of_job = std::env::var("CUDA_VISIBLE_DEVICES").unwrap_or_default();
     if std::env::var_os("SLURM_JOB_GPUS").is_some() {
         command.env("SLURM_JOB_GPUS", &of_job);

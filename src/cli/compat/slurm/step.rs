@@ -154,6 +154,7 @@ pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
         let on_node: Vec<String> =
             (task - local..).take(tasks_on_nodes[node] as usize).map(|it| it.to_string()).collect();
         command.env("SLURM_PROCID", task.to_string()).env("SLURM_LOCALID", local.to_string());
+        command.envs(job_nodes.as_ref().map(|nodes| ("SLURMD_NODENAME", &nodes.addresses[*rank])));
         command.env("SLURM_NODEID", node.to_string()).env("SLURM_GTIDS", on_node.join(","));
         if !share.gpus.is_empty() || hides_gpus {
             let of_task = gpus_per_task

@@ -139,7 +139,7 @@ impl Sheet {
 
 /// Puts `'` before a text that a spreadsheet would run as a formula. A number with a sign stays a number.
 fn without_formula(text: String) -> String {
-    let is_number = text.replace(',', ".").parse::<f64>().is_ok_and(f64::is_finite);
+    let is_number = text == "-Infinity" || text.replace(',', ".").parse::<f64>().is_ok_and(f64::is_finite);
     let is_formula = text.trim_start().starts_with(['=', '+', '-', '@']) || text.starts_with(['\t', '\r']);
     if is_formula && !is_number { format!("'{text}") } else { text }
 }

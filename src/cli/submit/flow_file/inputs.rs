@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use flockwork_model::file::{TOP, plain_path};
+use flockwork_model::hook::spec::script_of;
 use serde_json::{Map, Value};
 
 use crate::client::Client;
@@ -20,6 +21,8 @@ pub(super) struct Inputs {
     data: Vec<InputFile>,
     /// The program of the step, if it may be a local file.
     program: Option<String>,
+    /// The scripts of the hooks of the step and of its flow.
+    scripts: Vec<String>,
 }
 
 impl Inputs {
@@ -33,13 +36,24 @@ impl Inputs {
             let paths = paths.map_err(|_| format!("{field}: must be a list of paths, such as [\"params.csv\"]"))?;
             paths.iter().map(|path| path.parse().map_err(|why| format!("{field}: {why}"))).collect::<Result<_, _>>()
         };
-        Ok(Self { paths: take("files_in")?, data: take("data")?, program: None })
+        Ok(Self { paths: take("files_in")?, data: take("data")?, ..Self::default() })
     }
 
     /// The tasks of the step, if its paths depend on them.
     fn tasks(&self, spec: &Value) -> Result<Vec<Task>, Failure> {
         let is_for_each_task = self.paths.iter().chain(&self.data).any(InputFile::is_for_each_task);
         if is_for_each_task { tasks_in(&spec["array"]) } else { Ok(Vec::new()) }
+    }
+
+    /// Adds the local scripts of hooks, unless the step has a directory in which they run.
+    pub(super) fn add_scripts(&mut self, of_flow: Vec<String>, spec: &Value, directory: &Path) {
+        let own = ["on_failure", "on_end"].into_iter().filter_map(|field| script_of(spec[field].as_str()?));
+        let is_missing = |path: &String| {
+            !path.starts_with('/') && directory.join(path).is_file() && spec["files_in"][path].is_null()
+        };
+        if *self != Self::default() || ["cwd", "image", "handler"].iter().all(|field| spec[field].is_null()) {
+            self.scripts = own.chain(of_flow).filter(is_missing).collect();
+        }
     }
 
     /// Adds a program such as `./train`, unless the step can find it in another way.
@@ -92,7 +106,7 @@ impl<'a> Store<'a> {
         let key = (inputs.clone(), inputs.tasks(spec)?);
         if !self.stored.contains_key(&key) {
             let mut local = LocalInputs::scan(self.directory, &inputs.paths, &inputs.data, &key.1)?;
-            if let Some(program) = &inputs.program {
+            for program in inputs.program.iter().chain(&inputs.scripts) {
                 local.add_program(self.directory, program, self.project.as_ref().map(|(project, _)| project))?;
             }
             let paths = local.taken_out().inputs.clone();

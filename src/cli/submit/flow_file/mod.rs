@@ -22,7 +22,6 @@ use super::hooks::Hooks;
 use super::job_options::JobOptions;
 use super::send::{accepted, submit_all};
 use super::spec_file::{check_spec, read_spec};
-use super::warnings::{self, has_shell_characters};
 use crate::client::{Client, Request, RetrySafety};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind};
@@ -86,16 +85,13 @@ impl Flow {
                 if fields.contains_key("command") {
                     return Err(wrong("`run` and `command` exclude each other".to_owned()));
                 }
-                let mut run: String = serde_json::from_value(run).map_err(|error| wrong(format!("run: {error}")))?;
+                let run: String = serde_json::from_value(run).map_err(|error| wrong(format!("run: {error}")))?;
                 let lines = fields.get("array").and_then(|array| array["lines"].as_array());
-                let lines = || lines.into_iter().flatten().filter_map(Value::as_str);
-                // A step that is only `{}` is meant to run its lines.
-                if run.trim() != "{}" && run.contains("{}") && lines().any(has_shell_characters) {
-                    warnings::of_options_in_one_word(&name, lines());
-                    written_command = Some(json!(["sh", "-c", run]));
-                    run = shell_line::with_variable(&run).map_err(|why| wrong(format!("run: {why}")))?;
-                }
-                fields.insert("command".to_owned(), json!(["sh", "-c", run]));
+                let lines: Vec<&str> = lines.into_iter().flatten().filter_map(Value::as_str).collect();
+                let (as_written, command) = (json!(["sh", "-c", run]), shell_line::command_of(&name, &run, &lines));
+                let command = json!(command.map_err(|why| wrong(format!("run: {why}")))?);
+                written_command = (command != as_written).then_some(as_written);
+                fields.insert("command".to_owned(), command);
             }
             let after = fields.remove("after").map_or(Ok(Vec::new()), serde_json::from_value::<Vec<String>>);
             let after = after.map_err(|error| wrong(format!("after: {error}")))?;
@@ -136,6 +132,9 @@ impl Flow {
         let mut store = Store::new(client, directory);
         if options.project {
             store.add_project(options.taken_out(), self.steps.iter().map(|step| (&step.spec, &step.inputs))).await?;
+        }
+        for step in &mut self.steps {
+            step.inputs.add_scripts(self.hooks.scripts(), &step.spec, directory);
         }
         let has_files = |step: &&mut Step| options.project || step.inputs != Inputs::default();
         for Step { name, spec, inputs, .. } in self.steps.iter_mut().filter(has_files) {

@@ -1,7 +1,42 @@
-//! Lets `{}` in the field `run` of a step stand for one word of text.
+//! Lets `{}` and each column in the field `run` of a step stand for one word of text.
 //!
 //! The shell gets the line of a task from the environment, and so never reads it as code. The quotes around the variable
 //! depend on those around `{}`.
+
+use std::collections::BTreeSet;
+
+use crate::submit::warnings::{has_shell_characters, of_options_in_one_word};
+use flockwork_model::array::{Row, column_placeholder, columns_in};
+
+/// Returns the command of a step. A step that is only one placeholder is meant to run its values.
+///
+/// # Errors
+/// A placeholder is in a place where no variable is safe.
+pub(super) fn command_of(step: &str, run: &str, lines: &[&str]) -> Result<Vec<String>, String> {
+    let (mut script, mut arguments) = (run.to_owned(), Vec::new());
+    if run.trim() != "{}" && run.contains("{}") && lines.iter().any(|line| has_shell_characters(line)) {
+        of_options_in_one_word(step, "{}", "FLOCKWORK_INPUT", lines.iter().copied());
+        script = with_variable(&script, "{}", "FLOCKWORK_INPUT")?;
+    }
+    let mut assignments = String::new();
+    for column in columns_in(run).collect::<BTreeSet<_>>() {
+        let cells: Vec<String> = lines.iter().filter_map(|line| Row::parse(line)?.get(column)).collect();
+        let (placeholder, variable) = (column_placeholder(column), format!("flockwork_cell_{}", arguments.len()));
+        if run.trim() != placeholder && cells.iter().any(|cell| !cell.is_empty() && has_shell_characters(cell)) {
+            of_options_in_one_word(
+                step,
+                &placeholder,
+                &format!("(echo {placeholder})"),
+                cells.iter().map(String::as_str),
+            );
+            script = with_variable(&script, &placeholder, &variable)?;
+            assignments += &format!("{variable}=$1; shift; ");
+            arguments.push(placeholder);
+        }
+    }
+    let name = (!arguments.is_empty()).then(|| "sh".to_owned());
+    Ok(["sh".to_owned(), "-c".to_owned(), assignments + &script].into_iter().chain(name).chain(arguments).collect())
+}
 
 /// A part of a shell line that has its own rules for quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,14 +68,20 @@ impl HereDocument {
     }
 
     /// Moves the text and its last line from `rest` to `filled`.
-    fn fill(&self, rest: &mut &str, filled: &mut String) -> Result<(), &'static str> {
+    fn fill(&self, rest: &mut &str, filled: &mut String, placeholder: &str, variable: &str) -> Result<(), String> {
         for line in rest.split_inclusive('\n') {
             // In a command within the text, the variable would need quotes.
             let has_command = line.contains("$(") || line.contains('`');
-            if line.contains("{}") && (self.is_quoted || has_command) {
-                return Err("`{}` cannot stay text in this here-document: read the variable FLOCKWORK_INPUT there");
+            if line.contains(placeholder) && (self.is_quoted || has_command) {
+                return Err(format!(
+                    "`{placeholder}` cannot stay text in this here-document: export it as a variable, and read that there"
+                ));
             }
-            filled.push_str(&line.replace("\\{}", "\\\\{}").replace("{}", "${FLOCKWORK_INPUT}"));
+            filled.push_str(
+                &line
+                    .replace(&format!("\\{placeholder}"), &format!("\\\\{placeholder}"))
+                    .replace(placeholder, &format!("${{{variable}}}")),
+            );
             *rest = &rest[line.len()..];
             if line.trim_start_matches('\t').trim_end_matches('\n') == self.end {
                 break;
@@ -50,23 +91,20 @@ impl HereDocument {
     }
 }
 
-/// Replaces each `{}` by `$FLOCKWORK_INPUT`.
-///
-/// # Errors
-/// `{}` is in a place where no variable is safe.
-pub(super) fn with_variable(run: &str) -> Result<String, &'static str> {
+/// Replaces each `placeholder` by the value of `variable`.
+fn with_variable(run: &str, placeholder: &str, variable: &str) -> Result<String, String> {
     let (mut filled, mut open, mut rest) = (String::new(), Vec::new(), run);
     let mut documents: Vec<HereDocument> = Vec::new();
     while let Some(next) = rest.chars().next() {
         let within = open.last().copied();
-        if let Some(after) = rest.strip_prefix("{}") {
+        if let Some(after) = rest.strip_prefix(placeholder) {
             if open.contains(&Within::Arithmetic) {
-                return Err("`{}` cannot stay text in $((...)): write $FLOCKWORK_INPUT there");
+                return Err(format!("`{placeholder}` cannot stay text in $((...)): assign it to a variable first"));
             }
-            filled.push_str(match within {
-                Some(Within::SingleQuotes) => "'\"${FLOCKWORK_INPUT}\"'",
-                Some(Within::DoubleQuotes) => "${FLOCKWORK_INPUT}",
-                _ => "\"${FLOCKWORK_INPUT}\"",
+            filled.push_str(&match within {
+                Some(Within::SingleQuotes) => format!("'\"${{{variable}}}\"'"),
+                Some(Within::DoubleQuotes) => format!("${{{variable}}}"),
+                _ => format!("\"${{{variable}}}\""),
             });
             rest = after;
             continue;
@@ -80,7 +118,7 @@ pub(super) fn with_variable(run: &str) -> Result<String, &'static str> {
             | (Some(Within::Parentheses | Within::Arithmetic), ')') => drop(open.pop()),
             (Some(Within::SingleQuotes | Within::Comment), _) => {}
             // Nodes replace `{}` also after a backslash.
-            (_, '\\') if rest[1..].starts_with("{}") => filled.push('\\'),
+            (_, '\\') if rest[1..].starts_with(placeholder) => filled.push('\\'),
             (_, '\\') => length += rest[1..].chars().next().map_or(0, char::len_utf8),
             (_, '`') => open.push(Within::Backticks),
             (_, '$') if rest.starts_with("$(") => {
@@ -101,7 +139,9 @@ pub(super) fn with_variable(run: &str) -> Result<String, &'static str> {
         filled.push_str(&rest[..length]);
         rest = &rest[length..];
         if next == '\n' && !matches!(within, Some(Within::SingleQuotes | Within::DoubleQuotes)) {
-            documents.drain(..).try_for_each(|document| document.fill(&mut rest, &mut filled))?;
+            documents
+                .drain(..)
+                .try_for_each(|document| document.fill(&mut rest, &mut filled, placeholder, variable))?;
         }
     }
     Ok(filled)
@@ -109,7 +149,9 @@ pub(super) fn with_variable(run: &str) -> Result<String, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    fn with_variable(run: &str) -> Result<String, String> {
+        super::with_variable(run, "{}", "FLOCKWORK_INPUT")
+    }
 
     #[test]
     fn line_stays_one_word_in_all_quotes() {
@@ -130,5 +172,16 @@ mod tests {
             assert_eq!(String::from_utf8_lossy(&ran.stdout), format!("x{line}y"), "{script}");
         }
         assert!(with_variable("cat <<'END'\n{}\nEND").is_err() && with_variable("echo $((({}) * 2))").is_err());
+    }
+
+    #[test]
+    fn cells_stay_text() {
+        let row = r#"{"a": "Tom & Jerry (1940)", "b c": "it's $HOME"}"#;
+        let command = super::command_of("s", "printf '%s|' {#column:a} '{#column:b c}' $#", &[row]).unwrap();
+        let words = command[1..].iter().map(|word| flockwork_model::array::fill_text(word, row, "1"));
+        assert_eq!(
+            std::process::Command::new("sh").args(words).output().unwrap().stdout,
+            b"Tom & Jerry (1940)|it's $HOME|0|"
+        );
     }
 }

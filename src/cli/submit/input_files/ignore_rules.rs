@@ -1,7 +1,7 @@
 //! Decides which files and directories of a project stay on the user's machine.
 //!
-//! - `.gitignore` counts as in Git, and also outside of a repository. In a repository, those of the directories above
-//!   count too, and so does `.git/info/exclude`.
+//! - In a repository, Git decides. Where it gives no answer, the patterns of `.gitignore` and `.git/info/exclude` do.
+//! - These patterns also apply to a link to a directory, because a project may follow the link, and Git does not.
 //! - `.flockworkignore` has the same syntax. It overrides `.gitignore`, [`CREDENTIALS`] and [`USUALLY_LOCAL`], and
 //!   brings back collected results.
 
@@ -9,14 +9,17 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
+use super::git::IgnoredPaths;
 use super::scan::unreadable;
 use super::written::real_path;
 use crate::output::error::Failure;
 use crate::output::render::note;
+use crate::settings::text;
 
 /// Files and directories that usually have secrets. Links to them, or into them, are left out too.
 const CREDENTIALS: &str = "\
@@ -42,6 +45,8 @@ pub(super) struct IgnoreRules {
     credentials: Gitignore,
     usually_local: Gitignore,
     of_git: Vec<Gitignore>,
+    /// For each directory that is being read, the answer of Git that covers it.
+    listed: Vec<Option<Arc<IgnoredPaths>>>,
     of_flockwork: Vec<Gitignore>,
     /// Paths in the project that are left out whatever the rules say.
     always: BTreeSet<String>,
@@ -70,6 +75,7 @@ impl IgnoreRules {
             credentials,
             usually_local,
             of_git,
+            listed: Vec::new(),
             of_flockwork: Vec::new(),
             always,
             collected,
@@ -79,12 +85,22 @@ impl IgnoreRules {
     /// Adds the rules of the directory `name`, until [`leave`](Self::leave).
     pub(super) fn enter(&mut self, name: &str) -> Result<(), Failure> {
         let dir: PathBuf = self.root.join(name).components().collect();
+        let is_top = self.listed.is_empty();
+        let has_repository =
+            dir.ancestors().take(if is_top { usize::MAX } else { 1 }).any(|dir| dir.join(".git").exists());
+        let of_parent = self.listed.last().cloned().flatten().filter(|ignored| !ignored.has(&dir) && !dir.is_symlink());
+        self.listed.push(if has_repository {
+            IgnoredPaths::below(&dir).map(Arc::new).or(of_parent)
+        } else {
+            of_parent
+        });
         self.of_git.push(read(&dir, ".gitignore")?);
         self.of_flockwork.push(read(&dir, ".flockworkignore")?);
         Ok(())
     }
 
     pub(super) fn leave(&mut self) {
+        self.listed.pop();
         self.of_git.pop();
         self.of_flockwork.pop();
     }
@@ -100,7 +116,15 @@ impl IgnoreRules {
         };
         self.always.contains(name)
             || verdict(&self.of_flockwork, &path, is_dir)
-                .unwrap_or_else(|| verdict(&self.of_git, &path, is_dir) == Some(true) || is_local())
+                .unwrap_or_else(|| self.is_ignored_by_git(&path, is_dir) || is_local())
+    }
+
+    fn is_ignored_by_git(&self, path: &Path, is_dir: bool) -> bool {
+        let matches_pattern = || verdict(&self.of_git, path, is_dir) == Some(true);
+        match self.listed.last() {
+            Some(Some(ignored)) => ignored.has(path) || is_dir && path.is_symlink() && matches_pattern(),
+            Some(None) | None => matches_pattern(),
+        }
     }
 
     /// Whether flockwork has written the file, and `.flockworkignore` names neither it nor a directory above it.
@@ -142,10 +166,11 @@ fn read(dir: &Path, name: &str) -> Result<Gitignore, Failure> {
         }
         read => read.map_err(|error| unreadable(&file, &error))?,
     };
+    let bytes = text::read_from(&file.display().to_string(), &bytes[..], text::LIST)?.script();
     if bytes.contains(&0) {
         return Err(Failure::usage(format!("--project: {} is not UTF-8", file.display())).with_hint("save it as UTF-8"));
     }
-    rules_of(dir, &file, String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines())
+    rules_of(dir, &file, String::from_utf8_lossy(&bytes).lines())
 }
 
 fn rules_of<'a>(dir: &Path, file: &Path, lines: impl Iterator<Item = &'a str>) -> Result<Gitignore, Failure> {

@@ -4,9 +4,11 @@
 //! out of the project.
 
 mod directory;
+mod git;
 mod ignore_rules;
 mod places;
 mod project;
+mod python_project;
 mod scan;
 pub(crate) mod sources;
 mod upload;
@@ -137,6 +139,7 @@ impl LocalInputs {
         let name = plain_path(program);
         if check_path("in", &name).is_ok()
             && base.join(&name).is_file()
+            && self.listings.iter().all(|(key, ..)| *key != name)
             && !self.places.iter().any(|place| has_program(place, &name))
             && !project.is_some_and(|project| project.has(&name))
         {

@@ -90,6 +90,7 @@ impl Project {
         listing.drop_empty_directories();
         check_limits(&listing)?;
         listing.check_size()?;
+        super::python_project::warn_of_missing_files(root, listing.has(".git/HEAD"));
         Ok(Self { listing, notes, taken_out })
     }
 

@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use flockwork_model::array::{COLUMN_PREFIX, column_placeholder, differs_between_tasks};
+use flockwork_model::spec::{MAX_ROW_VARIABLE_BYTES, MAX_SPEC_BYTES};
 
-use super::table::Table;
+use super::table::{SAMPLE_ROWS, Table};
 use crate::output::error::Failure;
-use crate::output::render::{note, printable};
+use crate::output::render::{note, printable, shortened};
 use crate::settings::text;
 use crate::submit::args::SubmitArgs;
 
@@ -24,19 +25,35 @@ pub(in crate::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> Result
     }
     let mut texts: Vec<&mut String> = args.command.iter_mut().chain(args.options.texts_mut()).collect();
     let wanted = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name.to_lowercase())).collect();
-    let table = Table::parse(&text::read(file, text::LIST)?.text()?, &wanted);
-    let table = table.map_err(|why| Failure::usage(format!("--table {name}: {why}")))?;
-    let names: BTreeSet<&str> = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name)).collect();
-    for (name, column) in names.into_iter().filter_map(|name| Some((name, similar_column(name, &table.columns)?))) {
-        note(&format!("warning: {{{name}}} names no column, and stays text; the cell is {{{column}}}"));
-    }
-    for text in &mut texts {
-        **text = with_placeholders(text, &table.columns).map_err(|unknown| {
-            let columns = table.columns.join(", ");
+    let content = text::read(file, text::LIST)?.text()?;
+    let parse =
+        |rows| Table::parse(&content, &wanted, rows).map_err(|why| Failure::usage(format!("--table {name}: {why}")));
+    let rewritten = |text: &str, table: &Table| {
+        with_placeholders(text, &table.columns).map_err(|unknown| {
+            let columns = shortened(&table.columns.join(", "), 400).to_string();
             Failure::usage(format!("--table {name} has no column `{unknown}`; its columns are: {columns}"))
                 .with_hint(format!("for braces that belong to the command, add a space: {{ {unknown} }}"))
-        })?;
+        })
+    };
+    // A data set that was named by mistake would fill the memory.
+    if content.len() > MAX_SPEC_BYTES {
+        let sample = parse(SAMPLE_ROWS)?;
+        texts.iter().try_for_each(|text| rewritten(text, &sample).map(drop))?;
     }
+    let table = parse(usize::MAX)?;
+    let names: BTreeSet<&str> = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name)).collect();
+    for name in names.into_iter().filter(|name| table.columns.iter().all(|it| it.to_lowercase() != name.to_lowercase()))
+    {
+        if let Some(column) = similar_column(name, &table.columns) {
+            note(&format!("warning: {{{name}}} names no column, and stays text; the cell is {{{column}}}"));
+        } else if name.contains(['.', '/']) && name.split(['.', '/']).all(is_word) {
+            note(&format!("warning: {{{name}}} names no column, and stays text"));
+        }
+    }
+    for text in &mut texts {
+        **text = rewritten(text, &table)?;
+    }
+    table.doubts.iter().for_each(|doubt| note(&format!("warning: {name}, {doubt}")));
     if let Some(line) = table.header_below_title {
         note(&format!("{name}: the header is in line {line}, and the text above it is left out"));
     }
@@ -46,7 +63,19 @@ pub(in crate::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> Result
         let column = printable(column);
         note(&format!("warning: the command names no column, such as {{{column}}}; the row is in $FLOCKWORK_INPUT"));
     }
-    Ok(table.lines())
+    let lines = table.lines();
+    if let Some((row, _)) = table.rows.iter().zip(&lines).find(|(_, line)| line.len() > MAX_ROW_VARIABLE_BYTES) {
+        note(&format!(
+            "warning: {name}, line {}: a row above 128 KiB does not fit into $FLOCKWORK_INPUT, or into an argument",
+            row.line
+        ));
+    }
+    Ok(lines)
+}
+
+fn is_word(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_alphabetic() || first == '_')
+        && name.chars().all(|char| char.is_alphanumeric() || "_-".contains(char))
 }
 
 /// Writes the columns in an error as the user has written them.
@@ -107,11 +136,9 @@ fn with_placeholders(text: &str, columns: &[String]) -> Result<String, String> {
             done = place.end;
             continue;
         }
-        let is_word = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
-            && name.chars().all(|char| char.is_alphanumeric() || "_-".contains(char));
         // As in `%{http_code}` of curl, `@{u}` of Git and `{{end}}` of templates.
         let is_of_program = text[..place.start].ends_with(['%', '@', '{']);
-        if is_word && !is_of_program {
+        if is_word(name) && !is_of_program {
             return Err(name.to_owned());
         }
     }

@@ -7,10 +7,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use super::records::{Record, records_of};
 use flockwork_model::array::Row;
 
 /// If two separators fit equally well, the later one counts: a comma is more often a part of a value.
-const SEPARATORS: [u8; 3] = *b",;\t";
+const SEPARATORS: [char; 3] = [',', ';', '\t'];
+
+/// So many rows decide the separator, and show the columns of a large file.
+pub(super) const SAMPLE_ROWS: usize = 500;
 
 /// The header is among the first rows that are not empty.
 const MAX_TITLE_ROWS: usize = 20;
@@ -23,24 +27,13 @@ pub(super) struct Table {
     pub(super) rows: Vec<Record>,
     /// The line of the header, if there is text above it.
     pub(super) header_below_title: Option<usize>,
+    /// Warnings about rows that may be meant in another way. Each begins with its line.
+    pub(super) doubts: Vec<String>,
 }
 
-/// A row of the file.
-#[derive(Debug)]
-pub(super) struct Record {
-    /// The line in which the row begins, from 1.
-    pub(super) line: usize,
-    pub(super) cells: Vec<String>,
-}
-
-impl Record {
-    fn filled(&self) -> usize {
-        self.cells.iter().filter(|cell| !cell.trim().is_empty()).count()
-    }
-}
-
-/// The file as one separator divides it.
+/// The first rows of the file, as one separator divides them.
 struct Reading {
+    separator: char,
     records: Vec<Record>,
     /// The position of the header in `records`.
     header: usize,
@@ -48,17 +41,27 @@ struct Reading {
     matches: usize,
 }
 
+fn matches_in(record: &Record, wanted: &BTreeSet<String>) -> usize {
+    record
+        .cells
+        .iter()
+        .map(|cell| cell.trim().to_lowercase())
+        .filter(|cell| wanted.contains(cell))
+        .collect::<BTreeSet<_>>()
+        .len()
+}
+
 impl Reading {
     /// Returns `None` if all rows are empty.
-    fn of(text: &str, separator: u8, wanted: &BTreeSet<String>) -> Option<Self> {
-        let records = records_of(text, separator);
-        let top = &records[..records.len().min(MAX_TITLE_ROWS)];
-        let matches_in =
-            |record: &Record| record.cells.iter().filter(|cell| wanted.contains(&cell.trim().to_lowercase())).count();
-        let rank = |(at, record): (usize, &Record)| (matches_in(record), record.filled() > 1, Reverse(at));
+    fn of(text: &str, separator: char, wanted: &BTreeSet<String>) -> Option<Self> {
+        let records: Vec<Record> = records_of(text, separator).take(SAMPLE_ROWS).collect();
+        let rank = |(at, record): (usize, &Record)| {
+            let matches = matches_in(record, wanted);
+            (matches, matches == 0 || !record.is_prose(), record.filled() > 1, Reverse(at))
+        };
         // A later row with several cells is no header for a single named column: its values have commas.
-        let (matches, _, Reverse(header)) = top.iter().enumerate().map(rank).max()?;
-        Some(Self { records, header, matches })
+        let (matches, .., Reverse(header)) = records.iter().take(MAX_TITLE_ROWS).enumerate().map(rank).max()?;
+        Some(Self { separator, records, header, matches })
     }
 
     fn rank(&self) -> impl Ord + use<> {
@@ -66,22 +69,15 @@ impl Reading {
         let is_regular = self.records[self.header..].iter().all(|record| record.cells.len() == header.cells.len());
         // With a comma as the separator, a row that begins with `0,1` has several cells too.
         let begins_with_name = header.cells[0].trim().parse::<f64>().is_err();
-        (self.matches, header.filled() > 1, begins_with_name, is_regular, Reverse(header.line))
+        (
+            self.matches,
+            self.matches == 0 || !header.is_prose(),
+            header.filled() > 1,
+            begins_with_name,
+            is_regular,
+            Reverse(header.line),
+        )
     }
-}
-
-/// Returns the rows that are not empty. The first line of a file from Excel may be `sep=;`.
-fn records_of(text: &str, separator: u8) -> Vec<Record> {
-    let mut builder = csv::ReaderBuilder::new();
-    let reader = builder.delimiter(separator).has_headers(false).flexible(true).from_reader(text.as_bytes());
-    // The source is valid UTF-8 in memory, and rows may have any length, so no read fails.
-    let records = reader.into_records().flatten().map(|record| {
-        let (line, byte) = record.position().map_or((1, 0), |at| (at.line() as usize, at.byte() as usize));
-        let blank_lines = text.bytes().skip(byte).take_while(|byte| *byte == b'\n').count();
-        Record { line: line + blank_lines, cells: record.iter().map(str::to_owned).collect() }
-    });
-    let is_directive = |record: &Record| record.line == 1 && record.cells[0].starts_with("sep=");
-    records.filter(|record| record.filled() > 0 && !is_directive(record)).collect()
 }
 
 impl Table {
@@ -89,16 +85,21 @@ impl Table {
     ///
     /// # Errors
     /// The text says what is wrong, and in which line.
-    pub(super) fn parse(text: &str, wanted: &BTreeSet<String>) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, wanted: &BTreeSet<String>, max_rows: usize) -> Result<Self, String> {
         let readings = SEPARATORS.into_iter().filter_map(|separator| Reading::of(text, separator, wanted));
-        let Reading { mut records, header: at, .. } = readings.max_by_key(Reading::rank).ok_or("it is empty")?;
-        if let Some(last) = records.last().filter(|last| has_open_quote(text, last)) {
-            return Err(format!("line {}: a quote is not closed", last.line));
+        let reading = readings.max_by_key(Reading::rank).ok_or("it is empty")?;
+        let (at, header) = (reading.header, &reading.records[reading.header]);
+        let mut rows: Vec<Record> = records_of(text, reading.separator).skip(at + 1).take(max_rows).collect();
+        // Programs that write tabs often know no quoting.
+        let has_open_quote = |row: &&Record| {
+            reading.separator != '\t' && row.stray_quote.is_some_and(|at| row.cells[at].matches('"').count() % 2 == 1)
+        };
+        if let Some(row) = [header].into_iter().chain(&rows).find(has_open_quote) {
+            return Err(format!("line {}: a quote is not closed", row.line));
         }
-        let mut rows = records.split_off(at + 1);
-        let Record { line, cells: names } = &records[at];
+        let doubts = doubts_about(&reading, &rows, wanted);
         // A header such as `lr, seed` shows that spaces only align the columns.
-        let is_aligned = names.iter().any(|name| name.starts_with(' '));
+        let Record { line, cells: names, has_spaces: is_aligned, .. } = header;
         for row in &mut rows {
             if row.cells.iter().skip(names.len()).any(|cell| !cell.trim().is_empty()) {
                 let (cells, columns) = (row.cells.len(), names.len());
@@ -117,10 +118,13 @@ impl Table {
             return Err(format!("line {line}: two columns have the name `{twice}`"));
         }
         for row in &mut rows {
-            let cell = |at: &usize| if is_aligned { row.cells[*at].trim() } else { &row.cells[*at] }.to_owned();
+            let cell = |at: &usize| {
+                if *is_aligned && row.quoted.get(*at) != Some(&true) { row.cells[*at].trim() } else { &row.cells[*at] }
+                    .to_owned()
+            };
             row.cells = used.iter().map(cell).collect();
         }
-        Ok(Self { columns, rows, header_below_title: (at > 0).then_some(*line) })
+        Ok(Self { columns, rows, doubts, header_below_title: (at > 0).then_some(*line) })
     }
 
     /// The inputs of the tasks.
@@ -130,18 +134,46 @@ impl Table {
     }
 }
 
-/// Whether the last cell of the file has swallowed the lines after it.
-fn has_open_quote(text: &str, last: &Record) -> bool {
-    let quotes: usize = text.lines().skip(last.line - 1).map(|line| line.matches('"').count()).sum();
-    quotes % 2 == 1 && last.cells.last().is_some_and(|cell| cell.contains('\n'))
+/// Names the first row of each kind that has a second reading.
+fn doubts_about(reading: &Reading, rows: &[Record], wanted: &BTreeSet<String>) -> Vec<String> {
+    let header = &reading.records[reading.header];
+    let is_comment = |row: &Record| !row.quoted[0] && row.cells[0].trim_start().starts_with('#');
+    let joins_rows =
+        |cell: &String| cell.contains('\n') && cell.matches(reading.separator).count() + 1 >= header.cells.len();
+    let joins_cells = |row: &&Record| {
+        row.cells.len() < header.cells.len() && row.cells.iter().any(|cell| cell.contains(reading.separator))
+    };
+    let is_like_header =
+        |row: &&Record| row.cells == header.cells || reading.matches > 0 && matches_in(row, wanted) >= reading.matches;
+    let found = [
+        (
+            Some(header).filter(|it| is_comment(it) && it.cells[0].len() > 1),
+            "it begins with #, but counts as the header",
+        ),
+        (rows.iter().find(|row| is_comment(row)), "it begins with #, but runs as a task; delete it if it is a comment"),
+        (rows.iter().find(joins_cells), "it has too few cells, and one in quotes contains the separator"),
+        (rows.iter().find(is_like_header), "it looks like a header, but runs as a task; an earlier line is the header"),
+        (
+            rows.iter().find(|row| row.stray_quote.is_some()),
+            "a quote does not enclose its whole cell, so it stays text",
+        ),
+        (
+            rows.iter().find(|row| row.cells.iter().any(joins_rows)),
+            "a cell in quotes continues in the next line, which is no task of its own",
+        ),
+    ];
+    found.into_iter().filter_map(|(row, doubt)| Some(format!("line {}: {doubt}", row?.line))).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use rand::seq::IndexedRandom;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
 
     fn rows(text: &str, wanted: &[&str]) -> Result<Vec<String>, String> {
-        let table = Table::parse(text, &wanted.iter().map(|name| (*name).to_owned()).collect())?;
+        let table = Table::parse(text, &wanted.iter().map(|name| (*name).to_owned()).collect(), usize::MAX)?;
         Ok(table.lines().iter().map(|line| Row::shown(line)).collect())
     }
 
@@ -167,6 +199,96 @@ mod tests {
         assert_eq!(rows("lr\n0,1\n0,2\n", &["lr"]).unwrap(), ["lr=0,1", "lr=0,2"]);
         assert_eq!(rows("Author,Ana\nlr,seed\n1,2\n", &["seed"]).unwrap(), ["lr=1 seed=2"]);
         assert_eq!(rows(",a\n0,\" x\"\"\ny\"\n", &["a"]).unwrap(), ["column1=0 a= x\"\ny"]);
+    }
+
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    enum Writer {
+        Pandas,
+        Spreadsheet,
+        QuoteAll,
+        Cut,
+        Person,
+    }
+
+    impl Writer {
+        fn write(self, rows: &[Vec<&str>], separator: char) -> String {
+            let by_hand = |cell: &&str| match cell.contains([separator, '"', '\n', ' ']) {
+                true => format!("\"{}\"", cell.replace('"', "\"\"")),
+                false => (*cell).to_owned(),
+            };
+            let style = match self {
+                Self::Cut => return rows.iter().map(|row| row.join("\t") + "\n").collect(),
+                Self::Person => {
+                    return rows
+                        .iter()
+                        .map(|row| Vec::from_iter(row.iter().map(by_hand)).join(&format!("{separator} ")) + "\n\n")
+                        .collect();
+                }
+                Self::QuoteAll => csv::QuoteStyle::Always,
+                Self::Pandas | Self::Spreadsheet => csv::QuoteStyle::Necessary,
+            };
+            let mut writer =
+                csv::WriterBuilder::new().delimiter(separator as u8).quote_style(style).from_writer(Vec::new());
+            let margin = (self == Self::Spreadsheet).then_some(&"");
+            rows.iter().for_each(|row| writer.write_record(margin.into_iter().chain(row).chain(margin)).unwrap());
+            String::from_utf8(writer.into_inner().unwrap()).unwrap()
+        }
+    }
+
+    #[test]
+    fn random_tables_give_their_rows_or_a_message_with_the_line() {
+        let cells = [
+            "1",
+            "0,5",
+            "",
+            "a b",
+            " x ",
+            "größe",
+            "a;b",
+            "\"Great",
+            "5\"",
+            "the \"best\" one",
+            "\"A\" side",
+            "#3",
+            "two\nlines",
+            "a\tb",
+        ];
+        let (mut excused, seeds) = (0, 3_000);
+        for seed in 0..seeds {
+            let rng = &mut rand::rngs::StdRng::seed_from_u64(seed);
+            let writer = *[Writer::Pandas, Writer::Spreadsheet, Writer::QuoteAll, Writer::Cut, Writer::Person]
+                .choose(rng)
+                .unwrap();
+            let (names, cells) = (
+                &["seed", "optim.lr", "file name", "b"][..rng.random_range(1..=4)],
+                &cells[..if writer == Writer::Cut { 12 } else { 14 }],
+            );
+            let mut rows = vec![names.to_vec()];
+            for _ in 0..rng.random_range(1..6) {
+                rows.push(names.iter().map(|_| *cells.choose(rng).unwrap()).collect());
+            }
+            let title = ["", "", "Sweep\n", "# sweep over lr, seed\n", "Third try; seed\n\n"].choose(rng).unwrap();
+            let text = format!("{title}{}", writer.write(&rows, *SEPARATORS.choose(rng).unwrap()));
+            rows.retain(|row| !row.concat().is_empty());
+            let read = Table::parse(&text, &["seed".to_owned()].into(), usize::MAX);
+            if read.as_ref().is_ok_and(|it| it.columns == names && it.rows.iter().map(|row| &row.cells).eq(&rows[1..]))
+            {
+                continue;
+            }
+            let is_ambiguous = writer == Writer::Cut && text.contains("\"Great") && text.contains("5\"");
+            let message = read.as_ref().map_or_else(Clone::clone, |table| table.doubts.concat());
+            assert!(is_ambiguous && message.starts_with("line "), "seed {seed}, {writer:?}: {text:?} gives {read:?}");
+            excused += 1;
+        }
+        assert!((1..seeds / 20).contains(&excused), "{excused}");
+    }
+
+    #[test]
+    fn doubtful_rows_run_with_a_warning() {
+        for row in ["#2,3", "b,a", "\"x\" y,1", "1,\"x\n2,y\""] {
+            let table = Table::parse(&format!("a,b\n0,1\n{row}\n"), &["a".to_owned()].into(), usize::MAX).unwrap();
+            assert!(table.rows.len() == 2 && table.doubts.concat().starts_with("line 3: "), "{table:?}");
+        }
     }
 
     #[test]

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::context::Core;
-use flockwork_model::job::Submission;
+use flockwork_model::job::{CacheKey, Submission};
 use flockwork_model::pod::PodStart;
-use flockwork_model::spec::{Driver, Limit, OnPartition, Spec};
+use flockwork_model::spec::fields::is_of_attempt;
+use flockwork_model::spec::{Limit, Spec};
 use flockwork_model::time::duration;
 
 /// The variable of a job that asks for a worker. Its value is the time for which the worker may be idle.
@@ -14,9 +15,6 @@ const IDLE_VARIABLE: &str = "FLOCKWORK_KEEP_WARM";
 
 /// The longest time for which a worker may be idle.
 const MAX_IDLE_LIMIT: Duration = Duration::from_secs(3_600);
-
-/// The entries of `files_in` below this directory belong to one attempt. All others belong to the worker.
-const ATTEMPT_INPUTS: &str = ".attempt/";
 
 /// One message on a Unix socket has at most 253 descriptors.
 const MAX_ATTEMPT_INPUTS: usize = 200;
@@ -54,7 +52,11 @@ impl WorkerKey {
         }
         let hash_of = |name: &String| Some(blake3::hash(&core.config.credentials.as_ref()?.secret(name)?));
         let secrets = spec.secrets.iter().map(hash_of).collect();
-        Some(Self { spec: of_process(spec), gpus: start.gpus.clone(), secrets })
+        Some(Self { spec: spec.of_worker(), gpus: start.gpus.clone(), secrets })
+    }
+
+    pub(super) fn hash_of_spec(&self) -> CacheKey {
+        CacheKey::of(&self.spec)
     }
 
     pub(super) fn is_revoked(&self, core: &Core) -> bool {
@@ -72,42 +74,10 @@ pub(super) fn needs_devices(spec: &Spec) -> bool {
     spec.gpus != Default::default() || !spec.resources.is_empty()
 }
 
-/// Each condition excludes something that must end with its attempt, or that the node finds by the process or its directory.
 fn may_have_worker(spec: &Spec) -> bool {
-    spec.driver == Driver::Process
-        && spec.array.is_none()
-        && spec.api.is_none()
-        && !spec.terminal
-        && spec.serve.is_empty()
-        && spec.files_out.is_empty()
-        && spec.on_partition == OnPartition::Run
+    spec.first_set(|field| !field.allows_worker).is_none()
         && !spec.limits.contains_key(&Limit::CpuTime)
         && spec.files_in.keys().filter(|path| is_of_attempt(path)).count() <= MAX_ATTEMPT_INPUTS
-}
-
-fn is_of_attempt(path: &str) -> bool {
-    path.starts_with(ATTEMPT_INPUTS) && !path.ends_with('/')
-}
-
-fn of_process(spec: &Spec) -> Spec {
-    let mut spec = Spec {
-        name: None,
-        key: None,
-        stdin: None,
-        timeout: None,
-        heartbeat_timeout: None,
-        queue_timeout: None,
-        total_timeout: None,
-        retries: 0,
-        delay: None,
-        ttl: None,
-        priority: 0,
-        after: Vec::new(),
-        ..spec.clone()
-    };
-    spec.files_in.retain(|path, _| !is_of_attempt(path));
-    spec.data.retain(|path| !is_of_attempt(path));
-    spec
 }
 
 /// Returns the start with only the inputs of the attempt. A worker gets them opened for reading, so they need no copies.
@@ -134,7 +104,7 @@ mod tests {
     fn jobs_share_a_process_only_with_equal_person_environment_and_limits() {
         let ana = || Spec { submitted_by: Some("ana".into()), ..Spec::default() };
         let next = Spec { name: Some("f".into()), stdin: Some(Stdin(vec![1])), timeout: Some(MAX_IDLE_LIMIT), ..ana() };
-        assert_eq!(of_process(&next), of_process(&ana()));
+        assert_eq!(Spec::of_worker(&next), Spec::of_worker(&ana()));
         let others = [
             Spec { submitted_by: Some("bob".into()), ..ana() },
             Spec { user: Some("isolated".into()), ..ana() },
@@ -142,7 +112,7 @@ mod tests {
             Spec { memory: "1GiB".parse().unwrap(), ..ana() },
             Spec { limits: [(Limit::OpenFiles, 9)].into(), ..ana() },
         ];
-        assert!(others.iter().all(|other| of_process(other) != of_process(&ana())));
+        assert!(others.iter().all(|other| Spec::of_worker(other) != Spec::of_worker(&ana())));
     }
 
     #[test]

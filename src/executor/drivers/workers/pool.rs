@@ -3,6 +3,7 @@
 //! | an idle worker ends if | the node checks this |
 //! |---|---|
 //! | its idle limit has passed | regularly |
+//! | its client needs it no more | on request |
 //! | its token was revoked, or its cache directory was retired | regularly |
 //! | the node has more than [`MAX_IDLE_PER_SLOT`] for each slot | when a worker becomes idle |
 //! | its memory and the reservations of jobs exceed what the node offers | before a job starts, and regularly |
@@ -29,6 +30,7 @@ use crate::context::Core;
 use crate::launch::account::Identity;
 use flockwork_io::machine::Machine;
 use flockwork_model::id::AttemptKey;
+use flockwork_model::job::CacheKey;
 use flockwork_model::pod::PodStart;
 use flockwork_model::resources::Memory;
 
@@ -205,6 +207,14 @@ pub(crate) async fn make_room<'a>(core: &'a Arc<Core>, start: &PodStart) -> Rese
         Box::pin(end_and_wait(core, due)).await;
     }
     reserved
+}
+
+impl crate::Executor {
+    /// Ends the idle workers whose [spec](flockwork_model::spec::Spec::of_worker) has this hash.
+    #[doc(hidden)]
+    pub async fn end_workers(&self, spec: CacheKey) {
+        end_and_wait(&self.core, self.core.workers.take_where(|idle| idle.worker.key.hash_of_spec() == spec)).await;
+    }
 }
 
 /// Ends all workers, after the last pod has ended.

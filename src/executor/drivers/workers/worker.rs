@@ -229,7 +229,7 @@ impl IdleWorker {
         let work_dir = work_dir.ok_or_else(|| io::Error::other("the files of the worker are out of date"))?;
         let count = || core.sandboxing.output_threads.count_of(spec.submitted_by.as_deref(), core.config.slots);
         let threads = worker.first_pod.sandbox.user().map(|_| count().ok_or(ErrorKind::QuotaExceeded)).transpose()?;
-        let (stdout, stderr) = (streams::output(threads.clone())?, streams::output(threads)?);
+        let [stdout, stderr] = streams::outputs(threads, worker.first_pod.sandbox.user())?;
         let stdin = streams::input(spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0))?;
         let mut files = vec![stdin.into(), stdout.1, stderr.1];
         for path in inputs {

@@ -4,14 +4,17 @@
 //! - It has none of the job's needs, such as labels, a queue or an image. One of them may be why the job failed.
 //! - Texts from the job are only in variables, so the shell never reads them as commands.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::Trigger;
 use crate::array::{differs_between_tasks, fill_text, has_placeholder};
 use crate::attempt::Exit;
+use crate::file::plain_path;
 use crate::job::Job;
 use crate::jobs::spec::MAX_NAME_BYTES;
 use crate::spec::{Driver, InvalidField, SEARCH_PATH_VARIABLES, Spec};
+use crate::unknown::UnknownFields;
 
 /// The variable with the end of the job's output. The executor fills it, because the owner cannot read blobs.
 pub const OUTPUT_VARIABLE: &str = "FLOCKWORK_HOOK_OUTPUT";
@@ -23,6 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_OUTPUT_BYTES: usize = 1 << 10;
 
 const MAX_COMMAND_BYTES: usize = 16 << 10;
+
+/// Words that can precede a script, beside the names of Python.
+const INTERPRETERS: [&str; 10] = ["exec", "sh", "bash", "zsh", "perl", "ruby", "node", "Rscript", "uv", "run"];
 
 /// The path of the project in `files_in`.
 const PROJECT: &str = "./";
@@ -48,7 +54,9 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
 /// Returns the spec of a hook. `source` is the job itself, or its failed task or step.
 pub fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
     let (own, title) = (job.spec(), job.spec().title());
-    let mut spec = if own.steps.is_empty() { context_of_job(own) } else { context_of_flow(own) };
+    let script = trigger.command(own).and_then(script_of);
+    let context_of = if own.steps.is_empty() { context_of_job } else { context_of_flow };
+    let mut spec = context_of(own, script.as_deref());
     let exit_code = match source.representative_attempt().and_then(|attempt| attempt.outcome.exit) {
         Some(Exit::Code(code)) => code.to_string(),
         Some(Exit::Signal(_) | Exit::TimedOut) | None => String::new(),
@@ -79,8 +87,21 @@ pub fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
     }
 }
 
+/// Returns the path of the script with which a command begins, as in `./notify.sh` and `python3 notify.py`.
+#[doc(hidden)]
+pub fn script_of(command: &str) -> Option<String> {
+    let is_interpreter = |word: &str| word.starts_with("python") || INTERPRETERS.contains(&word);
+    let words = command
+        .split([' ', '\t', '\n', ';', '&', '|', '<', '>'])
+        .filter(|word| !word.is_empty() && !word.contains('='));
+    let (at, word) = words.enumerate().find(|(_, word)| !word.starts_with('-') && !is_interpreter(word))?;
+    (at > 0 || word.contains('/')).then(|| plain_path(word.trim_matches(['"', '\''])))
+}
+
 /// Returns the fields that a hook takes from a job or an array.
-fn context_of_job(job: &Spec) -> Spec {
+fn context_of_job(job: &Spec, script: Option<&str>) -> Spec {
+    let has_script =
+        |path: &String| !job.data.contains(path) && script.is_some_and(|it| Path::new(it).starts_with(path));
     let for_all_tasks = |text: &String| match job.array {
         Some(_) => (!differs_between_tasks(text)).then(|| fill_text(text, "", "")),
         None => Some(text.clone()),
@@ -92,21 +113,24 @@ fn context_of_job(job: &Spec) -> Spec {
     Spec {
         env: env.filter_map(|(name, value)| for_all_tasks(name).zip(for_all_tasks(value))).collect(),
         cwd: if job.cwd_optional { cwd.cloned() } else { cwd.and_then(for_all_tasks) },
-        files_in: job.files_in.get(PROJECT).map(|project| (PROJECT.to_owned(), *project)).into_iter().collect(),
+        files_in: job
+            .files_in
+            .iter()
+            .filter(|(path, _)| *path == PROJECT || has_script(path))
+            .map(|(path, file)| (path.clone(), *file))
+            .collect(),
         user: job.user.as_ref().and_then(for_all_tasks),
-        api: job.api,
-        secrets: job.secrets.clone(),
-        submitter_env: job.submitter_env.clone(),
-        ..Spec::default()
+        unknown: UnknownFields::default(),
+        ..job.with_only(|field| field.reaches_hooks)
     }
 }
 
 /// Returns the variables and the secrets of all steps, and each other field on which the steps agree.
-fn context_of_flow(flow: &Spec) -> Spec {
+fn context_of_flow(flow: &Spec, script: Option<&str>) -> Spec {
     // An administrator can retry the jobs of several people as one flow.
     let is_own =
         |step: &&Spec| step.submitted_by == flow.submitted_by && step.token_id.is_some() == flow.token_id.is_some();
-    let steps = flow.steps.iter().map(|step| &step.spec).filter(is_own).map(context_of_job);
+    let steps = flow.steps.iter().map(|step| &step.spec).filter(is_own).map(|step| context_of_job(step, script));
     let mut spec = steps.reduce(common_context).unwrap_or_default();
     spec.env.extend(flow.env.clone());
     spec.env.retain(|name, _| !spec.secrets.contains(name));
@@ -118,7 +142,11 @@ fn common_context(mut all: Spec, step: Spec) -> Spec {
     all.cwd.take_if(|cwd| step.cwd.as_ref() != Some(cwd));
     all.user.take_if(|user| step.user.as_ref() != Some(user));
     all.api.take_if(|role| step.api != Some(*role));
-    all.files_in.retain(|path, file| step.files_in.get(path) == Some(file));
+    all.files_in.retain(|path, file| path != PROJECT || step.files_in.get(path) == Some(file));
+    // Any step may bring the script.
+    if all.files_in.keys().all(|path| path == PROJECT) {
+        all.files_in.extend(step.files_in.into_iter().filter(|(path, _)| path != PROJECT));
+    }
     all.submitter_env.retain(|name, value| step.submitter_env.get(name) == Some(value));
     all.env.retain(|name, value| !is_search_path(name) || step.env.get(name) == Some(value));
     for (name, value) in step.env.into_iter().filter(|(name, _)| !is_search_path(name)) {
@@ -167,9 +195,9 @@ mod tests {
     #[test]
     fn hook_gets_no_values_of_single_tasks_and_no_paths_of_an_image() {
         let array = json!({"array": {"range": "1-2"}, "cwd": "/d{}", "env": {"A": "{}", "B": "{braces}"}, "gpus": 1});
-        assert_eq!(context_of_job(&spec(array)), spec(json!({"env": {"B": "{}"}})));
+        assert_eq!(context_of_job(&spec(array), None), spec(json!({"env": {"B": "{}"}})));
         let container = json!({"driver": "container", "image": "a", "cwd": "/a", "env": {"PATH": "/a"}, "user": "7"});
-        assert_eq!(context_of_job(&spec(container)), spec(json!({"user": "7"})));
+        assert_eq!(context_of_job(&spec(container), None), spec(json!({"user": "7"})));
     }
 
     #[test]
@@ -180,7 +208,7 @@ mod tests {
             {"spec": {"submitted_by": "bo", "env": {"PASSWORD": "3"}}},
         ]}));
         let context = json!({"cwd": "/all", "user": "isolated", "env": {"A": "1", "B": "2"}, "secrets": ["URL"]});
-        assert_eq!(context_of_flow(&flow), spec(context));
+        assert_eq!(context_of_flow(&flow, None), spec(context));
     }
 
     #[test]

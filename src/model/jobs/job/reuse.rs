@@ -1,10 +1,10 @@
 //! Derives the cache key of a job, and lets a job with `cache` reuse the attempt of an equal one that has succeeded.
 //!
 //! - The key follows from the record alone. A client cannot choose it, and it covers the person whom the node has checked.
-//! - A field of the spec counts unless [`Job::cache_key`] removes it. So a new field never makes different jobs equal.
+//! - [`fields`](crate::spec::fields) says which fields of the spec count. Those of newer versions always do.
 //! - A reused attempt is a copy. The job therefore keeps its output, files and result after the original has expired.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,6 @@ use crate::attempt::Attempt;
 use crate::encoding;
 use crate::id::{Dot, NodeId, ObjectId};
 use crate::kind::Kind;
-use crate::spec::Spec;
 
 /// The variable with the number of a task.
 const NUMBER_VARIABLE: &str = "FLOCKWORK_TASK";
@@ -78,39 +77,7 @@ impl Job {
     /// Returns the value that equal jobs share. `None` without `cache`, or if the versions of the secrets are unknown.
     pub fn cache_key(&self) -> Option<CacheKey> {
         let spec = Some(self.spec()).filter(|spec| spec.cache && spec.secret_versions.keys().eq(&spec.secrets))?;
-        let usual = Spec::default();
-        // These fields decide when and how often the job runs. A success does not depend on them.
-        let mut spec = Spec {
-            name: None,
-            key: None,
-            after: Vec::new(),
-            delay: None,
-            ttl: None,
-            queue: None,
-            parallel: None,
-            halt: None,
-            on_end: None,
-            on_failure: None,
-            hold: false,
-            preemptible: false,
-            stop_grace: None,
-            timeout: None,
-            heartbeat_timeout: None,
-            queue_timeout: None,
-            total_timeout: None,
-            lost_after: None,
-            no_retry_on: BTreeSet::new(),
-            retries: usual.retries,
-            backoff: usual.backoff,
-            lost_limit: usual.lost_limit,
-            priority: usual.priority,
-            durability: usual.durability,
-            on_partition: usual.on_partition,
-            cpus: usual.cpus,
-            memory: usual.memory,
-            slots: usual.slots,
-            ..spec.clone()
-        };
+        let mut spec = spec.with_only(|field| field.decides_result);
         // A task stays the same if its line moves.
         if !spec.command.iter().chain(spec.env.values()).any(|text| text.contains(NUMBER_VARIABLE)) {
             spec.env.remove(NUMBER_VARIABLE);

@@ -1,6 +1,6 @@
 //! Checks the fields `nodes` and `launcher`, and derives the spec that each rank runs.
 
-use super::{Driver, InvalidField, OnPartition, Spec};
+use super::{Driver, InvalidField, Spec};
 use crate::jobs::round::MAX_RANKS;
 
 /// The command of a rank that only holds its resources for the processes that a launcher starts there.
@@ -9,7 +9,10 @@ const IDLE_COMMAND: [&str; 2] = ["sleep", "2147483647"];
 /// Whether the program of a command starts the processes of an MPI job.
 pub fn is_mpi_launcher(command: &[String]) -> bool {
     let program = command.first().and_then(|program| program.rsplit('/').next());
-    program.is_some_and(|name| ["mpirun", "mpiexec"].contains(&name.trim_end_matches(".openmpi")))
+    program.is_some_and(|name| {
+        let (launcher, maker) = name.split_once('.').unwrap_or((name, ""));
+        ["mpirun", "mpiexec"].contains(&launcher) && ["", "openmpi", "mpich", "hydra"].contains(&maker)
+    })
 }
 
 impl Spec {
@@ -24,10 +27,10 @@ impl Spec {
         if self.launcher && self.driver == Driver::Container {
             return wrong("launcher", "is not possible for containers: without it, each node runs the command");
         }
+        if let Some(field) = self.first_set(|field| !field.allows_nodes) {
+            return wrong("nodes", &format!("must be absent with {}", field.name));
+        }
         let excluded = [
-            (self.driver == Driver::Handler, "with a handler"),
-            (self.terminal, "with a terminal"),
-            (self.on_partition == OnPartition::Pause, "with on_partition pause"),
             (self.array.as_ref().is_some_and(|array| array.tasks_per_job() > 1), "with several tasks in each job"),
             (self.env.contains_key("FLOCKWORK_KEEP_WARM"), "in a job whose process stays for later jobs"),
             (nodes > 1 && self.require.contains_key("node"), "with the label `node`, which only one node has"),

@@ -1,0 +1,48 @@
+//! Asks Git which files below a directory it ignores. It never ignores a file that it tracks.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use crate::output::render::note;
+
+/// The answer of Git, as absolute paths. It says nothing about the files of nested repositories.
+#[derive(Debug)]
+pub(super) struct IgnoredPaths(BTreeSet<PathBuf>);
+
+impl IgnoredPaths {
+    /// Returns `None` if Git is missing or fails. Also if a repository ignores all of `dir`, as that of a home directory may.
+    pub(super) fn below(dir: &Path) -> Option<Self> {
+        if !dir.join(".git").exists() && git(dir, "check-ignore -q .").is_ok_and(|it| it.status.success()) {
+            return None;
+        }
+        let why = match git(dir, "ls-files -z --others --ignored --exclude-standard --directory") {
+            Ok(listed) if listed.status.success() => {
+                let names = listed.stdout.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+                return Some(Self(names.map(|name| dir.join(OsStr::from_bytes(name))).collect()));
+            }
+            Ok(failed) => String::from_utf8_lossy(&failed.stderr).lines().next().unwrap_or_default().to_owned(),
+            Err(error) if error.kind() == ErrorKind::NotFound => return None,
+            Err(error) => error.to_string(),
+        };
+        note(&format!("warning: Git cannot list {}, so your global ignore file does not count: {why}", dir.display()));
+        None
+    }
+
+    /// Git also names a directory in which it ignores each file, and then these files. Such a directory does not count, because
+    /// `.flockworkignore` may bring back one of them.
+    pub(super) fn has(&self, path: &Path) -> bool {
+        self.0.contains(path) && !self.0.range(path.to_owned()..).nth(1).is_some_and(|next| next.starts_with(path))
+    }
+}
+
+fn git(dir: &Path, arguments: &str) -> std::io::Result<Output> {
+    let mut git = Command::new("git");
+    // The settings of a downloaded repository could name any program as the monitor.
+    git.args(["-c", "core.fsmonitor="]).args(arguments.split(' ')).current_dir(dir);
+    // In a hook of Git, these describe the repository of that hook.
+    git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE").output()
+}
