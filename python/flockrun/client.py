@@ -266,6 +266,7 @@ class AsyncClient:
         """Submits a job. It starts in a copy of `project`, or else in the current directory, if its node has that."""
         if isinstance(command, str):
             raise TypeError(f"command must be a list, for example {command.split()}")
+        await self._store_data(spec, project)
         if project is not None:
             spec["files_in"] = await self._inputs_with(project, command, spec)
         headers = {} if spec.get("key") else _random_key()  # a job has only one key
@@ -330,6 +331,34 @@ class AsyncClient:
         project.note_submit()
         return stored
 
+    async def _store_data(self, spec: SpecArgs, project: Directory | None) -> None:
+        """Stores the local paths in `data`, and adds them to `files_in`. With a project, they begin there."""
+        if not spec.get("data"):
+            return
+        if isinstance(spec["data"], (str, os.PathLike)):
+            raise TypeError("data must be a list of paths")
+        inputs: dict[str, Any] = dict(spec.get("files_in", {}))
+        names = []
+        for name in dict.fromkeys(map(os.fspath, spec["data"])):
+            if name not in spec.get("files_in", {}):
+                path, written = Path(project or "", name), Path(name)
+                name = written.name if written.is_absolute() or ".." in written.parts else written.as_posix()
+                if not path.exists():
+                    raise FlockworkError(f"data: {path} does not exist, and is no key of files_in")
+                if name in map(plain_path, [*inputs, ".", ".."]):
+                    raise FlockworkError(f"data: {path} needs another name in the job than `{name}`")
+                if path.is_dir():
+                    await self._connect(None)
+                    name, listed = f"{name}/", await in_thread(Project, path, (), True)
+                    inputs[name] = await store_directory(listed, self._uploader, self._read)
+                else:
+                    inputs[name] = await self._store_with_mode(path)
+            names.append(name)
+        spec["files_in"], spec["data"] = inputs, names
+
+    async def _store_with_mode(self, path: Path) -> dict[str, Any]:
+        return {**await self.store(path), "executable": bool(mode_of(path, path.stat()) & stat.S_IXUSR)}
+
     async def _inputs_with(self, directory: Directory, command: Sequence[str], spec: SpecArgs) -> dict[str, Any]:
         """Stores a project, and returns the field `files_in` of its job."""
         if "cwd" in spec:
@@ -341,7 +370,7 @@ class AsyncClient:
         program = plain_path(command[0]) if command else "/"
         is_given = project.has(program) or any(f"{program}/".startswith(f"{plain_path(name)}/") for name in inputs)
         if not is_given and {"", ".."}.isdisjoint(program.split("/")) and (path := project.root / program).is_file():
-            inputs[program] = {**await self.store(path), "executable": bool(mode_of(path, path.stat()) & stat.S_IXUSR)}
+            inputs[program] = await self._store_with_mode(path)
         return inputs | {PROJECT: await self._store_project(project)}
 
     async def _output(

@@ -16,6 +16,8 @@ import atexit
 import base64
 import contextlib
 import functools
+import io
+import itertools
 import math
 import os
 import pickle
@@ -31,14 +33,13 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-import cloudpickle
-
 from . import pickles
 from .background import event_loop, run
 from .errors import FlockworkError, JobFailed, VersionMismatch
 from .journal import MAGIC, Journal, Summary
 from .launch import UV_FAILED, Launcher, Reuse, other_inputs
 from .notebook import ProgressBar, in_notebook
+from .script import CallPickler, sent_classes
 from .types import SpecArgs
 from .worker import PYTHON_VERSION
 
@@ -107,7 +108,7 @@ class Executor(StandardExecutor):
     - `spec` is for each job. With `retries`, each call gets a job of its own, so that no other call runs again.
     """
 
-    _pickler_type: Any = cloudpickle.Pickler
+    _pickler_type: Any = CallPickler
     _reuse = Reuse.EXECUTOR
 
     def __init__(
@@ -147,7 +148,7 @@ class Executor(StandardExecutor):
             python=python,
             project=project,
             keep_warm=keep_warm,
-            initializer=None if initializer is None else pickles.dump((initializer, tuple(initargs), {})),
+            initializer=None if initializer is None else pickles.dump((initializer, tuple(initargs), {}), CallPickler),
             max_calls=max_tasks_per_child,
             reuse=self._reuse,
         )
@@ -161,6 +162,8 @@ class Executor(StandardExecutor):
         self._jobs: dict[asyncio.Task[None], Bundle] = {}
         self._seconds_per_call: float | None = None
         self._job_seconds = bundle_seconds
+        # An outcome may name a class that the program has dropped or defined again.
+        self._classes: set[type] = set()
         self._slots, self._slots_read_at = 0, -math.inf
         self._has_old_workers = False
         self._has_warned_of_files = False
@@ -177,6 +180,7 @@ class Executor(StandardExecutor):
                 raise self._broken.with_traceback(None)
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
+            self._classes.update(sent_classes())
             self._waiting.append(call)
             # If other calls wait, the dispatcher is awake, or the end of a job wakes it.
             is_first = len(self._waiting) <= 1
@@ -190,28 +194,45 @@ class Executor(StandardExecutor):
         return call.future
 
     def map(
-        self, fn: Callable[..., R], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 0
+        self,
+        fn: Callable[..., R],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 0,
+        buffersize: int | None = None,
     ) -> Iterator[R]:
-        """Returns the results in the order of the arguments. `chunksize` has no effect. Ctrl-C cancels the calls."""
+        """Returns the results in the order of the arguments. `chunksize` has no effect. Ctrl-C cancels the calls.
+
+        With `buffersize`, at most so many calls wait for the reader of the results, so the arguments may be endless.
+        """
+        if buffersize is not None and not isinstance(buffersize, int):
+            raise TypeError("buffersize must be an integer or None")
+        if buffersize is not None and buffersize < 1:
+            raise ValueError("buffersize must be None or > 0")
         if chunksize < 0:
             raise ValueError("chunksize must not be negative")
         deadline = None if timeout is None else time.monotonic() + timeout
         futures: deque[Future[R]] = deque()
+        calls = (self.submit(fn, *args) for args in zip(*iterables, strict=False))
         try:
-            for args in zip(*iterables, strict=False):
-                futures.append(self.submit(fn, *args))
+            futures.extend(itertools.islice(calls, buffersize))
         except KeyboardInterrupt:
             self._interrupt(futures)
             raise
-        return self._results(futures, deadline, ProgressBar(futures) if self._progress else None)
+        return self._results(
+            futures, calls, deadline, ProgressBar(futures) if self._progress and not buffersize else None
+        )
 
-    def _results(self, futures: deque[Future[R]], deadline: float | None, bar: ProgressBar | None) -> Iterator[R]:
+    def _results(
+        self, futures: deque[Future[R]], later: Iterator[Future[R]], deadline: float | None, bar: ProgressBar | None
+    ) -> Iterator[R]:
         """Returns the results in their order. After an error, cancels the calls that still wait."""
         try:
             while futures:
                 left = None if deadline is None else deadline - time.monotonic()
                 result = [futures[0].result(left)]
                 futures.popleft()
+                futures.extend(itertools.islice(later, 1))
                 yield result.pop()  # no reference to the result stays here
             if bar is not None:
                 bar.wait()
@@ -295,6 +316,7 @@ class Executor(StandardExecutor):
                 self._start_job(max_jobs - len(self._jobs))
             if not self._is_shut_down or self._waiting or self._jobs:
                 await self._has_news.wait()
+        await self._launcher.end_workers()
 
     def _start_job(self, free_jobs: int) -> None:
         if calls := self._next_calls(free_jobs):
@@ -353,6 +375,7 @@ class Executor(StandardExecutor):
                 return
             bundle.submit = asyncio.create_task(self._client.submit(command, **spec))
             job = await (await bundle.submit).wait()
+            launcher.note_ended(job, spec)
             content = await _result_of(job)
             if content and not content.startswith(MAGIC):
                 journal = self._read_old_result(job, content)
@@ -423,7 +446,7 @@ class Executor(StandardExecutor):
         if future.done():
             return
         try:
-            value = pickle.loads(pickled) if succeeded else self._exception_in(pickled)
+            value = pickles.Unpickler(io.BytesIO(pickled)).load() if succeeded else self._exception_in(pickled)
         except BaseException as error:
             value, succeeded = error, False
         if succeeded:

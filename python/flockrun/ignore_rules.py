@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from . import git
 from .errors import FlockworkError
 from .patterns import Rule, last_match, parse_rule
 
@@ -51,6 +52,8 @@ class IgnoreRules:
         self._usually_local = _rules_of(USUALLY_LOCAL, root) + self._credentials
         self._of_flockwork: list[RuleFile] = []
         self._of_git: list[RuleFile] = []
+        # For each directory that is being read, the answer of Git that covers it.
+        self._listed: list[set[Path] | None] = []
         directories = [root, *root.parents]
         depth = next((at for at, directory in enumerate(directories) if os.path.exists(directory / ".git")), None)
         if depth is not None:
@@ -62,10 +65,18 @@ class IgnoreRules:
 
     def enter(self, directory: Path) -> None:
         """Adds the rules of a directory, until `leave`."""
+        ignored = self._listed[-1] if self._listed else None
+        if ignored is not None and (git.spelling_of(directory) in ignored or directory.is_symlink()):
+            ignored = None
+        if any(os.path.exists(it / ".git") for it in [directory, *([] if self._listed else directory.parents)]):
+            own = git.ignored_below(directory)
+            ignored = ignored if own is None else own
+        self._listed.append(ignored)
         self._of_git.append(_read(directory, ".gitignore"))
         self._of_flockwork.append(_read(directory, ".flockworkignore"))
 
     def leave(self) -> None:
+        self._listed.pop()
         self._of_git.pop()
         self._of_flockwork.pop()
 
@@ -75,12 +86,18 @@ class IgnoreRules:
         if verdict is not None:
             return verdict
         return bool(
-            _verdict(self._of_git, path, is_dir)
+            self._is_ignored_by_git(path, is_dir)
             or last_match(self._usually_local, path.name, is_dir)
             or self._is_link_to_credentials(path, is_dir)
             or self._is_collected(name)
             or (is_dir and any(os.path.exists(path / marker) for marker in MARKERS))
         )
+
+    def _is_ignored_by_git(self, path: Path, is_dir: bool) -> bool:
+        ignored = self._listed[-1]
+        if ignored is not None and git.spelling_of(path) in ignored:
+            return True
+        return (ignored is None or is_dir and path.is_symlink()) and bool(_verdict(self._of_git, path, is_dir))
 
     def _is_collected(self, name: str) -> bool:
         """Whether flockwork has written the file, and `.flockworkignore` names no directory above it."""
@@ -124,10 +141,12 @@ def _read(directory: Path, name: str) -> RuleFile:
         return RuleFile(directory, [])
     except OSError as error:
         raise FlockworkError(f"project: cannot read {file}: {error.strerror}") from None
+    if content.startswith((b"\xff\xfe", b"\xfe\xff")):
+        content = content.decode("utf-16", errors="replace").encode()
     if b"\0" in content:
         raise FlockworkError(f"project: {file} is not UTF-8\nhint: save it as UTF-8")
     text = content.decode(errors="replace").lstrip("\ufeff")
-    return RuleFile(directory, _rules_of(text.replace("\r\n", "\n").split("\n"), file))
+    return RuleFile(directory, _rules_of(text.replace("\r\n", "\n").split("\n" if "\n" in text else "\r"), file))
 
 
 def _rules_of(lines: Iterable[str], file: Path) -> list[Rule]:

@@ -23,7 +23,13 @@ def progress(fraction: float, message: str = "") -> None:
 
 def save_checkpoint(value: object) -> None:
     """Saves a value on several nodes. If the job must start again, `load_checkpoint` returns it."""
-    _report("checkpoint", pickle.dumps((current_call, value)))
+    try:
+        content = pickle.dumps((current_call, value))
+    except (pickle.PicklingError, AttributeError):  # a class or a function that no module has
+        import cloudpickle
+
+        content = cloudpickle.dumps((current_call, value))
+    _report("checkpoint", content)
 
 
 def load_checkpoint(default: T) -> T:

@@ -1,14 +1,15 @@
 """Lets joblib, and so scikit-learn, run on a cluster.
 
-    import flockrun.joblib
+import flockrun.joblib
 
-    with joblib.parallel_config("flockwork"):
-        search.fit(X, y)
+with joblib.parallel_config("flockwork"):
+    search.fit(X, y)
 """
 
 from __future__ import annotations
 
 import mmap
+import os
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -52,10 +53,11 @@ class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[
     """Runs the batches of joblib with an `Executor`. Parameters of `parallel_config` are passed on to it."""
 
     supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
     default_n_jobs = -1
 
     def __init__(self, nesting_level: int | None = None, client: Client | None = None, **options: Any) -> None:
-        super().__init__(nesting_level=nesting_level)
+        super().__init__(nesting_level=nesting_level, inner_max_num_threads=options.pop("inner_max_num_threads", None))
         self._client = client or Client()
         self._options = options
         self._executor: Executor | None = None
@@ -84,7 +86,18 @@ class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[
     def _start_executor(self) -> None:
         # joblib has bundled the calls already.
         options = {"bundle_seconds": 0, **self._options, "max_workers": self._max_workers}
+        if self.inner_max_num_threads or not options.get("cpus"):
+            options["env"] = {"OMP_NUM_THREADS": str(self._threads()), **options.get("env", {})}
         self._executor = _BatchExecutor(self._client, **options)
+
+    def _threads(self) -> object:
+        """As loky does, divides the CPUs among the workers."""
+        if chosen := self.inner_max_num_threads or os.environ.get("OMP_NUM_THREADS"):
+            return chosen
+        if self._max_workers is None:
+            return 1
+        slots = [node["slots"]["total"] for node in self._client.nodes() if node["state"] == "alive"]
+        return max(1, min(sum(slots) // self._max_workers, min(filter(None, slots), default=1)))
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Future[Any]], Any] | None = None) -> Future[Any]:
         assert self._executor is not None

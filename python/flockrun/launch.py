@@ -16,6 +16,7 @@ A project travels with a zip file of this package and cloudpickle, so it need no
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import os
 import pickle
@@ -23,6 +24,7 @@ import re
 import sys
 import time
 import uuid
+import warnings
 import weakref
 import zipfile
 from collections.abc import Mapping, Sequence
@@ -39,12 +41,14 @@ from .types import SpecArgs
 from .worker import INPUT_DIRECTORY, PYTHON_VERSION
 
 if TYPE_CHECKING:
-    from .client import AsyncClient
+    from .client import AsyncClient, AsyncJob
 
 # The calls of a job are its standard input, or else a stored file, because a spec may have at most 1 MiB.
 MAX_STDIN_BYTES = 256 << 10
 # Nodes keep an unused file for at least 12 hours. After this many seconds without a use, it is stored again.
 STORED_FOR = 11 * 3600
+# A node kills a worker that has not ended after 5 seconds.
+END_TIMEOUT = 6
 RUNTIME_FILE = ".flockrun.zip"
 
 # The scripts get the version of Python as `$0`, and the arguments of the interpreter.
@@ -93,7 +97,7 @@ class Launcher:
         reuse: Reuse,
     ) -> None:
         self._client = client
-        self._spec = spec.copy()
+        self._given_spec, self._spec = spec, spec.copy()
         self._cwd = self._spec.pop("cwd", None)
         if self._cwd is not None:
             if project is not None:
@@ -113,6 +117,15 @@ class Launcher:
             owner = f"{_PROGRAM}-{os.getpid()}" if reuse is Reuse.PROGRAM and not self.has_own_workers else own
             self._id = None if reuse is Reuse.UNTIL_EDIT else own
             self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}", "FLOCKRUN_EXECUTOR": owner}
+        if spec.get("cache") and project is None and "image" not in spec:
+            advice = 'send them with Executor(project=".")'
+            warnings.warn(f"cache sees no change of the modules that calls import: {advice}", RuntimeWarning, 3)
+        # As with loky, the calls of joblib get their own globals. So do those whose results other programs may reuse.
+        is_repeatable = reuse is Reuse.PROGRAM or spec.get("cache") or spec.get("key")
+        self._shares_globals = initializer is not None or not is_repeatable
+        self._owns_workers = bool(self._variables) and (reuse is not Reuse.PROGRAM or self.has_own_workers)
+        # The newest job of each kind of worker on each node.
+        self._jobs_with_workers: dict[tuple[str, str | None], str] = {}
         self._interpreter = self._choose_interpreter(python)
         self._project_files: dict[str, StoredFile] = {}
         self._project_used_at = 0.0
@@ -143,11 +156,23 @@ class Launcher:
     def place_of_python(self) -> str:
         return f"at {self._interpreter[0]}" if len(self._interpreter) == 1 else "in its PATH"
 
+    def note_ended(self, job: AsyncJob, spec: SpecArgs) -> None:
+        if self._owns_workers and job.attempts:
+            self._jobs_with_workers[job.attempts[-1]["node"], spec.get("env", {}).get("FLOCKRUN_PATH")] = job.id
+
+    async def end_workers(self) -> None:
+        """Waits until the workers have ended. On a node that is old or silent, they end after `keep_warm`."""
+        ending = [self._client._request("DELETE", f"/v1/jobs/{id}/workers") for id in self._jobs_with_workers.values()]
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*ending, return_exceptions=True), END_TIMEOUT)
+
     async def store_project(self) -> None:
-        """Stores the project, unless the nodes still have it. So all calls see the same files."""
-        if self.project is None:
-            return
-        if time.time() > self._project_used_at + STORED_FOR:
+        """Stores the project and the data, unless the nodes still have them. So all calls see the same files."""
+        is_due = time.time() > self._project_used_at + STORED_FOR
+        if is_due and self._given_spec.get("data"):
+            await self._client._store_data(stored := self._given_spec.copy(), self.project)
+            self._spec["files_in"], self._spec["data"] = stored["files_in"], stored["data"]
+        if is_due and self.project is not None:
             for node in await self._client.nodes():
                 if node["state"] == "alive" and node["version"].startswith(("0.1.", "0.2.")):
                     name, version = node["name"], node["version"]
@@ -179,6 +204,8 @@ class Launcher:
             "project_path": None if self.project is None else _search_path_in(self.project),
             "keeps_files": bool(spec.get("files_out")),
         }
+        if self._shares_globals:
+            work["shares_globals"] = True
         spec["stdin"] = pickle.dumps(work, protocol=4)
         spec["env"] = {**self._variables, **spec.get("env", {})}
         files = {f"{INPUT_DIRECTORY}/{name}": file for name, file in inputs.items()} | self._project_files
@@ -226,7 +253,7 @@ class Launcher:
 
 def other_inputs(spec: SpecArgs) -> list[str]:
     """Returns the paths in a job that its project must leave free."""
-    return [RUNTIME_FILE, INPUT_DIRECTORY, *spec.get("files_in", {})]
+    return [RUNTIME_FILE, INPUT_DIRECTORY, *spec.get("files_in", {}), *map(os.fspath, spec.get("data", []))]
 
 
 def _build_command(project: Path) -> str | None:

@@ -94,14 +94,30 @@ def as_one_pickle(pickled: Pickled) -> bytes:
     return bytes(cloudpickle.dumps(load([whole], {})))
 
 
-def load(call: SentCall, files: Mapping[str, int]) -> Invocation:
+def load(call: SentCall, files: Mapping[str, int], replacements: Mapping[Any, Any] | None = None) -> Invocation:
     """Reads a call. `files` has the descriptors of the parts. Each call gets objects of its own."""
     if isinstance(call, bytes):
-        invocation: Invocation = pickle.loads(call)
+        invocation: Invocation = Unpickler(io.BytesIO(call), replacements).load()
         return invocation
-    read = pickle.Unpickler(io.BufferedReader(_SegmentInput(call, files))).load
+    read = Unpickler(io.BufferedReader(_SegmentInput(call, files)), replacements).load
     function, (count, names) = read(), read()
     return function, [read() for _ in range(count)], {name: read() for name in names}
+
+
+class Unpickler(pickle.Unpickler):
+    """Also reads the paths of another operating system. `replacements` are for functions of cloudpickle."""
+
+    def __init__(self, file: Any, replacements: Mapping[Any, Any] | None = None) -> None:
+        super().__init__(file)
+        self._replacements = replacements or {}
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if module in ("pathlib", "pathlib._local") and name == ("PosixPath" if os.name == "nt" else "WindowsPath"):
+            from pathlib import Path, PureWindowsPath
+
+            return lambda *parts: Path(PureWindowsPath(*parts).as_posix())
+        return self._replacements.get(found, found) if module.startswith("cloudpickle") else found
 
 
 def _part_with(content: bytes | memoryview) -> Part:
@@ -114,7 +130,7 @@ def _part_with(content: bytes | memoryview) -> Part:
         return part
 
 
-def _view(chunk: bytes | bytearray | pickle.PickleBuffer) -> bytes | memoryview:
+def view(chunk: bytes | bytearray | pickle.PickleBuffer) -> bytes | memoryview:
     return chunk if isinstance(chunk, bytes) else pickle.PickleBuffer(chunk).raw()
 
 
@@ -128,7 +144,7 @@ class _SmallOutput:
         self._size = 0
 
     def write(self, chunk: bytes) -> None:
-        self.chunks.append(_view(chunk))
+        self.chunks.append(view(chunk))
         self._size += len(self.chunks[-1])
         if self._size >= MIN_PART_BYTES:
             raise _TooLarge
@@ -140,12 +156,12 @@ class _SegmentOutput:
         self._chunks: list[bytes | memoryview] = []
 
     def write(self, chunk: bytes) -> None:
-        view = _view(chunk)
-        if len(view) >= MIN_PART_BYTES:
+        content = view(chunk)
+        if len(content) >= MIN_PART_BYTES:
             self.cut()
-            self.segments.append(view)
+            self.segments.append(content)
         else:
-            self._chunks.append(view)
+            self._chunks.append(content)
 
     def cut(self) -> None:
         if self._chunks:

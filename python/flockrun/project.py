@@ -50,9 +50,12 @@ class File(NamedTuple):
 
 
 class Project:
-    """The entries of a directory that will be sent, by their paths in it. `without` are the paths of other inputs."""
+    """The entries of a directory that will be sent, by their paths in it. `without` are the paths of other inputs.
 
-    def __init__(self, directory: str | os.PathLike[str], without: Iterable[str] = ()) -> None:
+    With `is_data`, no file is ignored, and the size has no limit.
+    """
+
+    def __init__(self, directory: str | os.PathLike[str], without: Iterable[str] = (), is_data: bool = False) -> None:
         self.root = Path(os.path.realpath(directory))
         self.files: dict[str, File] = {}
         self._links: dict[str, str] = {}
@@ -67,11 +70,13 @@ class Project:
         # The state directory has the user's token.
         self._own = set(_identities([1, 2, system.state_folder()]))
         try:
-            self._rules = IgnoreRules(self.root, self._collected())
+            self._rules = None if is_data else IgnoreRules(self.root, self._collected())
             self._add_directory("", self.root, "", [_identity(self.root.stat())])
         except OSError as error:
             raise FlockworkError(f"project: cannot read {error.filename}: {error.strerror}") from None
         self._check_limits()
+        if not is_data:
+            self._warn_of_missing_files()
         for remark, names in self._remarks.items():
             warnings.warn(f"the project {remark}: {_listed(names)}", stacklevel=1)
         _log.info("the project has %s", _amount(len(self.files), sum(file.size for file in self.files.values())))
@@ -162,19 +167,21 @@ class Project:
 
     def _add_directory(self, name: str, path: Path, within: str, above: list[tuple[int, int]]) -> None:
         """`within` is the path below the directory that links must not leave. `above` are those being read."""
-        self._rules.enter(path)
+        if self._rules:
+            self._rules.enter(path)
         for entry in sorted(os.listdir(path)):
             entry_name, entry_path = _joined(name, entry), path / entry
             if entry_name in self._skipped or len(self.files) + len(self._links) >= MAX_COUNTED_FILES:
                 continue
             found, is_dir = os.lstat(entry_path), os.path.isdir(entry_path)
-            if _identity(found) in self._own or self._rules.excludes(entry_name, entry_path, is_dir):
+            if _identity(found) in self._own or self._rules and self._rules.excludes(entry_name, entry_path, is_dir):
                 self._ignored.append(entry_name + "/" * is_dir)
             elif stat.S_ISLNK(found.st_mode):
                 self._add_link(entry_name, entry_path, _joined(within, entry), above)
             else:
                 self._add(entry_name, entry_path, found, _joined(within, entry), above)
-        self._rules.leave()
+        if self._rules:
+            self._rules.leave()
 
     def _add(self, name: str, path: Path, found: os.stat_result, within: str, above: list[tuple[int, int]]) -> None:
         if stat.S_ISREG(found.st_mode):
@@ -203,11 +210,23 @@ class Project:
             self._remarks["has the targets of links that leave their directory"].append(name)
         self._add(name, link, found, "", above)
 
+    def _warn_of_missing_files(self) -> None:
+        """Warns if the project would install in another way in a job, because the job lacks files around it."""
+        top = next((it for it in [self.root, *self.root.parents] if os.path.exists(it / "uv.lock")), self.root)
+        if top != self.root and b"tool.uv.workspace" in _settings_in(top):
+            advice = f"send {top} as the project"
+            warnings.warn(f"the job lacks uv.lock of the workspace, and may get other versions: {advice}", stacklevel=1)
+        own = _settings_in(self.root).replace(b"-", b"_")
+        needs_git = (b"setuptools_scm" in own or b"hatch_vcs" in own) and b"fallback_version" not in own
+        if needs_git and not self.has(".git/HEAD"):
+            advice = "a job that installs it needs SETUPTOOLS_SCM_PRETEND_VERSION in `env`"
+            warnings.warn(f"the package takes its version from .git, so {advice}", stacklevel=1)
+
     def _check_limits(self) -> None:
         """Refuses a project that is too large, and names its largest directories and files."""
         hint = "\nhint: name what the job does not need in .flockworkignore, and send large inputs with `store`"
         count, size = len(self.files) + len(self._links), sum(file.size for file in self.files.values())
-        if count > MAX_FILES or size > MAX_BYTES:
+        if count > MAX_FILES or self._rules and size > MAX_BYTES:
             counts: Counter[str] = Counter()
             sizes: Counter[str] = Counter()
             for name, file in self.files.items():
@@ -221,6 +240,12 @@ class Project:
             raise FlockworkError(f"the project has {has}, and may have {limit}; the largest parts are {parts}{hint}")
         if sum(len(name.encode()) for name in self.files) > MAX_BYTES_OF_ALL_PATHS:
             raise FlockworkError(f"the paths of the project have more than {MAX_BYTES_OF_ALL_PATHS >> 20} MiB{hint}")
+
+
+def _settings_in(directory: Path) -> bytes:
+    with contextlib.suppress(OSError):
+        return (directory / "pyproject.toml").read_bytes()
+    return b""
 
 
 def mode_of(path: Path, found: os.stat_result) -> int:

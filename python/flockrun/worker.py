@@ -24,6 +24,7 @@ import cloudpickle
 
 from . import inside, journal, pickles
 from .journal import Kind
+from .script import Script
 from .warm import Channel, LoadedModules
 
 PYTHON_VERSION = "{}.{}".format(*sys.version_info)
@@ -42,7 +43,7 @@ def main(version: str, path: str) -> int:
     work = _read_work(0 if path == "-" else path)
     if "inputs" not in work:
         return _serve_old_executor(work)
-    channel, worker = Channel.open(), Worker()
+    channel, worker = Channel.open(), Worker(Script() if work.get("shares_globals") else None)
     modules = LoadedModules(worker.own_directory)
     inputs = [_open_and_remove(os.path.join(INPUT_DIRECTORY, name)) for name in work["inputs"]]
     while True:
@@ -66,7 +67,8 @@ def main(version: str, path: str) -> int:
 class Worker:
     """The state that stays between the jobs of this process."""
 
-    def __init__(self) -> None:
+    def __init__(self, script: Script | None) -> None:
+        self._script = script
         self.own_directory = os.getcwd()
         self.is_used_up = False
         self._pid = os.getpid()
@@ -79,11 +81,13 @@ class Worker:
         records = journal.Writer(os.environ["FLOCKWORK_RESULT_FILE"])
         try:
             if work["initializer"] is not None and self._calls == 0:
-                succeeded, outcome = run(work["initializer"], files, keeps_value=False)
+                succeeded, outcome = run(work["initializer"], files, self._script, keeps_value=False)
                 if not succeeded:
                     records.add(Kind.INITIALIZER_RAISED, outcome)
                     self.is_used_up = True
                     return 1
+                if self._script:
+                    self._script.note_initialized()
             return self._run_calls(work, files, records)
         finally:
             records.close()
@@ -98,10 +102,10 @@ class Worker:
         records.add(Kind.BEGUN)
         started = time.monotonic()
         if self._calls == 0:
-            _import_modules_of(calls[0])
+            _import_modules_of(calls[0], self._script)
         begun, code = time.monotonic(), 0
         for inside.current_call, call in enumerate(calls):
-            succeeded, outcome = run(call, files)
+            succeeded, outcome = run(call, files, self._script)
             if os.getpid() != self._pid:
                 os._exit(0)  # the call has forked, and its child has returned too
             records.add(Kind.RETURNED if succeeded else Kind.RAISED, outcome)
@@ -124,9 +128,9 @@ class Worker:
         if is_shared or work["keeps_files"]:
             self._new_files = None
         elif self._new_files is None:
-            if os.environ.get("TMPDIR") == self.own_directory:
+            if os.path.realpath(os.environ.get("TMPDIR", "/")) == self.own_directory:
                 # Temporary files need no warning.
-                os.environ["TMPDIR"] = os.path.join(self.own_directory, ".tmp")
+                os.environ["TMPDIR"] = os.path.join(os.environ["TMPDIR"], ".tmp")
                 os.makedirs(os.environ["TMPDIR"], exist_ok=True)
             self._new_files = NewFiles(self.own_directory, is_recursive=work["project_path"] is not None)
 
@@ -186,25 +190,28 @@ def is_safe(directory: str) -> bool:
     return f":{directory}:" in f":{os.environ.get('FLOCKRUN_PATH', '')}:"
 
 
-def _import_modules_of(call: pickles.SentCall) -> None:
+def _import_modules_of(call: pickles.SentCall, script: Script | None = None) -> None:
     """Imports may take longer than the calls, so they are measured apart."""
     if isinstance(call, bytes):
         with contextlib.suppress(BaseException):  # the call itself reports this
-            pickle.loads(call)
+            (script.load if script else pickles.load)(call, {})
 
 
-def run(call: pickles.SentCall, files: Mapping[str, int], keeps_value: bool = True) -> tuple[bool, bytes]:
+def run(
+    call: pickles.SentCall, files: Mapping[str, int], script: Script | None = None, keeps_value: bool = True
+) -> tuple[bool, bytes]:
     """Returns whether a call succeeded, and its pickled result or exception."""
+    load, dumps = (script.load, script.dumps) if script else (pickles.load, cloudpickle.dumps)
     try:
-        function, args, kwargs = pickles.load(call, files)
+        function, args, kwargs = load(call, files)
         value = function(*args, **kwargs)
-        return True, cloudpickle.dumps(value if keeps_value else None)
+        return True, dumps(value if keeps_value else None)
     except BaseException as error:
         text = traceback.format_exc()
         with contextlib.suppress(OSError, ValueError):  # the call may have closed the stream
             print(text, file=sys.stderr)
         try:
-            pickled = cloudpickle.dumps((error.with_traceback(None), text))
+            pickled = dumps((error.with_traceback(None), text))
             pickle.loads(pickled)  # some exceptions can only be written
             return False, pickled
         except Exception:

@@ -34,6 +34,7 @@ PROJECTS = {
         **dict.fromkeys(["a.log", "keep.log", "top", "sub/top", "sub/a.log", "build/x", "a.pem", "trailing", "#a"], ""),
         **dict.fromkeys([".env", "notes/a", "sub/data/a", "data/a", "{open"], ""),
     },
+    "old line ends": {".flockworkignore": "a\rb\r", "a": "", "b": "", "c": ""},
     "repository above": {
         **{"../.git/info/exclude": "mine\n", "../.gitignore": "/project/a\nb\n", ".gitignore": "!sub/b\n"},
         **dict.fromkeys(["mine", "a", "sub/a", "b", "sub/b"], ""),
@@ -152,7 +153,7 @@ def test_wrong_projects_are_refused_before_any_request(tmp_path: Path, closed_po
         nowhere.store_project(tmp_path / "none")
     with pytest.raises(FlockworkError, match="cannot have `cwd`"):
         nowhere.submit(["true"], project=tmp_path, cwd="/")
-    (tmp_path / ".gitignore").write_text("secret", encoding="utf-16")
+    (tmp_path / ".gitignore").write_text("secret", encoding="utf-16-le")
     with pytest.raises(FlockworkError, match="gitignore is not UTF-8"):
         nowhere.store_project(tmp_path)
     create(tmp_path, {".gitignore": "", "data/large": ""})
@@ -169,3 +170,73 @@ def test_files_of_windows_get_usual_modes(client: Client, tmp_path: Path, monkey
     (root / "sub").chmod(0o777)
     monkeypatch.setattr(system, "IS_WINDOWS", True)
     assert client.run(["./run"], project=root).stdout.split() == ["755", "755", "644"]
+
+
+def git(directory: Path, *arguments: str) -> str:
+    command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", *arguments]
+    return subprocess.run(command, cwd=directory, check=True, capture_output=True, text=True).stdout
+
+
+def files_of_git(directory: Path) -> set[str]:
+    files = set()
+    for name in git(directory, "ls-files", "-zco", "--exclude-standard").split("\0")[:-1]:
+        if (directory / name).is_dir():
+            files |= {f"{name.rstrip('/')}/{inner}" for inner in files_of_git(directory / name)}
+        elif (directory / name).exists():
+            files.add(name)
+    return files
+
+
+def random_patterns(rng: random.Random) -> str:
+    patterns = "*.log *.{log,key} !a.log /a.log b.key d/ d/* !d/ e/** **/e/a.log é* in/ !b.key [ab].* x\\?".split()
+    return "".join(f"{pattern}\n" for pattern in rng.sample(patterns, rng.randint(0, 3)))
+
+
+def random_repository(rng: random.Random, root: Path, depth: int = 2) -> None:
+    names = ["a.log", "b.key", "c.py", "é ü", "x?", "new\nline", ".env"]
+    files = rng.sample([directory + name for directory in ["", "d/", "d/e/", "e/"] for name in names], 12)
+    if rng.random() < 0.3:
+        main = create(Path(os.environ["XDG_CONFIG_HOME"], str(rng.random())), {})
+        git(main, "init")
+        git(main, "commit", "--allow-empty", "-m", "empty")
+        git(main, "worktree", "add", "--detach", str(root))
+    else:
+        git(main := create(root, {}), "init")
+    create(main, {".git/info/exclude": random_patterns(rng)})
+    create(root, dict.fromkeys(files, "") | {f"{it}.gitignore": random_patterns(rng) for it in ["", "d/"]})
+    tracked = files[: rng.randint(1, 5)]
+    if depth and rng.random() < 0.6:
+        random_repository(rng, root / (nested := rng.choice(["in", "d/in"])), depth - 1)
+        tracked += [nested] * rng.randint(0, 1)
+    git(root, "--literal-pathspecs", "add", "-f", *tracked)
+    git(root, "commit", "-m", "files")
+    (root / rng.choice(files)).unlink()
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", 60))))
+def test_project_has_the_files_that_git_names(client: Client, tmp_path: Path, monkeypatch, seed: int) -> None:
+    rng, root = random.Random(seed), tmp_path / "repository"
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(create(tmp_path / "config", {"git/ignore": random_patterns(rng)})))
+    random_repository(rng, root)
+    if rng.random() < 0.3 and files_of_git(root / "d"):
+        root /= "d"
+    assert set(Project(root).files) == {name for name in files_of_git(root) if not name.endswith(".env")}
+    assert client.store_project(root) == project_of_program(root)
+
+
+def test_rules_of_flockwork_bring_back_what_git_ignores(client: Client, tmp_path: Path) -> None:
+    rules = {".gitignore": "*.bin\nbuild/\ndata/\n", ".flockworkignore": "!models/a.bin\n!build/\n"}
+    files = dict.fromkeys(["models/a.bin", "models/b.bin", "build/run", "build/c.bin", "../large/x"], "")
+    git(root := create(tmp_path / "project", rules | files | {"data": "-> ../large"}), "init")
+    assert set(Project(root).files) == {*rules, "models/a.bin", "build/run"}
+    assert client.store_project(root) == project_of_program(root)
+
+
+def test_member_of_a_workspace_gets_advice(tmp_path: Path) -> None:
+    create(tmp_path, {"uv.lock": "", "pyproject.toml": "[tool.uv.workspace]", "a/pyproject.toml": "setuptools-scm"})
+    with pytest.warns(UserWarning) as caught:
+        Project(tmp_path / "a")
+    command = [find_program(), "submit", "--project", "--dry-run", "true"]
+    told = subprocess.run(command, cwd=tmp_path / "a", capture_output=True, text=True).stderr
+    for text in [told, " ".join(str(warning.message) for warning in caught)]:
+        assert "lacks uv.lock" in text and "PRETEND_VERSION" in text

@@ -1,5 +1,6 @@
 """Tests what happens to calls whose workers stay warm."""
 
+import itertools
 import json
 import os
 import pickle
@@ -13,7 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
+from pathlib import Path, WindowsPath
 
 import pytest
 
@@ -136,12 +137,11 @@ def test_new_executor_gets_new_processes(new_executor, project: Path) -> None:
         assert [executor.submit(look_and_spoil).result() for _ in range(2)] == [("input", None), ("spoiled", "yes")]
 
 
-def test_workers_of_ended_executors_give_way_to_one_in_use(new_executor) -> None:
+def test_workers_of_unused_executors_give_way_to_one_in_use(new_executor) -> None:
     in_use, ended = new_executor(keep_warm=3600), []
     pid = pid_in(in_use)
     for _ in range(4):  # the node keeps four idle workers
-        with new_executor(keep_warm=3600) as executor:
-            ended.append(pid_in(executor))
+        ended.append(pid_in(new_executor(keep_warm=3600)))
         assert pid_in(in_use) == pid
     assert len({pid, *ended}) == 5
     await_that(lambda: state_of(ended[0]) is None)
@@ -582,3 +582,39 @@ def test_versions_of_the_package_work_together(node: Node, new_executor, tmp_pat
     work = {"calls": calls, "seconds": 1, "cwd": None, "submitter_cwd": "/", "sys_path": []}
     job = node.client.submit([sys.executable, "-m", "flockrun.worker", PYTHON_VERSION, "-"], stdin=pickle.dumps(work))
     assert [(ok, pickle.loads(value)) for ok, value in pickle.loads(job.wait().result())[3]] == [(True, 1)]
+
+
+def test_shutdown_ends_only_the_workers_of_its_executor(new_executor) -> None:
+    ended, other = new_executor(keep_warm=3600), new_executor(keep_warm=3600)
+    pids = pid_in(ended), pid_in(other)
+    ended.shutdown()
+    await_that(lambda: state_of(pids[0]) is None)
+    assert pid_in(other) == pids[1]
+
+
+def test_data_names_local_paths(node: Node, new_executor, project: Path) -> None:
+    assert node.client.run(["cat", "input.txt"], data=[project / "input.txt"]).stdout == "input"
+    executor = new_executor(project=project, data=["input.txt", "src"])
+    read = executor.map(Path.read_text, [Path("input.txt"), Path("src/own_module.py")])
+    assert list(read) == ["input", "value = 1"]
+    with pytest.raises(flockrun.FlockworkError, match="data: none does not exist"):
+        new_executor(data=["none"])
+
+
+def test_map_with_buffersize_takes_endless_arguments(new_executor) -> None:
+    numbers = itertools.count()
+    assert list(itertools.islice(new_executor().map(abs, numbers, buffersize=2), 5)) == [0, 1, 2, 3, 4]
+    assert next(numbers) == 7
+
+
+def test_path_from_windows_arrives_as_a_path(new_executor) -> None:
+    class FromWindows:
+        def __reduce__(self):
+            return WindowsPath, ("data\\a", "b.txt")
+
+    assert new_executor().submit(lambda path: path, FromWindows()).result() == Path("data/a/b.txt")
+
+
+def test_cache_without_a_project_warns(new_executor) -> None:
+    with pytest.warns(RuntimeWarning, match="cache sees no change"):
+        new_executor(cache=True)

@@ -1,0 +1,39 @@
+"""Asks Git which files below a directory it ignores, as `src/cli/submit/input_files/git.rs` does."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import unicodedata
+import warnings
+from pathlib import Path
+
+
+def ignored_below(directory: Path) -> set[Path] | None:
+    """Returns `None` if Git is missing or fails, or if a repository above ignores the whole directory."""
+    try:
+        if not os.path.exists(directory / ".git") and _git(directory, "check-ignore -q .").returncode == 0:
+            return None
+        listed = _git(directory, "ls-files -z --others --ignored --exclude-standard --directory")
+    except (FileNotFoundError, PermissionError):
+        return None
+    if listed.returncode != 0:
+        why = listed.stderr.decode(errors="replace").partition("\n")[0]
+        warnings.warn(f"Git cannot list {directory}, so your global ignore file does not count: {why}", stacklevel=1)
+        return None
+    paths = {spelling_of(directory / os.fsdecode(name)) for name in listed.stdout.split(b"\0") if name}
+    # Git also names a directory in which it ignores each file. `.flockworkignore` may bring back one of these.
+    return paths - {parent for path in paths for parent in path.parents}
+
+
+def spelling_of(path: Path) -> Path:
+    """On macOS, Git composes the accents of a name."""
+    return Path(unicodedata.normalize("NFC", str(path))) if sys.platform == "darwin" else path
+
+
+def _git(directory: Path, arguments: str) -> subprocess.CompletedProcess[bytes]:
+    of_hooks = "GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"
+    variables = {name: value for name, value in os.environ.items() if name not in of_hooks}
+    command = ["git", "-C", str(directory), "-c", "core.fsmonitor=", *arguments.split()]
+    return subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, capture_output=True, check=False)
