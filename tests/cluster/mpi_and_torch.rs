@@ -47,7 +47,7 @@ async fn mpi_program_sums_over_two_nodes() {
     assert!(!sent.err.contains("started nothing"), "{sent:?}");
     assert_eq!(sent.success(), "4 processes on 2 hosts have the sum 10\n");
 
-    let options = "slurm call sbatch -- -W -N2 -n3 -o out --wrap".split(' ');
+    let options = "slurm call sbatch -- -W -N2 -n3 -o out -e errors --wrap".split(' ');
     network.begin(0, &options.chain([mpirun]).collect::<Vec<_>>()).finish().await.success();
     assert_eq!(std::fs::read_to_string(home.join("out")).unwrap(), "3 processes on 2 hosts have the sum 6\n");
 

@@ -69,3 +69,10 @@ flockwork results $id | cut -d, -f7; flockwork run --files-from runs=$id -- sh -
         "loss\n-Infinity\n2\n3\nruns/1/result.json runs/2/result.json runs/3/result.json\n"
     );
 }
+
+#[tokio::test]
+async fn key_finds_a_job_that_lacks_the_script_of_its_hook() {
+    let script = "for file in input notify; do touch $file; flockwork submit --key k --in input --on-failure ./notify -- true; done";
+    let ids = on_nodes(1, script).await;
+    assert!(matches!(Vec::from_iter(ids.lines())[..], [first, second] if first == second), "{ids}");
+}

@@ -44,7 +44,7 @@ failures=0 runs=0
 while IFS= read -r line <&3; do
     rm -rf "$dir/copy" && cp -a . "$dir/copy"
     expected=$(cd "$dir/copy" && env -i HOME="$dir" USER=root LOGNAME=root bash -lc 'exec env "$@"' - "${variables[@]}" \
-        bash -c "$line" </dev/null 2> >(cat >"$dir/errors")) || { echo "the shell fails: $line" && cat "$dir/errors" && exit 1; }
+        bash -c "$line" </dev/null 2>"$dir/errors") || { echo "the shell fails: $line" && cat "$dir/errors" && exit 1; }
     for user in node isolated named; do
         runs=$((runs + 1))
         if ! found=$(env ${!user:+"FLOCKWORK_TOKEN=${!user}"} "$flockwork" run --project --timeout 5m \

@@ -1,8 +1,9 @@
-//! Lets a repeated submit with `--key` find the job that version 0.2.0 created.
+//! Lets a repeated submit with `--key` find the job that an earlier version created.
 //!
 //! A key belongs to one spec, and version 0.2.0 wrote these fields in another way:
 //!
 //! - `files_in` had no links, empty directories and modes.
+//! - `files_in` lacked the scripts of hooks, also in version 0.3.0.
 //! - `array` had the blank lines of a list, and its byte order mark.
 //! - `parallel`, `halt` and `array.tasks_per_job` came only from the file of `-f`, and not from options.
 //! - `command` had the `{}` of a step's `run` as it was. It ended with the line also if `--cwd` had a `{}`.
@@ -11,6 +12,7 @@
 //!
 //! A field gets its earlier value only if the job with the key has exactly that value. So no new job gets one.
 
+use super::hooks::scripts_in;
 use flockwork_model::id::ObjectId;
 use serde_json::Value;
 
@@ -77,6 +79,18 @@ pub(super) async fn restore_array_fields(client: &Client, args: &SubmitArgs, spe
             let (option, id) = (name.replace('_', "-"), short_id(&job.id));
             note(&format!("warning: --{option} has no effect: {id} has this key, and was submitted without it"));
         }
+    }
+}
+
+/// Removes the scripts of its hooks and those `of_flow` from a spec, if the job with its key lacks them.
+pub(super) async fn restore_without_scripts(client: &Client, spec: &mut Value, of_flow: Vec<String>) {
+    let scripts: Vec<String> =
+        scripts_in(spec).chain(of_flow).filter(|path| !spec["files_in"][path].is_null()).collect();
+    if !scripts.is_empty()
+        && let Some(job) = existing_job(client, spec).await
+        && let Some(files) = spec["files_in"].as_object_mut()
+    {
+        files.retain(|path, _| !scripts.contains(path) || !job.spec["files_in"][path].is_null());
     }
 }
 

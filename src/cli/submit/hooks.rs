@@ -68,3 +68,8 @@ impl Hooks {
         }
     }
 }
+
+/// The paths of the scripts that the hooks of a spec run.
+pub(super) fn scripts_in(spec: &Value) -> impl Iterator<Item = String> {
+    [Trigger::Failure, Trigger::End].into_iter().filter_map(|trigger| script_of(spec[trigger.field()].as_str()?))
+}

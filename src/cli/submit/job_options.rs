@@ -8,6 +8,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
+use super::earlier_specs::restore_without_scripts;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use flockwork_model::dependency::Dependency;
@@ -327,6 +328,10 @@ impl JobOptions {
         client: &Client,
         specs: impl IntoIterator<Item = &mut serde_json::Value>,
     ) -> Result<(), Failure> {
+        let mut specs = Vec::from_iter(specs);
+        for spec in &mut specs {
+            restore_without_scripts(client, spec, Vec::new()).await;
+        }
         let (current, earlier) = (&self.stored.files_in, &self.stored.without_attributes);
         let (current, earlier) = (serde_json::to_value(current)?, serde_json::to_value(earlier)?);
         EarlierField { name: "files_in", current, earlier }.restore(client, specs).await;

@@ -181,9 +181,7 @@ pub(super) async fn run(
         let has_other_hosts = rank.start.hosts.iter().any(|host| host.address != rank.start.hosts[0].address);
         let has_stayed_here = pod.spec().launcher && has_other_hosts && pod.session.entered_other_rank.get().is_none();
         if has_stayed_here && end == PodEnd::Exited(Exit::Code(0)) {
-            pod.note(
-                "warning: the launcher has started nothing on the other nodes, so only rank 0 has worked".to_owned(),
-            );
+            pod.note("the launcher has started nothing on the other nodes, so only rank 0 has worked".to_owned());
         }
         rank.own_output.iter().for_each(|log| log.close());
         pod.session.report_start();

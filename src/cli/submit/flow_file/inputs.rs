@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use crate::submit::hooks::scripts_in;
 use flockwork_model::file::{TOP, plain_path};
-use flockwork_model::hook::spec::script_of;
 use serde_json::{Map, Value};
 
 use crate::client::Client;
@@ -47,12 +47,11 @@ impl Inputs {
 
     /// Adds the local scripts of hooks, unless the step has a directory in which they run.
     pub(super) fn add_scripts(&mut self, of_flow: Vec<String>, spec: &Value, directory: &Path) {
-        let own = ["on_failure", "on_end"].into_iter().filter_map(|field| script_of(spec[field].as_str()?));
         let is_missing = |path: &String| {
             !path.starts_with('/') && directory.join(path).is_file() && spec["files_in"][path].is_null()
         };
         if *self != Self::default() || ["cwd", "image", "handler"].iter().all(|field| spec[field].is_null()) {
-            self.scripts = own.chain(of_flow).filter(is_missing).collect();
+            self.scripts = scripts_in(spec).chain(of_flow).filter(is_missing).collect();
         }
     }
 

@@ -9,6 +9,7 @@ mod shell_line;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use super::earlier_specs::restore_without_scripts;
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
 use inputs::{Inputs, Store};
@@ -152,6 +153,7 @@ impl Flow {
     pub(super) async fn restore_earlier_specs(&mut self, client: &Client, args: &SubmitArgs) -> Result<(), Failure> {
         for step in &mut self.steps {
             restore_array_fields(client, args, &mut step.spec).await;
+            restore_without_scripts(client, &mut step.spec, self.hooks.scripts()).await;
             if let Some(earlier) = step.written_command.clone() {
                 let field = EarlierField { name: "command", current: step.spec["command"].clone(), earlier };
                 field.restore(client, [&mut step.spec]).await;

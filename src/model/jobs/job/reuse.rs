@@ -189,7 +189,7 @@ mod tests {
             secret("2026-01-01T00:00:00Z"),
             secret("2026-01-02T00:00:00Z"),
         ];
-        let keys: BTreeSet<CacheKey> = specs.iter().filter_map(|spec| key(1, spec.clone())).collect();
+        let keys: std::collections::BTreeSet<CacheKey> = specs.iter().filter_map(|spec| key(1, spec.clone())).collect();
         assert_eq!(keys.len(), specs.len());
         assert_eq!(key(1, json!({"secrets": ["A"]})), None);
     }
