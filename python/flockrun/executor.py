@@ -39,7 +39,7 @@ from .errors import FlockworkError, JobFailed, VersionMismatch
 from .journal import MAGIC, Journal, Summary
 from .launch import UV_FAILED, Launcher, Reuse, other_inputs
 from .notebook import ProgressBar, in_notebook
-from .script import CallPickler, sent_classes
+from .script import CallPickler, sent_classes, with_globals_of
 from .types import SpecArgs
 from .worker import PYTHON_VERSION
 
@@ -142,13 +142,16 @@ class Executor(StandardExecutor):
         if "nodes" in spec:
             raise TypeError("nodes is for commands, and a call runs on one node: use Client.submit")
         self._client = (client or Client())._async
+        initargs = tuple(initargs)
+        is_of_script = getattr(initializer, "__module__", None) == "__main__"
+        self._initializer_of_script = (initializer, initargs) if initializer and is_of_script else None
         self._launcher = Launcher(
             self._client,
             spec,
             python=python,
             project=project,
             keep_warm=keep_warm,
-            initializer=None if initializer is None else pickles.dump((initializer, tuple(initargs), {}), CallPickler),
+            initializer=None if initializer is None else pickles.dump((initializer, initargs, {}), CallPickler),
             max_calls=max_tasks_per_child,
             reuse=self._reuse,
         )
@@ -161,6 +164,7 @@ class Executor(StandardExecutor):
         self._waiting: deque[Call] = deque()
         self._jobs: dict[asyncio.Task[None], Bundle] = {}
         self._seconds_per_call: float | None = None
+        self._measured_names: set[str] = set()
         self._job_seconds = bundle_seconds
         # An outcome may name a class that the program has dropped or defined again.
         self._classes: set[type] = set()
@@ -180,6 +184,9 @@ class Executor(StandardExecutor):
                 raise self._broken.with_traceback(None)
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
+            if self._initializer_of_script and getattr(fn, "__module__", None) == "__main__":
+                (initializer, initargs), self._initializer_of_script = self._initializer_of_script, None
+                self._launcher.initializer = pickles.dump((with_globals_of(fn, initializer), initargs, {}), CallPickler)
             self._classes.update(sent_classes())
             self._waiting.append(call)
             # If other calls wait, the dispatcher is awake, or the end of a job wakes it.
@@ -356,6 +363,8 @@ class Executor(StandardExecutor):
             # The first call always fits, so that further calls can share its large arguments.
             new_size = pickles.inline_bytes(call.pickled) + sum(len(part.content) for part in new_parts) * bool(calls)
             is_full = size + new_size > MAX_BUNDLE_BYTES or len(parts) + len(new_parts) > MAX_BUNDLE_PARTS
+            # A call in a job cannot be cancelled, and a new function may take long.
+            is_full |= call.name not in self._measured_names
             if calls and (is_full or call.needs_own_job or calls[0].needs_own_job):
                 break
             if _begin(self._waiting.popleft().future):
@@ -415,6 +424,7 @@ class Executor(StandardExecutor):
             raise broken
         if journal.summary is not None:
             self._seconds_per_call = max(journal.summary.call_seconds / len(journal.outcomes), 1e-6)
+            self._measured_names.update(call.name for call in bundle.calls)
             # If a function imports large modules, its jobs get as much work as the imports take.
             self._job_seconds = max(self._bundle_seconds, journal.summary.import_seconds)
             self._warn_of_files(job, journal.summary.doomed_files)

@@ -20,7 +20,7 @@ def ignored_below(directory: Path) -> set[Path] | None:
         return None
     if listed.returncode != 0:
         why = listed.stderr.decode(errors="replace").partition("\n")[0]
-        warnings.warn(f"Git cannot list {directory}, so your global ignore file does not count: {why}", stacklevel=1)
+        warnings.warn(f"Git cannot list {directory}, so only the patterns in .gitignore count: {why}", stacklevel=1)
         return None
     paths = {spelling_of(directory / os.fsdecode(name)) for name in listed.stdout.split(b"\0") if name}
     # Git also names a directory in which it ignores each file. `.flockworkignore` may bring back one of these.

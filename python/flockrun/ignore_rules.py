@@ -59,6 +59,9 @@ class IgnoreRules:
         if depth is not None:
             self._of_git.append(_read(directories[depth], ".git/info/exclude"))
             self._of_git += [_read(directory, ".gitignore") for directory in directories[depth:0:-1]]
+            for file in (directory / ".flockworkignore" for directory in directories[depth:0:-1]):
+                if os.path.exists(file) and not os.path.exists(root / file.name):
+                    warnings.warn(f"{file} is above the project, so it has no effect", stacklevel=1)
             # A repository that ignores the whole project, such as one of a home directory, says nothing about it.
             if any(_verdict(self._of_git, directory, True) for directory in directories[:depth]):
                 self._of_git.clear()
@@ -67,6 +70,8 @@ class IgnoreRules:
         """Adds the rules of a directory, until `leave`."""
         ignored = self._listed[-1] if self._listed else None
         if ignored is not None and (git.spelling_of(directory) in ignored or directory.is_symlink()):
+            ignored = None
+        if _verdict(self._of_flockwork, directory, True) is False and _verdict(self._of_git, directory, True):
             ignored = None
         if any(os.path.exists(it / ".git") for it in [directory, *([] if self._listed else directory.parents)]):
             own = git.ignored_below(directory)

@@ -106,7 +106,7 @@ class Launcher:
         self.project = None if project is None else Path(project).resolve()
         if self.project is not None and not self.project.is_dir():
             raise ValueError(f"project must be a directory, and {self.project} is none")
-        self._initializer = initializer
+        self.initializer = initializer
         self._max_calls = max_calls
         # A worker looks for edited modules before each job that has another id than the last one, or none.
         self._id: str | None = None
@@ -150,7 +150,7 @@ class Launcher:
     @property
     def has_own_workers(self) -> bool:
         """Whether the workers have state that belongs to this executor."""
-        return self._initializer is not None or self._max_calls is not None
+        return self.initializer is not None or self._max_calls is not None
 
     @property
     def place_of_python(self) -> str:
@@ -184,7 +184,7 @@ class Launcher:
     async def prepare(self, name: str, calls: Sequence[Pickled], seconds: float) -> tuple[list[str], SpecArgs]:
         """Stores what the calls need. Returns the command and the spec of a job that begins calls for `seconds`."""
         await self.store_project()
-        pickled = [*calls, *([self._initializer] if self._initializer else [])]
+        pickled = [*calls, *([self.initializer] if self.initializer else [])]
         uploads = {part: self._upload(part) for call in pickled for part in pickles.parts_of(call)}
         # Other jobs may wait for the same upload.
         stored = {part: await asyncio.shield(upload) for part, upload in uploads.items()}
@@ -198,7 +198,7 @@ class Launcher:
         work |= {
             "batch": batch,
             "inputs": sorted(inputs),
-            "initializer": self._initializer and pickles.with_names(self._initializer, names),
+            "initializer": self.initializer and pickles.with_names(self.initializer, names),
             "max_calls": self._max_calls,
             "executor": self._id,
             "project_path": None if self.project is None else _search_path_in(self.project),
@@ -206,6 +206,8 @@ class Launcher:
         }
         if self._shares_globals:
             work["shares_globals"] = True
+        if not spec.get("cache") and not spec.get("key"):
+            work["argv"] = sys.argv
         spec["stdin"] = pickle.dumps(work, protocol=4)
         spec["env"] = {**self._variables, **spec.get("env", {})}
         files = {f"{INPUT_DIRECTORY}/{name}": file for name, file in inputs.items()} | self._project_files

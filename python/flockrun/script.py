@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from typing import TypeAlias  # a worker with an older Python must start, to report its version
 
 _ABSENT = object()
-_IMMUTABLE = (types.ModuleType, types.FunctionType, type, str, bytes, int, float, type(None))
+_IMMUTABLE = (types.ModuleType, type, str, bytes, int, float, type(None))
 
 # The module or a class, and the name of one of its attributes.
 _Place: TypeAlias = "tuple[object, str]"
@@ -135,6 +135,13 @@ def _sent_class(id: str) -> Any:
     return cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[id]
 
 
+def with_globals_of(function: object, initializer: Callable[..., object]) -> Callable[..., object]:
+    """Lets an initializer bring the globals of a function. In one pickle, two that share an object keep sharing it."""
+    both = functools.partial(initializer)
+    vars(both)["function"] = function
+    return both
+
+
 def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> object:
     return functools.lru_cache(**parameters)(function)
 
@@ -163,11 +170,15 @@ class _FingerprintPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpi
     def persistent_id(self, value: Any) -> str | None:
         if isinstance(value, (type, types.ModuleType)):
             return str(id(value))
-        if isinstance(value, types.FunctionType):
-            return str(hash(value.__code__))
-        if isinstance(value, functools._lru_cache_wrapper):
-            return f"{self.persistent_id(value.__wrapped__)} {value.cache_info().currsize}"
         return None
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, types.FunctionType):
+            state = value.__defaults__, value.__kwdefaults__, value.__closure__, vars(value)
+            return int, (hash(value.__code__),), state if value.__module__ == "__main__" else None
+        if isinstance(value, functools._lru_cache_wrapper):
+            return int, (value.cache_info().currsize,), [value.__wrapped__]
+        return super().reducer_override(value)
 
 
 def _fingerprint(value: object) -> object:

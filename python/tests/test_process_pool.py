@@ -25,6 +25,13 @@ SCRIPTS = {
             factor, offset, settings["lock"] = 7, 100, threading.Lock()
         def work(x): return x * factor + offset, list(settings)
         show(work, prepare)""",
+    "aliases and state of functions": """
+        inner = {}
+        outer = {"inner": inner}
+        def count(seen=[]): return seen.append(0) or len(seen)
+        def prepare(): inner["k"] = work.factor = 7
+        def work(x): return str(outer), work.factor, count(), sys.argv[0]
+        show(work, prepare)""",
     "state between calls": """
         calls, seen, rng = 0, [], random.Random(1)
         def count():

@@ -228,7 +228,8 @@ def test_rules_of_flockwork_bring_back_what_git_ignores(client: Client, tmp_path
     rules = {".gitignore": "*.bin\nbuild/\ndata/\n", ".flockworkignore": "!models/a.bin\n!build/\n"}
     files = dict.fromkeys(["models/a.bin", "models/b.bin", "build/run", "build/c.bin", "../large/x"], "")
     git(root := create(tmp_path / "project", rules | files | {"data": "-> ../large"}), "init")
-    assert set(Project(root).files) == {*rules, "models/a.bin", "build/run"}
+    git(create(root, {"build/.gitkeep": ""}), "add", "-f", "build/.gitkeep")
+    assert set(Project(root).files) == {*rules, "models/a.bin", "build/run", "build/.gitkeep"}
     assert client.store_project(root) == project_of_program(root)
 
 

@@ -107,6 +107,7 @@ def no_job_starts() -> Iterator[None]:
 def in_one_job(executor: Executor, function: Callable[[int], object], count: int) -> list:
     with no_job_starts():
         executor._seconds_per_call = 1e-6
+        executor._measured_names.add(function.__name__)
         return [executor.submit(function, number) for number in range(count)]
 
 
@@ -618,3 +619,18 @@ def test_path_from_windows_arrives_as_a_path(new_executor) -> None:
 def test_cache_without_a_project_warns(new_executor) -> None:
     with pytest.warns(RuntimeWarning, match="cache sees no change"):
         new_executor(cache=True)
+
+
+def test_calls_of_a_new_function_can_be_cancelled(new_executor, tmp_path: Path) -> None:
+    def wait() -> None:
+        while not (tmp_path / "go").exists():
+            time.sleep(0.02)
+
+    executor = new_executor()
+    list(executor.map(abs, range(20)))
+    with no_job_starts():
+        futures = [executor.submit(wait) for _ in range(9)]
+    await_that(futures[0].running)
+    executor.shutdown(wait=False, cancel_futures=True)
+    (tmp_path / "go").touch()
+    assert sum(future.cancelled() for future in futures) == 8

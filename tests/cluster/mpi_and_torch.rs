@@ -31,7 +31,9 @@ async fn mpi_program_sums_over_two_nodes() {
     };
     let Some(network) = network_with(2, "sum.c").await else { return };
     let home = network.machines.home(0);
-    let compiled = std::process::Command::new(&compiler).args(["-o", "sum", "sum.c"]).current_dir(&home).status();
+    let libraries = format!("-Wl,-rpath,{}", compiler.with_file_name("../lib").display());
+    let compiled =
+        std::process::Command::new(&compiler).args(["-o", "sum", "sum.c", &libraries]).current_dir(&home).status();
     assert!(compiled.unwrap().success());
     let bridge = "ip link add docker0 type veth peer name inner; ip address add 172.17.0.1/16 dev docker0; ip link set inner up; ip link set docker0 up";
     (0..2).for_each(|machine| network.machines.shell(machine, bridge));

@@ -76,3 +76,10 @@ async fn key_finds_a_job_that_lacks_the_script_of_its_hook() {
     let ids = on_nodes(1, script).await;
     assert!(matches!(Vec::from_iter(ids.lines())[..], [first, second] if first == second), "{ids}");
 }
+
+#[tokio::test]
+async fn equal_results_of_a_table_stay_apart() {
+    let script = r"id=$(printf 'n\n1\n2\n' | flockwork submit --table - --own-dir --out r -- touch r {n})
+        flockwork run --files-from runs=$id -- sh -c 'echo runs/*/*'";
+    assert_eq!(on_nodes(1, script).await, "runs/1/r runs/2/r\n");
+}

@@ -13,6 +13,7 @@ use super::ClusterFiles;
 use super::directories::Directory;
 use flockwork_executor::{InputFile, JobInputs, Parts};
 use flockwork_io::log::warn;
+use flockwork_model::array::Row;
 use flockwork_model::file::{FileRef, TOP, check_path, usual_mode};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
@@ -143,7 +144,18 @@ impl ClusterFiles {
             (None, BTreeMap::from([(0, found.record.file_layers())]))
         };
         // Equal tasks have left equal directories.
-        let mut merged = self.merge_left(left.values().map(|layers| (None, layers.clone())).collect()).await?;
+        let distinct: BTreeSet<_> = left.values().map(|layers| (None, layers.clone())).collect();
+        let (spec, mut merged) = (found.record.spec(), self.merge_left(distinct).await?);
+        // The results of a table's rows are separate ones, also if all are equal.
+        let is_table = spec.array.as_ref().and_then(|array| Row::parse(array.lines.first()?)).is_some();
+        let has_each = |files: &Contents| spec.files_out.iter().all(|name| files.tree.files.contains_key(name));
+        if let [first, second, ..] = Vec::from_iter(left.values())[..]
+            && is_table
+            && has_each(&self.combined(first.clone()).await?.0)
+            && has_each(&self.combined(second.clone()).await?.0)
+        {
+            merged = None;
+        }
         if merged.is_none() {
             merged = self.merge_left(left.into_iter().map(|(task, layers)| (Some(task), layers)).collect()).await?;
         }

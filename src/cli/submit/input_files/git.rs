@@ -28,7 +28,7 @@ impl IgnoredPaths {
             Err(error) if error.kind() == ErrorKind::NotFound => return None,
             Err(error) => error.to_string(),
         };
-        note(&format!("warning: Git cannot list {}, so your global ignore file does not count: {why}", dir.display()));
+        note(&format!("warning: Git cannot list {}, so only the patterns in .gitignore count: {why}", dir.display()));
         None
     }
 

@@ -64,6 +64,12 @@ impl IgnoreRules {
             of_git.push(read(dirs[depth], ".git/info/exclude")?);
             for dir in dirs[1..].iter().rev() {
                 of_git.push(read(dir, ".gitignore")?);
+                if dir.join(".flockworkignore").exists() && !root.join(".flockworkignore").exists() {
+                    note(&format!(
+                        "warning: {}/.flockworkignore is above the project, so it has no effect",
+                        dir.display()
+                    ));
+                }
             }
             // A repository that ignores the whole project, such as one of a home directory, says nothing about it.
             if dirs[..depth].iter().any(|dir| verdict(&of_git, dir, true) == Some(true)) {
@@ -88,7 +94,14 @@ impl IgnoreRules {
         let is_top = self.listed.is_empty();
         let has_repository =
             dir.ancestors().take(if is_top { usize::MAX } else { 1 }).any(|dir| dir.join(".git").exists());
-        let of_parent = self.listed.last().cloned().flatten().filter(|ignored| !ignored.has(&dir) && !dir.is_symlink());
+        let is_brought_back =
+            verdict(&self.of_flockwork, &dir, true) == Some(false) && verdict(&self.of_git, &dir, true) == Some(true);
+        let of_parent = self
+            .listed
+            .last()
+            .cloned()
+            .flatten()
+            .filter(|ignored| !ignored.has(&dir) && !dir.is_symlink() && !is_brought_back);
         self.listed.push(if has_repository {
             IgnoredPaths::below(&dir).map(Arc::new).or(of_parent)
         } else {

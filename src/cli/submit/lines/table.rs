@@ -57,7 +57,12 @@ impl Reading {
         let records: Vec<Record> = records_of(text, separator).take(SAMPLE_ROWS).collect();
         let rank = |(at, record): (usize, &Record)| {
             let matches = matches_in(record, wanted);
-            (matches, matches == 0 || !record.is_prose(), record.filled() > 1, Reverse(at))
+            (
+                matches,
+                matches == 0 || !record.is_prose(),
+                record.filled() > 1 && record.cells[0].trim().parse::<f64>().is_err(),
+                Reverse(at),
+            )
         };
         // A later row with several cells is no header for a single named column: its values have commas.
         let (matches, .., Reverse(header)) = records.iter().take(MAX_TITLE_ROWS).enumerate().map(rank).max()?;
@@ -75,6 +80,7 @@ impl Reading {
             header.filled() > 1,
             begins_with_name,
             is_regular,
+            header.cells.len() > 1,
             Reverse(header.line),
         )
     }
@@ -97,7 +103,10 @@ impl Table {
         if let Some(row) = [header].into_iter().chain(&rows).find(has_open_quote) {
             return Err(format!("line {}: a quote is not closed", row.line));
         }
-        let doubts = doubts_about(&reading, &rows, wanted);
+        let mut doubts = doubts_about(&reading, &rows, wanted);
+        // pandas writes a missing value in this way.
+        let missing = text.lines().position(|line| line == "\"\"").filter(|_| header.cells.len() == 1);
+        doubts.extend(missing.map(|at| format!("line {}: its only cell is empty, so it is no task", at + 1)));
         // A header such as `lr, seed` shows that spaces only align the columns.
         let Record { line, cells: names, has_spaces: is_aligned, .. } = header;
         for row in &mut rows {
@@ -192,6 +201,12 @@ mod tests {
                 assert_eq!(rows(text, wanted).unwrap(), ["lr=0,1 name=a b", "lr=0,2 name="], "{text:?} {wanted:?}");
             }
         }
+    }
+
+    #[test]
+    fn row_of_numbers_is_no_header() {
+        assert_eq!(rows(",a\n0,x\n", &[]).unwrap(), ["column1=0 a=x"]);
+        assert_eq!(rows("a\n0,1\n", &[]).unwrap(), ["a=0,1"]);
     }
 
     #[test]
