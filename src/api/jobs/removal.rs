@@ -107,6 +107,17 @@ fn not_yet(job: &str, why: &str) -> ApiError {
         .with_hint(format!("wait for its end, or end it with `flockwork cancel {job}`"))
 }
 
+/// Returns the id of the job if it was removed, or else that of a removed task.
+pub(super) async fn removed_part(app: &App, job: &Job) -> Option<String> {
+    let mut removed = job.is_removed().then(|| job.shown_id());
+    if removed.is_none() && job.has_tasks() {
+        let note = |task: &Job| removed = removed.take().or_else(|| task.is_removed().then(|| task.shown_id()));
+        // A node that does not answer must not stop a submit.
+        let _ = app.for_each_job(JobFilter { array: Some(job.id), ..JobFilter::default() }, note).await;
+    }
+    removed
+}
+
 pub(super) fn refuse_removed(job: &Job) -> Result<(), ApiError> {
     if job.is_removed() {
         return Err(ApiError::not_found(format!(

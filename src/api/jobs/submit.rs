@@ -289,12 +289,15 @@ async fn check_references<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> +
 /// about each of these jobs once, and about many at the same time.
 async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> + Clone) -> Vec<Result<(), ApiError>> {
     let jobs: BTreeSet<ObjectId> = specs.clone().flat_map(|spec| &spec.after).map(|after| after.job).collect();
-    let kinds = stream::iter(jobs)
-        .map(|job| async move {
-            (job, app.job(job.into()).await.map(|found| (found.record.kind(), found.record.is_removed())))
-        })
-        .buffer_unordered(MAX_CONCURRENT_JOBS);
-    let kinds: BTreeMap<ObjectId, Result<(Kind, bool), ApiError>> = kinds.collect().await;
+    let sources: &BTreeSet<ObjectId> = &specs.clone().flat_map(|spec| spec.files_from.values().copied()).collect();
+    let read = |job: ObjectId| async move {
+        let record = app.job(job.into()).await?.record;
+        let removed = if sources.contains(&job) { super::removal::removed_part(app, &record).await } else { None };
+        Ok((record.kind(), removed))
+    };
+    let kinds =
+        stream::iter(jobs).map(|job| async move { (job, read(job).await) }).buffer_unordered(MAX_CONCURRENT_JOBS);
+    let kinds: BTreeMap<ObjectId, Result<(Kind, Option<String>), ApiError>> = kinds.collect().await;
     let check = |(at, Dependency { job, condition }): (usize, &Dependency)| {
         let invalid = |message: String| ApiError::invalid(format!("after[{at}]"), message);
         match &kinds[job] {
@@ -314,8 +317,9 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
         Some(Ok((Kind::Flow, _))) => {
             Err(ApiError::invalid("files_from", format!("{job} is a flow, and only its steps have files")))
         }
-        Some(Ok((_, true))) => {
-            Err(ApiError::invalid("files_from", format!("the files of {job} were removed by `flockwork rm`")))
+        Some(Ok((_, Some(part)))) => {
+            Err(ApiError::invalid("files_from", format!("the files of {part} were removed by `flockwork rm`"))
+                .with_hint("submit that job or its flow again"))
         }
         _ => Ok(()),
     };

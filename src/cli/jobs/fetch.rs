@@ -139,7 +139,9 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     bar.finish_and_clear();
     show_notes(notes.iter().flatten());
     let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
-    select(&args.paths, &mut trees)?;
+    // A checkpoint has a directory of its own, and is whole only with its hidden files.
+    let whole = (args.version.checkpoint && args.paths.is_empty()).then(|| vec!["checkpoint".to_owned()]);
+    select(whole.as_ref().unwrap_or(&args.paths), &mut trees)?;
     let is_apart = job.tasks.is_some()
         && (args.version.checkpoint || is_table_with_common_names(&job) || have_equal_names(&trees));
     let directory_of = |source: &Source| if is_apart { format!("{}/", source.directory) } else { String::new() };

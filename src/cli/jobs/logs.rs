@@ -158,7 +158,7 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
             if shown.insert(task.number) {
                 let input = input.unwrap_or_else(|| task.number.unwrap_or_default().to_string());
                 let tag = args.tag.then(|| format!("{outer}{input}\t"));
-                code = match logs_of(session, args, client, task.id, tag).await? {
+                code = match logs_of_part(session, args, client, task, tag).await? {
                     exit::SUCCESS => code,
                     incomplete => incomplete,
                 };
@@ -188,7 +188,7 @@ async fn logs_of_steps(session: &Session, args: &LogsArgs, client: &Client, flow
         let tag = format!("{outer}{}\t", printable(&step.title()));
         code = code.max(match step.spec["array"].is_object() {
             true => logs_of_tasks(session, args, client, &step.id, &tag).await?,
-            false => logs_of(session, args, client, step.id, args.tag.then_some(tag)).await?,
+            false => logs_of_part(session, args, client, step, args.tag.then_some(tag)).await?,
         });
     }
     Ok(code)
@@ -218,6 +218,15 @@ async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, sched
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
+
+/// Shows the output of a task or step. One that was removed does not hide the others.
+async fn logs_of_part(session: &Session, args: &LogsArgs, client: &Client, part: Job, tag: Option<String>) -> Outcome {
+    if !part.removed {
+        return logs_of(session, args, client, part.id, tag).await;
+    }
+    note(&format!("warning: the output of {} was removed", part.shown_id()));
+    Ok(exit::SUCCESS)
 }
 
 async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: String, tag: Option<String>) -> Outcome {

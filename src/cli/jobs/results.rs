@@ -137,6 +137,9 @@ async fn result_of(client: &Client, job: Option<&Job>) -> Result<Found, Failure>
     if found != NO_RESULT || job.spec.get("files_out").is_none() {
         return Ok(found);
     }
+    if job.removed {
+        return Ok(Found::Nothing("whose files were removed"));
+    }
     let Files { mut files } = client.read(&Request::get(format!("/v1/jobs/{}/files", job.id))).await?;
     files.retain(|file| file.path.to_lowercase().ends_with(".json"));
     Ok(match files.as_slice() {

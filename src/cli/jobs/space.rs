@@ -129,7 +129,11 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
     for name in &names {
         let request = Request::delete(format!("/v1/jobs/{}/files", session.name_in_path(name)?), RetrySafety::Freely)
             .answer_within(ANSWER_TIMEOUT);
-        let answer = with_spinner("removing", client.ask(&request)).await?;
+        let answer = with_spinner("removing", client.ask(&request)).await;
+        if answer.is_err() && Some(name) != names.last() {
+            note(&format!("the jobs after {name} were not removed"));
+        }
+        let answer = answer?;
         let Kept { id, input_bytes, left_bytes, waits_for, .. } = answer.read()?;
         match printer.form {
             OutputForm::Json => answers.push(answer.body),

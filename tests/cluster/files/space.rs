@@ -99,10 +99,23 @@ async fn rm_frees_what_no_other_job_uses() {
 }
 
 #[tokio::test]
+async fn removed_task_leaves_the_others_readable() {
+    let script = "id=$(flockwork submit --wait --array 1-3 --own-dir --out r.json -- sh -c 'echo {} | tee r.json'); flockwork rm $id.2 >&2
+        flockwork logs $id; flockwork results $id | cut -d, -f5; flockwork submit --files-from a=$id -- true 2>&1 | grep -c '[.]2 were removed'";
+    assert_eq!(shell(&Cluster::of(1).await, script).await, "1\n3\nresult\n1\n\n3\n1");
+}
+
+#[tokio::test]
+async fn fetched_checkpoint_has_its_hidden_files() {
+    let script = "flockwork run --own-dir -- sh -c 'mkdir d; touch d/.meta; flockwork pod checkpoint d; false' >&2 || flockwork fetch last --checkpoint";
+    assert_eq!(shell(&Cluster::of(1).await, script).await, "checkpoint/.meta");
+}
+
+#[tokio::test]
 async fn removed_flow_is_freed_after_a_crash() {
     let mut cluster = Cluster::of(1).await;
     let flow =
-        r#"printf '[steps.a]\nrun = "seq 100000 > o"\nout = ["o"]\n' > f.toml; flockwork submit --wait -f f.toml"#;
+        r#"printf '[steps.a]\nrun = "seq 100000 > o"\nfiles_out = ["o"]\n' > f.toml; flockwork submit --wait -f f.toml"#;
     let id = shell(&cluster, flow).await;
     wait_for_pieces(&cluster, 1).await;
     shell(&cluster, &format!("flockwork rm {id}")).await;

@@ -40,7 +40,7 @@ pub(super) async fn store_files(
         let (contents, sent) = &mut stored[at];
         source.add_to(contents, uploaded.file, &uploaded.packed);
         let name = match source.files() {
-            [(first, _), .., (last, _)] => format!("{first} to {last}"),
+            [(first, _), .., (last, _)] => format!("the pack of {first} to {last}"),
             files => files.iter().map(|(name, _)| name.as_str()).collect(),
         };
         sent.extend(uploaded.new_bytes.map(|bytes| (name, bytes)));
