@@ -37,8 +37,9 @@ printf '[project]\nname = "package"\nversion = "1"\n[build-system]\nrequires = [
 export USER=root LOGNAME=root HOME=$dir XDG_STATE_HOME=$dir/state TMPDIR=$dir/a-directory-with-a-name-as-long-as-that-of-some-homes
 mkdir "$TMPDIR"
 start_cluster --slots 1
-isolated=$("$flockwork" token create isolated --role submit -o id)
-named=$("$flockwork" token create named --role submit --os-user daemon -o id)
+declare -A tokens
+tokens[isolated]=$("$flockwork" token create isolated --role submit -o id)
+tokens[named]=$("$flockwork" token create named --role submit --os-user daemon -o id)
 
 failures=0 runs=0
 while IFS= read -r line <&3; do
@@ -47,7 +48,7 @@ while IFS= read -r line <&3; do
         bash -c "$line" </dev/null 2>"$dir/errors") || { echo "the shell fails: $line" && cat "$dir/errors" && exit 1; }
     for user in node isolated named; do
         runs=$((runs + 1))
-        if ! found=$(env ${!user:+"FLOCKWORK_TOKEN=${!user}"} "$flockwork" run --project --timeout 5m \
+        if ! found=$(env ${tokens[$user]:+"FLOCKWORK_TOKEN=${tokens[$user]}"} "$flockwork" run --project --timeout 5m \
             "${variables[@]/#/--env=}" -- bash -ec "$line" </dev/null 2>"$dir/errors") || [[ $found != "$expected" ]]; then
             printf '%s: %s\nexpected: %s\nfound: %s\n' "$user" "$line" "$expected" "$found"
             tail -n 8 "$dir/errors"
