@@ -114,8 +114,7 @@ async fn fetched_checkpoint_has_its_hidden_files() {
 #[tokio::test]
 async fn removed_flow_is_freed_after_a_crash() {
     let mut cluster = Cluster::of(1).await;
-    let flow =
-        r#"printf '[steps.a]\nrun = "seq 100000 > o"\nfiles_out = ["o"]\n' > f.toml; flockwork submit --wait -f f.toml"#;
+    let flow = r#"printf '[steps.a]\nrun = "seq 100000 > o"\nfiles_out = ["o"]\n' > f.toml; flockwork submit --wait -f f.toml"#;
     let id = shell(&cluster, flow).await;
     wait_for_pieces(&cluster, 1).await;
     shell(&cluster, &format!("flockwork rm {id}")).await;

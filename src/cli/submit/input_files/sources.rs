@@ -146,17 +146,23 @@ impl<'a> Source<'a> {
 /// Reads a file, and returns its pieces. An empty file has one empty piece.
 pub(super) fn pieces_of(path: &Path, bar: &ProgressBar) -> io::Result<Vec<FileRef>> {
     let mut file = File::open(path)?;
-    let (mut pieces, mut left) = (Vec::new(), file.metadata()?.len());
-    loop {
-        let mut bytes = Vec::with_capacity(left.min(PIECE_BYTES as u64) as usize);
-        let length = (&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes)?;
-        if length > 0 || pieces.is_empty() {
-            pieces.push(FileContent::Piece(Blob::new(bytes).reference()).reference());
-        }
-        bar.inc(length as u64);
-        left = left.saturating_sub(length as u64);
-        if length < PIECE_BYTES {
-            return Ok(pieces);
-        }
+    let (size, reference) =
+        (file.metadata()?.len(), |bytes: Vec<u8>| FileContent::Piece(Blob::new(bytes).reference()).reference());
+    let mut read = || {
+        let mut bytes = Vec::with_capacity(size.min(PIECE_BYTES as u64) as usize);
+        bar.inc((&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes)? as u64);
+        io::Result::Ok(bytes)
+    };
+    let (mut pieces, mut bytes) = (Vec::new(), read()?);
+    // Reading a piece takes as long as hashing one, so both happen at once.
+    while bytes.len() == PIECE_BYTES {
+        bytes = std::thread::scope(|scope| {
+            scope.spawn(|| pieces.push(reference(bytes)));
+            read()
+        })?;
     }
+    if !bytes.is_empty() || pieces.is_empty() {
+        pieces.push(reference(bytes));
+    }
+    Ok(pieces)
 }

@@ -26,8 +26,8 @@ use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::add_bar;
 
-/// The number of pieces or files that are sent at the same time. The commit of a submit waits behind their writes.
-const MAX_PARALLEL_UPLOADS: usize = 4;
+/// The number of pieces or files that are sent at the same time. With four, the nodes are idle while they sync.
+const MAX_PARALLEL_UPLOADS: usize = 8;
 
 /// The number of small pieces that are sent at the same time. Each waits for the disks of the nodes.
 const MAX_SMALL_UPLOADS: usize = 32;
