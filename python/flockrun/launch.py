@@ -206,8 +206,6 @@ class Launcher:
         }
         if self._shares_globals:
             work["shares_globals"] = True
-        if not spec.get("cache") and not spec.get("key"):
-            work["argv"] = sys.argv
         spec["stdin"] = pickle.dumps(work, protocol=4)
         spec["env"] = {**self._variables, **spec.get("env", {})}
         files = {f"{INPUT_DIRECTORY}/{name}": file for name, file in inputs.items()} | self._project_files

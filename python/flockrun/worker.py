@@ -44,7 +44,6 @@ def main(version: str, path: str) -> int:
     if "inputs" not in work:
         return _serve_old_executor(work)
     channel, worker = Channel.open(), Worker(Script() if work.get("shares_globals") else None)
-    sys.argv = work.get("argv", sys.argv)
     modules = LoadedModules(worker.own_directory)
     inputs = [_open_and_remove(os.path.join(INPUT_DIRECTORY, name)) for name in work["inputs"]]
     while True:

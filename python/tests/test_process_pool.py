@@ -30,7 +30,7 @@ SCRIPTS = {
         outer = {"inner": inner}
         def count(seen=[]): return seen.append(0) or len(seen)
         def prepare(): inner["k"] = work.factor = 7
-        def work(x): return str(outer), work.factor, count(), sys.argv[0]
+        def work(x): return str(outer), work.factor, count()
         show(work, prepare)""",
     "state between calls": """
         calls, seen, rng = 0, [], random.Random(1)
