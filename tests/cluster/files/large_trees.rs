@@ -49,7 +49,7 @@ async fn large_directory_passes_through_project_checkpoint_output_and_next_job()
         (200, b"42\n".to_vec())
     );
     let again = desk.shell("echo new > set/a/5000; flockwork submit --hold --project -- true").await;
-    assert!(again.err.contains("KiB: set/a/") && !again.err.contains("set/large"), "{}", again.err);
+    assert!(again.err.contains("KiB: the pack of set/a/") && !again.err.contains("set/large"), "{}", again.err);
 }
 
 #[tokio::test]
