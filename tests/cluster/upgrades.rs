@@ -417,8 +417,13 @@ async fn rolling_upgrade_from_version_0_1_0() {
     let mut spec = hints.clone();
     spec["command"] = json!(["echo", "hi"]);
     let mut ids = vec![cluster.submit(0, json!({"command": ["echo", "old"]})).await];
+    let data = cluster.node(0).data_dir();
+    let backup = data.with_extension("backup");
     for upgraded in 0..3 {
         cluster.leave(upgraded).await;
+        if upgraded == 0 {
+            assert!(std::process::Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
+        }
         cluster.use_program(upgraded, None);
         cluster.restart(&[upgraded]).await;
         cluster.agree().await;
@@ -441,8 +446,10 @@ async fn rolling_upgrade_from_version_0_1_0() {
     cluster.all_ended(1, &with_hints).await;
 
     // A node of version 0.1.0 returns. It drops the fields that it does not know, and its copies must not replace
-    // others.
+    // others. It cannot open the newer schema, so it gets its backup.
     cluster.leave(0).await;
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&backup, &data).unwrap();
     cluster.use_program(0, Some(&old));
     cluster.restart(&[0]).await;
     cluster.agree().await;
