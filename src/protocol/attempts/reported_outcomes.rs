@@ -32,7 +32,7 @@ pub struct ReportedOutcomes {
 /// The outcomes of one job.
 #[derive(Debug, Clone)]
 pub struct JobOutcomes {
-    submission: (Timestamp, NodeId),
+    pub(crate) submission: (Timestamp, NodeId),
     stop: Option<Box<Extended<StopRequest>>>,
     /// The attempts by claim, without progress, result, log tails and usage.
     attempts: BTreeMap<Dot, Attempt>,

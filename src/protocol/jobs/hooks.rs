@@ -41,7 +41,11 @@ pub(crate) fn describe(
         let of_source = state_reason::of(source, None, view, now);
         reason = format!("{reason}; {} ({}): {of_source}", source.spec().title(), source.shown_id());
     }
-    let tails = source.representative_attempt().map(|attempt| attempt.tails).unwrap_or_default();
+    let tails = source
+        .representative_attempt()
+        .filter(|_| !source.is_removed())
+        .map(|attempt| attempt.tails)
+        .unwrap_or_default();
     let tails = [tails.stdout, tails.stderr].map(|tail| Some(tail?.blob));
     (hook::spec::of(job, trigger, source, &reason), HookOf { job: job.id, source: source.id, tails })
 }

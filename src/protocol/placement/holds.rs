@@ -146,7 +146,10 @@ impl Holds {
         {
             idle = idle.minus(&place.forecast.kept);
         }
-        if ticket.is_some_and(|ticket| ticket.lane.preemptible) { self.beside_preemptions(idle) } else { idle }
+        // The forecast counts on the remaining preemptible pods. So it would give away what their neighbours have freed.
+        let is_preemptible = ticket.is_some_and(|ticket| ticket.lane.preemptible);
+        let preempting = self.by_job.values().filter(|hold| is_preemptible && hold.preemption.is_some());
+        preempting.fold(idle, |left, hold| left.minus(&left.choose(&hold.need)))
     }
 
     fn admits(&self, now: Moment, holder: ObjectId, place: &Place, other: &Ticket) -> bool {
@@ -207,5 +210,23 @@ mod tests {
         let mut holds = Holds::default();
         holds.begin_preemption(NOW, ObjectId(1), slots(1), Vec::new());
         assert_eq!([true, false].map(|it| holds.room(NOW, slots(3), None, Some(&ticket(0, "", it))).slots), [2, 3]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capacity_that_was_freed_for_the_holder_goes_to_no_preemptible_job() {
+        let slots = |slots| Resources { slots, ..Resources::default() };
+        let (mut holds, mut filler, now, job) = (Holds::default(), Ticket::default(), Moment::START, ObjectId(1));
+        filler.lane.preemptible = true;
+        let wide = Ticket { other_nodes: 1, ..Ticket::default() };
+        let forecast = Forecast { wait: Wait::None, claimed: slots(2), kept: slots(0) };
+        holds.give_place(now, (NodeId(1), job), slots(2), wide, forecast);
+        assert_eq!(holds.room(now, slots(3), None, Some(&filler)).slots, 3);
+        holds.begin_preemption(now, job, slots(2), Vec::new());
+        assert_eq!(holds.room(now, slots(3), None, Some(&filler)).slots, 1);
     }
 }

@@ -68,12 +68,13 @@ impl Peer {
     fn create_hook(&mut self, now: Now, hook: ObjectId, trigger: Trigger, job: &Job, source: &Job) {
         let (spec, hook_of) = describe(trigger, job, source, self.membership.view(), now.wall);
         let preference_list = self.ring.preference_list(self.records.partition_of(hook)).to_vec();
-        let submission = Submission {
-            hook_of: Some(Box::new(hook_of)),
-            ..Submission::new(spec, now.wall, self.me.node, preference_list)
-        };
+        // This node may have run the hook, and handed it off to a replica that is down now.
+        let (at, creator) = self.reported_outcomes.of(hook).map_or((now.wall, self.me.node), |it| it.submission);
+        let submission =
+            Submission { hook_of: Some(Box::new(hook_of)), ..Submission::new(spec, at, creator, preference_list) };
         let dot = self.next_dot();
         self.save_and_push(now, Job::new(hook, Arc::new(submission), dot));
+        self.repeat_reported_outcomes(now, hook);
         self.count_work(hook);
     }
 
