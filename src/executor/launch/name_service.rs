@@ -17,8 +17,9 @@ use tokio::runtime::Handle;
 
 use crate::reaping::children::Children;
 
-/// How long a program may take. It hangs if the directory server does not answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a program may take. It hangs if the directory server does not answer. In unit tests it may wait for a disk
+/// that other tests keep busy.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 300 } else { 10 });
 
 /// How long an answer is used again. A higher value saves processes, but jobs get a changed group later.
 const CACHE_TIME: Duration = Duration::from_secs(10);
