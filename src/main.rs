@@ -9,8 +9,14 @@ mod allocator;
 mod node_command;
 
 fn main() -> ExitCode {
-    flockwork_cli::main(NodeCommands {
+    if let Err(error) = node_command::handover::receive() {
+        flockwork_cli::note(&format!("error: the record of the restart cannot be read: {error}"));
+        return ExitCode::FAILURE;
+    }
+    let code = flockwork_cli::main(NodeCommands {
         node: |session, plan, args| Box::pin(node_command::serve(session, plan, args)),
         pod_guard: flockwork_executor::guard_main,
-    })
+    });
+    node_command::handover::go_back("the new binary has ended with an error, which is in the node's log");
+    code
 }

@@ -44,7 +44,7 @@ flockwork() {
     add\\ *|exec\\ *) # --help must stand before `--`
       local words=(); for word; do [[ $word == -- ]] && break; words+=(\"$word\"); done
       command flockwork \"${words[@]}\" --help >/dev/null ;;
-    port-forward\\ *|up\\ *|down\\ *|demo\\ *|events\\ *|traces\\ *|login\\ *|curl-config\\ *|*--watch*|autoscale*--hook*)
+    upgrade\\ *|port-forward\\ *|up\\ *|down\\ *|demo\\ *|events\\ *|traces\\ *|login\\ *|curl-config\\ *|*--watch*|autoscale*--hook*)
       command flockwork \"$@\" --help >/dev/null ;;
     node\\ *) shift; command flockwork config show \"$@\" >/dev/null ;;
     *) command flockwork \"$@\" ;;

@@ -8,7 +8,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::app::App;
-use super::cluster::{autoscale, impact, invites, nodes, secrets, shares, tokens};
+use super::cluster::{autoscale, impact, invites, nodes, restarts, secrets, shares, tokens};
 use super::console;
 use super::diagnostics::{debug, faults, health};
 use super::http::errors::ApiError;
@@ -84,6 +84,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(nodes::list))
         .routes(routes!(autoscale::autoscale))
         .routes(routes!(nodes::forget))
+        .routes(routes!(restarts::restart))
         .routes(routes!(impact::impact))
         .routes(routes!(invites::create, invites::end_all))
         .routes(routes!(invites::revoke))

@@ -73,7 +73,7 @@ Examples:
   flockwork node -o json              # print one line of JSON when ready
   flockwork node --idle-exit 10m --seed 10.0.0.5:7071  # leave when idle
 
-`flockwork invite` prints the command that adds a machine. Nodes of one user on one machine need no invite.
+With --install, the node runs as a service, also after a reboot. `flockwork invite` prints the command that adds a machine. Nodes of one user on one machine need no invite.
 
 The data directory remembers the options, so a plain `flockwork node` brings the node back as it was. A start with options keeps only the name, the addresses and the seeds. --insecure is never remembered.
 
@@ -303,6 +303,21 @@ Examples:
   flockwork drain node-2 --no-wait       # return at once
   flockwork drain node-2 --now           # its jobs continue elsewhere
   flockwork undrain node-2               # let it take jobs again";
+
+pub(crate) const RESTART: &str = "\
+Examples:
+  flockwork restart node-2       # after a change of its settings file
+  flockwork restart --all        # one node after the other
+  flockwork restart --all --now  # do not wait for any job
+
+The node checks its settings, and then executes its installed binary. Running processes go on. The restart waits for containers, terminals, warm workers, and jobs with --nodes or --on-partition pause.";
+
+pub(crate) const UPGRADE: &str = "\
+Examples:
+  flockwork upgrade         # all nodes get the binary of this command
+  flockwork upgrade node-2  # try it on one node first
+
+All nodes check the binary, and then restart one after the other, as with `flockwork restart`. The command stops at the first failure, and that node goes back to its old binary. It is safe to repeat.";
 
 pub(crate) const IMPACT: &str = "\
 Examples:

@@ -57,6 +57,8 @@ use self::submit::{run, warnings};
 use self::tunnels::{exec, port_forward};
 
 // For `NodeCommands::node`.
+pub use self::add::installer::last_failure;
+pub use self::add::launcher::restart_command;
 pub use self::local::node_process::Announcement;
 pub use self::local::signals::Interrupts;
 pub use self::node::options::{NodeArgs, NodePlan, docker_socket};
@@ -213,6 +215,12 @@ enum ClusterCommand {
     /// Let a draining node take jobs again
     #[command(after_help = help::DRAIN)]
     Undrain(nodes::NodeNameArgs),
+    /// Restart nodes with their present settings, while their jobs run on
+    #[command(after_help = help::RESTART)]
+    Restart(cluster::restart::RestartArgs),
+    /// Bring a new binary to all nodes, while their jobs run on
+    #[command(after_help = help::UPGRADE)]
+    Upgrade(cluster::restart::UpgradeArgs),
     /// Remove a node that is down and will not return
     #[command(after_help = help::FORGET)]
     Forget(nodes::NodeNameArgs),
@@ -483,7 +491,15 @@ fn perform<'a>(
         ClusterCommand::Down => background_cluster::down(session).boxed_local(),
         ClusterCommand::Demo(args) => demo::demo(session, args).boxed_local(),
         ClusterCommand::Node(args) => async move {
-            let plan = options::NodePlan::for_start(&args.settings, matches, sources)?;
+            if args.uninstall {
+                return add::own_machine::uninstall(session);
+            }
+            let starts = !args.install && args.check_restart.is_none();
+            let settle = if starts { options::NodePlan::for_start } else { options::NodePlan::settle };
+            let plan = settle(&args.settings, matches, sources)?;
+            if args.install {
+                return add::own_machine::install(session, &plan, matches);
+            }
             (node_commands.node)(session, &plan, args).await
         }
         .boxed_local(),
@@ -517,6 +533,8 @@ fn perform<'a>(
         ClusterCommand::Impact(args) => nodes::impact(session, args).boxed_local(),
         ClusterCommand::Drain(args) => nodes::drain(session, args).boxed_local(),
         ClusterCommand::Undrain(args) => nodes::undrain(session, args).boxed_local(),
+        ClusterCommand::Restart(args) => cluster::restart::restart(session, args).boxed_local(),
+        ClusterCommand::Upgrade(args) => cluster::restart::upgrade(session, args).boxed_local(),
         ClusterCommand::Forget(args) => nodes::forget(session, args).boxed_local(),
         ClusterCommand::Autoscale(args) => autoscale::autoscale(session, args).boxed_local(),
         ClusterCommand::Export(args) => backup::export(session, args).boxed_local(),

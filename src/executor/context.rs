@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -24,6 +25,7 @@ use super::drivers::workers::Workers;
 use super::files::FileStore;
 use super::files::live::CheckpointHook;
 use super::files::pools::WorkDirPools;
+use super::handover::Gate;
 use super::launch::environment::inherited_environment;
 use super::launch::name_service::NameService;
 use super::launch::permits::MAX_PARALLEL_SPAWNS;
@@ -31,6 +33,7 @@ use super::layout::{Layout, directory_id};
 use super::output::log::AttemptLog;
 use super::output::streams::OutputThreads;
 use super::pod::Pod;
+use super::pod_api::Endpoint;
 use super::ranks::PodRank;
 use super::reaping::children::Children;
 use super::reaping::guard::{Guard, GuardConfig, GuardProgram};
@@ -46,7 +49,7 @@ use super::supervision::pod_deadlines::Cause;
 use super::supervision::storing::Storing;
 use crate::pod_api::PodApi;
 use flockwork_io::inherited;
-use flockwork_io::log::{info, warn};
+use flockwork_io::log::{debug, info, warn};
 use flockwork_io::machine::{Machine, OwnGroups};
 use flockwork_io::private::{self, Access};
 use flockwork_io::procfs::{self, ListedProcess};
@@ -78,6 +81,7 @@ pub(super) struct Core {
     pub(super) cgroups: Cgroups,
     pub(super) sandboxing: Sandboxing,
     pub(super) reaping: Reaping,
+    pub(super) gate: Gate,
 }
 
 /// Runs the tasks of the executor.
@@ -96,6 +100,8 @@ pub(super) struct Launching {
     pub(super) dev_null: fs::File,
     /// Environment variables of the node that every pod inherits.
     pub(super) inherited_environment: Vec<(&'static str, OsString)>,
+    /// The further variables that the operator has named. Containers get them too.
+    pub(super) chosen_environment: OnceLock<Vec<(&'static str, OsString)>>,
     pub(super) names: NameService,
     pub(super) permits: Semaphore,
 }
@@ -133,6 +139,23 @@ pub(super) struct Reaping {
     pub(super) sweeping: Semaphore,
 }
 
+/// The marker and the cgroups by which a node finds its processes. A restart under running pods keeps them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Places {
+    pub(super) origin: NodeRunMarker,
+    pub(super) pod_cgroups: Option<PodCgroups>,
+    pub(super) node_cgroup: Option<NodeCgroup>,
+}
+
+impl Places {
+    fn new(config: &ExecutorConfig, layout: &Layout) -> io::Result<Self> {
+        let origin = NodeRunMarker { directory: directory_id(layout)?, start: rand::random() };
+        let own = OwnGroups::of_this_process();
+        let pod_cgroups = find_pod_cgroups(own.clone(), &origin);
+        Ok(Self { node_cgroup: node_cgroup::make(&config.guard, &own, &origin), pod_cgroups, origin })
+    }
+}
+
 impl Tasks {
     pub(super) fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         self.tracker.spawn_on(task, &self.runtime)
@@ -152,22 +175,25 @@ impl Core {
         self.new_node_name.get().unwrap_or(&self.config.node_name)
     }
 
-    /// Prepares the directory and the control groups, and starts the guard and the pod API.
+    /// Prepares the directory and the control groups, and starts the guard and the pod API. After a restart, it continues
+    /// with the `earlier` parts, and starts no guard yet.
     pub(super) fn start(
         config: ExecutorConfig,
         events: mpsc::UnboundedSender<PodEvent>,
         tracker: TaskTracker,
+        earlier: Option<(&Places, Endpoint)>,
     ) -> io::Result<Self> {
         let runtime = Handle::try_current().map_err(io::Error::other)?;
         inherited::close_on_exec();
         private::create_dir(&config.dir, Access::Passage)?;
         let layout = Layout { dir: fs::canonicalize(&config.dir)? };
         let is_first_start = !layout.id_file().exists();
-        let origin = NodeRunMarker { directory: directory_id(&layout)?, start: rand::random() };
-        // Before the guard starts: a node can only move to a leaf group if it is alone in its control group.
-        let own = OwnGroups::of_this_process();
-        let pod_cgroups = find_pod_cgroups(own.clone(), &origin);
-        let node_cgroup = node_cgroup::make(&config.guard, &own, &origin);
+        let is_restart = earlier.is_some();
+        let (Places { origin, pod_cgroups, node_cgroup }, endpoint) = match earlier {
+            Some((places, endpoint)) => (places.clone(), endpoint),
+            // Before the guard starts: a node can only move to a leaf group if it is alone in its control group.
+            None => (Places::new(&config, &layout)?, Endpoint::new()?),
+        };
         let guard_reports = GuardReports::new(layout.dir.join("ended"), config.generation);
         let has_reports = config.guard != GuardProgram::Awk
             && guard_reports
@@ -182,24 +208,25 @@ impl Core {
             original_group: node_cgroup.as_ref().map(|node_cgroup| node_cgroup.original_group().to_owned()),
         };
         let children = Children::new(config.guard == GuardProgram::ThisProgram);
-        let guard = match Guard::start(config.guard.clone(), guard_config, Arc::clone(&children)) {
-            Ok(started) => Some(started),
+        let guard = Guard::new(config.guard.clone(), guard_config, Arc::clone(&children));
+        let (guard, guard_process) = match (!is_restart).then(|| guard.start()).transpose() {
+            Ok(process) => (Some(guard), process),
             Err(error) if config.guard == GuardProgram::Awk => {
                 warn!(%error, "no pod guard: pods outlive this program if it is killed (is awk installed?)");
-                None
+                (None, None)
             }
             Err(error) => return Err(error),
         };
-        let (guard, guard_process) = guard.unzip();
         // After the guard was started: it must stay outside of this control group.
         let node_cgroup = node_cgroup.and_then(node_cgroup::enter);
         let shares = Shares::new(config.slots, Machine::new(&layout.dir).capacity().memory);
         let closing = CancellationToken::new();
-        let pod_api = PodApi::start(events.clone(), tracker.clone(), closing.clone())?;
+        let pod_api = PodApi::start(endpoint, events.clone(), tracker.clone(), closing.clone())?;
         let core = Self {
             launching: Launching {
                 dev_null: fs::File::open("/dev/null")?,
                 inherited_environment: inherited_environment(),
+                chosen_environment: OnceLock::new(),
                 names: NameService::new(runtime.clone(), Arc::clone(&children)),
                 permits: Semaphore::new(MAX_PARALLEL_SPAWNS),
             },
@@ -224,7 +251,7 @@ impl Core {
                 guard: GuardLink::new(guard.clone()),
                 guard_reports,
                 children: Arc::clone(&children),
-                older_processes: procfs::processes().collect(),
+                older_processes: procfs::processes().filter(|_| !is_restart).collect(),
                 escape_search: Notify::new(),
                 sweeping: Semaphore::new(1),
             },
@@ -233,13 +260,20 @@ impl Core {
             origin,
             is_first_start,
             pod_api,
+            gate: Gate::default(),
         };
         if let (Some(guard), Some(process)) = (guard, guard_process) {
-            core.tasks.spawn(Arc::clone(&guard).keep(process, closing.clone()));
-            core.tasks.spawn(guard.keep_leases(closing.clone()));
+            core.keep_guard(guard, process);
         }
-        core.tasks.spawn(children.keep_reaping(closing));
+        if !is_restart {
+            core.pod_api.begin_to_accept();
+        }
         Ok(core)
+    }
+
+    pub(super) fn keep_guard(&self, guard: Arc<Guard>, process: tokio::process::Child) {
+        self.tasks.spawn(Arc::clone(&guard).keep(process, self.tasks.closing.clone()));
+        self.tasks.spawn(guard.keep_leases(self.tasks.closing.clone()));
     }
 
     /// Removes the spare work directories, the cached files and the control groups, after the last pod has ended. Blocks.
@@ -257,6 +291,10 @@ impl Core {
 
     /// Creates a pod, and adds it to the registry. Returns `None` if the pod must not start.
     pub(super) fn register(&self, start: &PodStart) -> Option<Arc<Pod>> {
+        self.registry.add(start.key, self.new_pod(start))
+    }
+
+    pub(super) fn new_pod(&self, start: &PodStart) -> Pod {
         let (key, spec) = (start.key, &start.submission.spec);
         let (session, token) = self.pod_api.open_session(key, spec.submitted_by.as_deref());
         let log_in = |dir| AttemptLog::of_job(dir, self.config.log_limit_bytes, spec);
@@ -272,7 +310,7 @@ impl Core {
             pod.session.checkpoint_hook.get_or_init(|| hook);
             *pod.checkpoints.lock() = Some(checkpoints);
         }
-        self.registry.add(key, pod)
+        pod
     }
 
     /// Whether the node was frozen since it was told to start the pod, for so long that the guard ends leased pods.
@@ -302,7 +340,10 @@ impl Core {
 fn find_pod_cgroups(own: OwnGroups, origin: &NodeRunMarker) -> Option<PodCgroups> {
     match PodCgroups::find(own, origin) {
         Ok(groups) => {
-            info!(groups = ?groups.bases(), "CPU and memory limits of jobs are enforced by control groups");
+            debug!(groups = ?groups.bases(), "limits of jobs are enforced by control groups");
+            groups.missing().inspect(|missing| {
+                info!("{missing} is reserved for jobs, but not enforced: this node lacks that controller")
+            });
             Some(groups)
         }
         Err(why) => {

@@ -44,6 +44,7 @@ mod config;
 mod context;
 mod drivers;
 mod files;
+mod handover;
 mod launch;
 mod layout;
 mod output;
@@ -72,6 +73,7 @@ pub use drivers::job_tasks::TASKS_ARGUMENT;
 pub use files::download::Parts;
 pub use files::placing::InputFile;
 pub use files::{FREED, FileReader, FileStore, JobInputs};
+pub use handover::{Adoption, FreezeError, Frozen};
 pub use pod_api::ReportError;
 pub use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
@@ -120,16 +122,37 @@ impl Executor {
         events: mpsc::UnboundedSender<PodEvent>,
         tracker: TaskTracker,
     ) -> io::Result<Self> {
-        let core = Arc::new(Core::start(config, events, tracker)?);
-        core.tasks.spawn(cleanup::watch_for_escaped_processes(Arc::clone(&core)));
-        core.tasks.spawn(cleanup::watch_for_leftover_containers(Arc::clone(&core)));
+        let executor = Self::of(Core::start(config, events, tracker, None)?);
+        executor.start_cleanups();
+        Ok(executor)
+    }
+
+    fn of(core: Core) -> Self {
+        Self {
+            core: Arc::new(core),
+            gpu_load: Arc::default(),
+            tunnel_places: Arc::new(Semaphore::new(tunnels::MAX_TUNNELS)),
+        }
+    }
+
+    fn start_cleanups(&self) {
+        let core = &self.core;
+        core.tasks.spawn(cleanup::watch_for_escaped_processes(Arc::clone(core)));
+        core.tasks.spawn(cleanup::watch_for_leftover_containers(Arc::clone(core)));
         core.tasks.spawn(core.caches.clone().keep_trimming(core.tasks.closing.clone()));
-        Ok(Self { core, gpu_load: Arc::default(), tunnel_places: Arc::new(Semaphore::new(tunnels::MAX_TUNNELS)) })
+        core.tasks.spawn(Arc::clone(&core.reaping.children).keep_reaping(core.tasks.closing.clone()));
+    }
+
+    /// Passes these variables of the node on to each job that does not set them. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn inherit_env(&self, names: Vec<String>) {
+        let with_value = |name: String| std::env::var_os(&name).map(|value| (&*name.leak(), value));
+        self.core.launching.chosen_environment.get_or_init(|| names.into_iter().filter_map(with_value).collect());
     }
 
     /// Whether control groups enforce the CPU and memory limits of processes.
     pub fn enforces_limits(&self) -> bool {
-        self.core.cgroups.of_pods.is_some()
+        self.core.cgroups.of_pods.as_ref().is_some_and(|groups| groups.missing().is_none())
     }
 
     /// Whether the Docker daemon answers, so that containers can run now.

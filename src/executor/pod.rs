@@ -16,6 +16,7 @@ use super::drivers::workers::WorkerLink;
 use super::files::live::Checkpoints;
 use super::files::outputs::PodOutputs;
 use super::files::work_dirs::WorkDir;
+use super::handover::Supervised;
 use super::launch::pod_access::ApiToken;
 use super::output::log::AttemptLog;
 use super::ranks::PodRank;
@@ -58,6 +59,7 @@ pub(super) struct Pod {
     pub(super) entrance: Entrance,
     pub(super) rank: Option<Box<PodRank>>,
     pub(super) outputs: PodOutputs,
+    pub(super) supervised: Supervised,
     /// Present if the checkpoints of the pod wait for its files, until its task serves them.
     pub(super) checkpoints: Mutex<Option<Checkpoints>>,
     /// Whether the pod starts from a checkpoint.
@@ -65,7 +67,7 @@ pub(super) struct Pod {
     /// Whether the processes of the pod ran before the restart of the node.
     pub(super) is_recovered: bool,
     /// The pod's work directory, while it runs.
-    work_dir: Mutex<Option<WorkDir>>,
+    pub(super) work_dir: Mutex<Option<WorkDir>>,
 }
 
 /// Facts for the report of a pod's end. Each is set at most once, while the pod starts or runs.
@@ -120,6 +122,7 @@ impl Pod {
             entrance: Entrance::new(Arc::clone(&start.submission)),
             rank,
             outputs: PodOutputs::default(),
+            supervised: Supervised::default(),
             checkpoints: Mutex::default(),
             continues: start.checkpoint.is_some() || start.stored_checkpoint.is_some(),
             is_recovered: false,

@@ -99,7 +99,7 @@ pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Goss
 }
 
 /// Whether the machine has this address. Another error says nothing, so the node stays where it is.
-fn is_own(ip: IpAddr) -> bool {
+pub fn is_own(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 

@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use tokio::sync::mpsc;
+
+use crate::restarts::{Inheritance, Order};
 use flockwork_executor::{GuardProgram, Handlers};
 use flockwork_io::node_options::{DEFAULT_STORE_TIMEOUT, NodeOptions};
 
@@ -20,6 +23,9 @@ pub struct NodeBuilder {
     pub(crate) store_timeout: Duration,
     pub(crate) ignores_gpu_state: bool,
     pub(crate) max_ttl: Duration,
+    pub(crate) inherited_env: Vec<String>,
+    pub(crate) restart_orders: Option<mpsc::Sender<Order>>,
+    pub(crate) inheritance: Option<Inheritance>,
 }
 
 impl NodeBuilder {
@@ -31,6 +37,9 @@ impl NodeBuilder {
             store_timeout: DEFAULT_STORE_TIMEOUT,
             ignores_gpu_state: false,
             max_ttl: Duration::ZERO,
+            inherited_env: Vec::new(),
+            restart_orders: None,
+            inheritance: None,
         }
     }
 
@@ -58,6 +67,17 @@ impl NodeBuilder {
     /// Raises the longest `ttl` of the role `submit`. By default that is the retention, and at least a day.
     pub fn max_ttl(self, max_ttl: Duration) -> Self {
         Self { max_ttl, ..self }
+    }
+
+    /// Names further variables of this process that all jobs get, unless they set them.
+    pub fn inherit_env(self, inherited_env: Vec<String>) -> Self {
+        Self { inherited_env, ..self }
+    }
+
+    /// Passes orders to restart on to the program. With an `inheritance`, this start is the result of one.
+    #[doc(hidden)]
+    pub fn restartable(self, orders: mpsc::Sender<Order>, inheritance: Option<Inheritance>) -> Self {
+        Self { restart_orders: Some(orders), inheritance, ..self }
     }
 
     /// Starts the node. Programs that this process starts later do not inherit its open files.

@@ -24,6 +24,7 @@ mod naming;
 mod node_loop;
 mod publisher;
 mod reminders;
+pub mod restarts;
 mod results;
 mod saved_shares;
 mod scrubbing;
@@ -34,6 +35,7 @@ mod tunnels;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +47,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::restarts::{Inheritance, Restarts};
+use flockwork_executor::Adoption;
 use flockwork_executor::{Executor, ExecutorConfig, GuardProgram, Handlers, remove_containers_of, remove_work_dirs_of};
 use flockwork_io::blob_exchange::BlobExchange;
 use flockwork_io::clock::Clock;
@@ -71,6 +75,7 @@ use flockwork_protocol::membership::explain_duplicate;
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::snapshot::QuarantinedRecord;
 
+pub use address::is_own as has_address;
 pub use builder::NodeBuilder;
 use files::ClusterFiles;
 use flockwork_io::log::warn;
@@ -191,6 +196,7 @@ pub struct Node {
     cluster_addr: SocketAddr,
     leave: CancellationToken,
     stopped: watch::Receiver<Option<Stopped>>,
+    restarts: Option<Restarts>,
 }
 
 impl Node {
@@ -229,19 +235,37 @@ impl Node {
     }
 
     async fn start_from(builder: NodeBuilder) -> Result<Self, StartError> {
-        let NodeBuilder { options, handlers, guard, store_timeout, max_ttl, ignores_gpu_state } = builder;
+        let NodeBuilder {
+            options,
+            handlers,
+            guard,
+            store_timeout,
+            max_ttl,
+            ignores_gpu_state,
+            inherited_env,
+            restart_orders,
+            inheritance,
+        } = builder;
         options.validate()?;
         let clock = Clock::with_faults(options.faults.clone());
-        let (tcp, udp) = match bind(options.listen).await {
-            Err(_) if Self::remove_leftover_containers(&options.data_dir, options.docker.clone()).await => {
-                bind(options.listen).await?
-            }
-            bound => bound?,
-        };
-        let bound = tcp.local_addr().map_err(|error| StartError::Listen { addr: options.listen, error })?;
+        let cannot_listen = |error| StartError::Listen { addr: options.listen, error };
+        let (tcp, udp) =
+            match inheritance.as_ref().map_or(Ok(None), |it| it.sockets(options.listen)).map_err(cannot_listen)? {
+                Some(inherited) => inherited,
+                None => match bind(options.listen).await {
+                    Err(_) if Self::remove_leftover_containers(&options.data_dir, options.docker.clone()).await => {
+                        bind(options.listen).await?
+                    }
+                    bound => bound?,
+                },
+            };
+        let bound = tcp.local_addr().map_err(cannot_listen)?;
+        let [tcp_copy, udp_copy] =
+            [tcp.as_fd(), udp.as_fd()].map(|socket| socket.try_clone_to_owned().map_err(cannot_listen));
+        let sockets = [tcp_copy?, udp_copy?];
         let dialled_at = advertised_addr(bound, options.advertise.as_deref()).await?;
 
-        let (store, loaded, commits_done) = open_store(&options, &clock).await?;
+        let (store, loaded, commits_done) = open_store(&options, &clock, inheritance.is_some()).await?;
         let finds_address = options.advertise.is_none() && !bound.ip().is_loopback();
         let reach = if finds_address { address::check(bound, &options.seeds, &loaded).await } else { None };
         let naming = Naming::new(&loaded, options.name.is_some(), hostname().as_deref());
@@ -268,6 +292,7 @@ impl Node {
         // other process, which still runs.
         if let Some(addr) =
             identity.last_cluster_addr.filter(|addr| *addr != dialled_at && node_of_alias(*addr).is_none())
+            && inheritance.is_none()
             && ask_who_listens(&transport_config, addr, LAST_ADDRESS_TIMEOUT).await == Listener::Duplicate
         {
             return Err(StartError::Duplicate { node: identity.node, addr });
@@ -295,7 +320,7 @@ impl Node {
             slots: options.config.capacity.slots,
             handlers,
             guard,
-            generation: identity.generation,
+            generation: inheritance.as_ref().map_or(identity.generation, |it| it.node.peer.pods_since),
             blobs: Some(blob_reader.clone()),
             docker: options.docker.clone(),
             client_addr: loopback_addr(options.http_addr),
@@ -305,13 +330,16 @@ impl Node {
         };
         let mut config = options.config.clone();
         offer_gpus(&mut config);
-        let (executor, previous_run) = start_executor(executor_config, &mut config, pod_events, &tracker).await?;
+        let (executor, previous_run, adoption) =
+            start_executor(executor_config, &mut config, pod_events, &tracker, inheritance.as_ref()).await?;
+        executor.inherit_env(inherited_env);
 
         let http_addr = SocketAddr::new(client_ip(dialled_at.ip(), options.http_addr.ip()), options.http_addr.port());
         let mut node_info =
             initial_node_info(&config, identity.node, identity.generation, name.get(), cluster_addr, http_addr);
         let (saved_shares, earlier_shares) = saved_shares::SavedShares::load(&options.data_dir).await;
         node_info.load.sharing = earlier_shares;
+        inheritance.iter().for_each(|it| it.node.peer.announce_in(&mut node_info));
         let (incoming_to, incoming) = mpsc::channel(MAX_WAITING_INCOMING);
         let (transport, gossip_frames) =
             Transport::start(tcp, transport_config.clone(), incoming_to, tracker.clone(), stop.clone());
@@ -362,12 +390,13 @@ impl Node {
             node_info,
         };
         let gpu_state = start.config.gpus.as_deref().filter(|_| !ignores_gpu_state).and_then(GpuState::of);
-        let withheld_gpus = gpu_watch::start(gpu_state, executor.clone(), &tracker).await;
+
         let now = clock.now();
         let mut peer = Peer::new(now, start);
-        peer.withhold_gpus(*withheld_gpus.borrow());
+
         peer.set_open(now, options.starts_open);
         peer.allow_ttl(max_ttl);
+        inheritance.iter().for_each(|it| peer.adopt(now, it.node.peer.clone()));
         executor.set_store_timeout(store_timeout);
         let (commands_to, commands) = mpsc::channel(MAX_WAITING_COMMANDS);
         let mut first_snapshot = peer.snapshot(now);
@@ -408,6 +437,34 @@ impl Node {
             quarantined,
             saved_shares,
         };
+        let tunnels = tunnels::Tunnels::start(
+            identity.node,
+            services.executor.clone(),
+            services.transport.clone(),
+            snapshots,
+            Arc::downgrade(&services.transfers),
+            restart_orders.clone(),
+        );
+        let handle = handle.of_node(&tunnels, &services.transfers, options.config.clone());
+        services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
+        services.executor.set_cluster(Arc::new(handle.clone()));
+        let pod_notices = services.executor.notices();
+        // No step after this one can fail.
+        if let Some(adoption) = adoption {
+            services.executor.adopt(adoption).await.map_err(StartError::Executor)?;
+        }
+        let withheld_gpus = gpu_watch::start(gpu_state, services.executor.clone(), &tracker).await;
+        peer.withhold_gpus(*withheld_gpus.borrow());
+        let (to_loop, restart_commands) = mpsc::unbounded_channel();
+        let lost_address = identity
+            .last_cluster_addr
+            .filter(|addr| finds_address && node_of_alias(*addr).is_none() && !has_address(addr.ip()));
+        let restarts = restart_orders.map(|_| Restarts {
+            commands: to_loop,
+            executor: services.executor.clone(),
+            sockets,
+            lost_address,
+        });
         let inputs = Inputs {
             revoked_tokens: credentials
                 .as_ref()
@@ -417,7 +474,8 @@ impl Node {
             node_infos: gossip.shared_infos(),
             pods,
             storage_messages: services.transport.storage_messages(),
-            pod_notices: services.executor.notices(),
+            pod_notices,
+            restarts: restart_commands,
             withheld_gpus,
             fetched,
             damaged,
@@ -425,16 +483,6 @@ impl Node {
             commands,
             leave: leave.clone(),
         };
-        let tunnels = tunnels::Tunnels::start(
-            identity.node,
-            services.executor.clone(),
-            services.transport.clone(),
-            snapshots,
-            Arc::downgrade(&services.transfers),
-        );
-        let handle = handle.of_node(&tunnels, &services.transfers, options.config.clone());
-        services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
-        services.executor.set_cluster(Arc::new(handle.clone()));
         for key in services.executor.recover_pods().await {
             peer.handle_pod_notice(now, key, PodNotice::Recovering);
         }
@@ -444,7 +492,17 @@ impl Node {
             node_loop.run(inputs).await
         };
         let stopped = supervise(tokio::spawn(running), stop, tracker);
-        Ok(Self { handle, credentials, id: identity.node, name, seeds, cluster_addr: dialled_at, leave, stopped })
+        Ok(Self {
+            handle,
+            credentials,
+            id: identity.node,
+            name,
+            seeds,
+            cluster_addr: dialled_at,
+            leave,
+            stopped,
+            restarts,
+        })
     }
 
     /// Returns a handle, which sends requests to the node.
@@ -455,6 +513,12 @@ impl Node {
     /// The credentials of the node, with which it serves HTTPS and checks tokens. `None` if it runs without security.
     pub fn credentials(&self) -> Option<Arc<Credentials>> {
         self.credentials.clone()
+    }
+
+    /// Present if the builder was made [restartable](NodeBuilder::restartable).
+    #[doc(hidden)]
+    pub fn restarts(&self) -> Option<&Restarts> {
+        self.restarts.as_ref()
     }
 
     /// The id of the node.
@@ -520,14 +584,23 @@ async fn start_executor(
     config: &mut Config,
     pod_events: mpsc::UnboundedSender<PodEvent>,
     tracker: &TaskTracker,
-) -> Result<(Executor, PreviousRunOutcomes), StartError> {
+    inheritance: Option<&Inheritance>,
+) -> Result<(Executor, PreviousRunOutcomes, Option<Adoption>), StartError> {
     if executor_config.handlers.names().next().is_some() {
         config.drivers.insert(PodDriver::Handler);
     }
-    let executor = Executor::start(executor_config, pod_events, tracker.clone()).map_err(StartError::Executor)?;
+    let started = match inheritance {
+        Some(Inheritance { node, files, .. }) => {
+            let started =
+                Executor::start_after(executor_config, pod_events, tracker.clone(), (&node.executor, files)).await;
+            started.map(|(executor, adoption)| (executor, Some(adoption)))
+        }
+        None => Executor::start(executor_config, pod_events, tracker.clone()).map(|executor| (executor, None)),
+    };
+    let (executor, adoption) = started.map_err(StartError::Executor)?;
     executor.offer_memory(config.capacity.memory);
     // Leftover pods must end before other nodes see this start, because it tells them that all earlier pods have ended.
-    let leftovers = executor.reap_leftovers().await;
+    let leftovers = if adoption.is_some() { Vec::new() } else { executor.reap_leftovers().await };
     for key in &leftovers {
         warn!(job = %key.job, claim = %key.claim, "ended a leftover pod of an earlier start of this node");
     }
@@ -538,20 +611,22 @@ async fn start_executor(
     if executor.has_containers() {
         config.drivers.insert(PodDriver::Container);
     }
-    Ok((executor, previous_run))
+    Ok((executor, previous_run, adoption))
 }
 
 /// Opens the data directory. The receiver gets the result of each commit.
 async fn open_store(
     options: &NodeOptions,
     clock: &Clock,
+    has_pods: bool,
 ) -> Result<(Store, Loaded, mpsc::UnboundedReceiver<CommitDone>), StartError> {
     let (committed, commits_done) = mpsc::unbounded_channel();
     let (dir, name, wall) = (options.data_dir.clone(), options.name.clone(), clock.now().wall);
     let opening = tokio::task::spawn_blocking(move || {
         // The jobs of an earlier start may have left no space for the first writes.
         let pods = dir.join(PODS_DIR);
-        if pods.exists()
+        if !has_pods
+            && pods.exists()
             && DiskSpace::at(&dir).free_bytes_for_people() == 0
             && let Ok(_lock) = lock_dir(&dir)
         {

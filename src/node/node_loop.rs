@@ -6,6 +6,7 @@
 //!   an idle node handles a single message at once. Messages that take longer than `YIELD_INTERVAL` get several rounds.
 
 mod blobs;
+mod handover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::blobs::BlobNews;
+use super::restarts::RestartCommand;
 use crate::scrubbing::Scrubbing;
 use crate::transfers::Transfers;
 use flockwork_executor::Executor;
@@ -46,7 +48,7 @@ use flockwork_protocol::client_requests::RequestId;
 use flockwork_protocol::effect::{Commit, Effect, PodEvent};
 use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::peer::Peer;
-use flockwork_protocol::schedules::clock_lead;
+
 use flockwork_protocol::snapshot::{QuarantinedRecord, Snapshot};
 
 use super::Stopped;
@@ -116,6 +118,7 @@ pub(super) struct Inputs {
     /// The revoked tokens whose jobs are cancelled. Closed on a node without security.
     pub(super) revoked_tokens: watch::Receiver<BTreeSet<KeyId>>,
     pub(super) leave: CancellationToken,
+    pub(super) restarts: mpsc::UnboundedReceiver<RestartCommand>,
 }
 
 /// The state of the loop: the `Peer`, the IO services, and the requests that wait for an answer.
@@ -246,6 +249,11 @@ impl NodeLoop {
                 taken = inputs.commits_done.recv_many(&mut done, MAX_INPUTS_PER_ROUND) => {
                     if taken == 0 { break Stopped::Failed("the store has stopped".to_owned()); }
                 }
+                Some(command) = inputs.restarts.recv() => match self.handle_restart(command, &mut inputs).await {
+                    Ok(None) => {}
+                    Ok(Some(handover)) => return self.stand_still(handover).await,
+                    Err(why) => break why,
+                },
                 Some(news) = inputs.fetched.recv() => self.handle_blob_news(news),
                 Some((from, message)) = inputs.storage_messages.recv() => {
                     self.peer.handle_storage_message(self.services.clock.now(), from, message);
@@ -270,7 +278,10 @@ impl NodeLoop {
                     self.care_for_blobs();
                 }
                 _ = snapshot.tick() => self.publish_snapshot(),
-                _ = sweep.tick() => self.services.executor.sweep_older(self.retention + LOG_CLEANUP_INTERVAL),
+                _ = sweep.tick() => {
+                    let doubted = self.peer.doubted_time(self.services.clock.now());
+                    self.services.executor.sweep_older(self.retention + LOG_CLEANUP_INTERVAL + doubted);
+                }
             }
             // Handle all inputs that arrived in the meantime in the same round.
             drain_waiting(&mut inputs.incoming, &mut incoming);
@@ -727,7 +738,10 @@ impl NodeLoop {
 
     fn publish_snapshot(&mut self) {
         let snapshot = self.snapshot();
-        self.peer.set_clock_lead(clock_lead(snapshot.clock_skews_ms.iter().map(|(_, skew)| *skew)));
+        self.peer.handle_clock_skews(snapshot.now, snapshot.clock_skews_ms.iter().map(|(_, skew)| *skew));
+        if !snapshot.node_info.status.is_starting() {
+            self.services.executor.accept_reports();
+        }
         let conflict = self.peer.membership().conflict();
         for warning in self.reminders.due(snapshot.now.moment, &snapshot.complaints) {
             warn!("{warning}");

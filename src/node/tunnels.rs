@@ -12,9 +12,10 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::restarts::Order;
 use crate::transfers::Transfers;
 use flockwork_executor::Executor;
 use flockwork_io::http_connection::Stream;
@@ -22,9 +23,11 @@ use flockwork_io::log::debug;
 use flockwork_io::transport::{Transport, TunnelServer};
 use flockwork_io::tunnel::{MAX_CONTENT_BYTES, Tunnel};
 use flockwork_model::encoding;
-use flockwork_model::features::{SAVED_WORK_LEVEL, TUNNELS_LEVEL};
+use flockwork_model::features::{RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL};
 use flockwork_model::id::{AttemptKey, NodeId};
+use flockwork_model::member::NodeInfo;
 use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::restart::{RestartOrder, RestartState};
 use flockwork_model::spec::MAX_SPEC_BYTES;
 use flockwork_model::tunnel::{FilesFor, StoredFiles, Target, TunnelRequest};
 use flockwork_protocol::snapshot::Snapshot;
@@ -35,6 +38,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Opens tunnels into attempts on any node.
 #[derive(Debug)]
 pub struct Tunnels {
+    restart_orders: Option<mpsc::Sender<Order>>,
     me: NodeId,
     executor: Executor,
     transport: Transport,
@@ -49,9 +53,10 @@ impl Tunnels {
         transport: Transport,
         snapshots: watch::Receiver<Arc<Snapshot>>,
         transfers: Weak<Transfers>,
+        restart_orders: Option<mpsc::Sender<Order>>,
     ) -> Arc<Self> {
-        transport.serve_tunnels(Box::new(PodTunnels(executor.clone(), transfers)));
-        Arc::new(Self { me, executor, transport, snapshots })
+        transport.serve_tunnels(Box::new(PodTunnels(executor.clone(), transfers, restart_orders.clone())));
+        Arc::new(Self { restart_orders, me, executor, transport, snapshots })
     }
 
     /// Returns the connection of a tunnel that the executor `node` has accepted.
@@ -75,7 +80,7 @@ impl Tunnels {
         }
         let mut connection: Box<dyn Stream> = if node == self.me {
             let (near, far) = tokio::io::duplex(2 * MAX_CONTENT_BYTES);
-            tokio::spawn(PodTunnels(self.executor.clone(), Weak::new()).serve(Box::new(far)));
+            tokio::spawn(PodTunnels(self.executor.clone(), Weak::new(), None).serve(Box::new(far)));
             Box::new(near)
         } else {
             self.transport.open_tunnel(node, info.cluster_addr).await.map_err(|why| {
@@ -107,19 +112,68 @@ impl Tunnels {
             |error| RequestError::new(ErrorCode::Unavailable, format!("the node of the job fell silent: {error}"));
         read_eventually(&mut connection).await.map_err(lost)?
     }
+
+    /// Passes an order on to the program of a member. This takes as long as the member needs to fetch and check a binary.
+    ///
+    /// # Errors
+    /// The member refuses, is too old, or cannot be reached.
+    pub async fn order_restart(&self, info: &NodeInfo, restart: RestartOrder) -> Result<RestartState, RequestError> {
+        let NodeInfo { name, version, .. } = info;
+        if info.feature_level < RESTART_LEVEL {
+            let hint = format!(
+                "once by hand: `flockwork drain {name}`, then stop its service, replace its binary, and start it"
+            );
+            return Err(RequestError::new(
+                ErrorCode::Conflict,
+                format!("it runs {version}, which cannot restart itself"),
+            )
+            .with_hint(hint));
+        }
+        if info.node == self.me {
+            return pass_order(self.restart_orders.as_ref(), restart).await;
+        }
+        let asking = async {
+            let mut connection: Box<dyn Stream> =
+                self.transport.open_tunnel(info.node, info.cluster_addr).await.map_err(io::Error::other)?;
+            write_value(&mut connection, &RestartRequest { restart }).await?;
+            read_eventually(&mut connection).await
+        };
+        asking
+            .await
+            .map_err(|why| RequestError::new(ErrorCode::Unavailable, format!("node {name} does not answer: {why}")))?
+    }
 }
 
-/// Serves tunnels into the pods of an executor, and those for blobs.
+/// Takes the place of a [`TunnelRequest`].
+#[derive(Serialize, serde::Deserialize)]
+struct RestartRequest {
+    restart: RestartOrder,
+}
+
+async fn pass_order(orders: Option<&mpsc::Sender<Order>>, order: RestartOrder) -> Result<RestartState, RequestError> {
+    let embedded =
+        || RequestError::new(ErrorCode::Conflict, "it is a part of another program").with_hint("restart that program");
+    let (answer, answered) = oneshot::channel();
+    // A program that has ended drops the way for the answer.
+    let _ = orders.ok_or_else(embedded)?.send((order, answer)).await;
+    answered.await.map_err(|_| RequestError::new(ErrorCode::Unavailable, "the node is stopping"))?
+}
+
+/// Serves tunnels into the pods of an executor, those for blobs, and orders to restart.
 #[derive(Debug)]
-struct PodTunnels(Executor, Weak<Transfers>);
+struct PodTunnels(Executor, Weak<Transfers>, Option<mpsc::Sender<Order>>);
 
 impl TunnelServer for PodTunnels {
     fn serve(&self, mut connection: Box<dyn Stream>) -> BoxFuture<'static, ()> {
-        let (executor, transfers) = (self.0.clone(), self.1.upgrade());
+        let (executor, transfers, orders) = (self.0.clone(), self.1.upgrade(), self.2.clone());
         let serving = async move {
             let request = read_encoded(&mut connection).await?;
             if let Some(transfers) = transfers.filter(|_| request.is_empty()) {
                 return transfers.serve(connection).await;
+            }
+            if let Ok(RestartRequest { restart }) = rmp_serde::from_slice(&request) {
+                write_eventually(&mut connection, pass_order(orders.as_ref(), restart).boxed()).await?;
+                return connection.shutdown().await;
             }
             let request: TunnelRequest = rmp_serde::from_slice(&request).map_err(io::Error::other)?;
             if let Target::Files(purpose) = request.target {

@@ -98,7 +98,7 @@ pub(super) async fn when_ready(
 }
 
 /// Whether another member is alive. Members from an earlier start are suspects until they answer.
-fn has_company(snapshot: &Snapshot) -> bool {
+pub(super) fn has_company(snapshot: &Snapshot) -> bool {
     snapshot.view.values().any(|member| member.info.node != snapshot.node && member.state == MemberState::Alive)
 }
 

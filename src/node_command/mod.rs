@@ -2,7 +2,9 @@
 
 mod announce;
 mod only_when;
+mod restart;
 mod serve;
 mod systemd;
 
+pub(crate) use restart::handover;
 pub(crate) use serve::serve;

@@ -9,8 +9,12 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use super::restart::handover::{self, Purpose};
+use super::restart::{Restarter, Running, check};
 use flockwork_api::ApiConfig;
 use flockwork_cli::{Failure, Interrupts, Kind, NodeArgs, NodePlan, Outcome, Session, docker_socket, exit, note};
 use flockwork_executor::GuardProgram;
@@ -22,9 +26,11 @@ use flockwork_io::private::{self, Access};
 use flockwork_io::{gpus, telemetry};
 use flockwork_model::member::{Member, Status};
 use flockwork_node::handle::Handle;
+use flockwork_node::restarts::Inheritance;
 use flockwork_node::{Node, StartError, Stopped};
 use socket2::SockRef;
 use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{announce, only_when, systemd};
@@ -34,6 +40,15 @@ use flockwork_io::log::warn;
 const HTTP_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
+    if let Some(facts) = &args.check_restart {
+        return check::answer(session.printer, plan, facts);
+    }
+    run(session, plan, args).await.inspect_err(|failure| handover::go_back(&failure.message))
+}
+
+async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
+    let inherited =
+        handover::inherited().map_err(|error| failed(format!("the record of the restart cannot be read: {error}")))?;
     telemetry::init(args.log_format).map_err(|error| Failure::usage(error.to_string()))?;
     let mut interrupts = Interrupts::listen()?;
     if args.until_stdin_closes {
@@ -41,22 +56,27 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     }
     private::create_dir(&plan.data_dir.value, Access::Passage)
         .map_err(|error| failed(format!("cannot create the directory {}: {error}", plan.data_dir.value.display())))?;
-    let listener = match TcpListener::bind(plan.http.value).await {
-        Err(_) if Node::remove_leftover_containers(&plan.data_dir.value, docker_socket(&plan.docker)?).await => {
-            TcpListener::bind(plan.http.value).await
+    let cannot_listen = |error| failed(format!("cannot listen for clients on {}: {error}", plan.http.value));
+    let (listeners, owns_localhost) = match &inherited {
+        Some((carried, files)) => {
+            carried.listeners(files, plan.http.value).await.map(|all| (all, carried.owns_localhost))
         }
-        bound => bound,
-    };
-    let listener =
-        listener.map_err(|error| failed(format!("cannot listen for clients on {}: {error}", plan.http.value)))?;
-    let bound = listener.local_addr().map_err(|error| failed(format!("the listener has no address: {error}")))?;
-    let mut listeners = vec![listener];
-    let owns_localhost = listen_on_loopback(bound, &mut listeners).await;
+        None => listen(plan, docker_socket(&plan.docker)?).await,
+    }
+    .map_err(cannot_listen)?;
+    let bound = listeners[0].local_addr().map_err(cannot_listen)?;
+    let copies = listeners.iter().map(|listener| listener.as_fd().try_clone_to_owned().map_err(cannot_listen));
+    let copies = copies.collect::<Result<_, _>>()?;
     let machine = Machine::new(&plan.data_dir.value);
-    let found = gpus::find(plan.gpus.value.clone()).await;
+    let found = match inherited.as_ref().map(|(carried, _)| carried.gpus.clone()) {
+        // The pods have their GPUs by the positions in this list.
+        Some((chosen, gpus @ Some(_))) if chosen == plan.gpus.value => gpus::Found { gpus, warnings: Vec::new() },
+        Some(_) | None => gpus::find(plan.gpus.value.clone()).await,
+    };
     found.warnings.iter().for_each(|warning| warn!("{warning}"));
     let faults = if args.enable_fault_injection { Faults::armed() } else { Faults::disarmed() };
-    let mut options = NodeOptions { faults: faults.clone(), ..plan.options(machine.capacity(), found.gpus, bound)? };
+    let mut options =
+        NodeOptions { faults: faults.clone(), ..plan.options(machine.capacity(), found.gpus.clone(), bound)? };
     if !options.insecure && options.invite.is_none() {
         options.invite = session.state.local_invite().unwrap_or_else(|error| {
             note(&format!("further nodes on this machine need an invite to join this one: {error}"));
@@ -64,13 +84,21 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
         });
     }
     let data_dir = options.data_dir.clone();
+    let (origin, (orders_to, orders)) = (inherited.as_ref().map(|(carried, _)| carried.clone()), mpsc::channel(1));
+    let inheritance =
+        inherited.map(|(it, files)| Inheritance { node: it.node, files, may_move: it.purpose == Purpose::Move });
     let builder = Node::builder(options).guard(GuardProgram::ThisProgram);
     let started = builder
+        .restartable(orders_to, inheritance)
+        .inherit_env(plan.inherit_env.value.clone())
         .max_ttl(plan.max_ttl.value)
         .store_timeout(plan.store_timeout.value)
         .ignore_gpu_state(plan.ignore_gpu_state.value)
         .start()
         .await;
+    if matches!(started, Err(StartError::NoMember(_) | StartError::NotAdmitted(_))) {
+        plan.remember_failed_join();
+    }
     let node = started.map_err(|error| match error {
         StartError::Duplicate { .. }
         | StartError::NotAdmitted(_)
@@ -87,6 +115,7 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
         | StartError::Executor(_)
         | StartError::Gossip(_)) => failed(format!("the node cannot start: {error}")),
     })?;
+    handover::finish();
     plan.remember();
     let handle = node.handle();
     let stop = CancellationToken::new();
@@ -101,17 +130,34 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     let mut serving = tokio::spawn(flockwork_api::serve(listeners, handle.clone(), config, stop.clone()));
     // This task ends with the node.
     tokio::spawn(systemd::report(handle.clone()));
-    let ended = tokio::select! {
-        ended = announce::when_ready(session.printer, &node, &data_dir, plan.insecure.value) => ended,
-        why = node.stopped() => Err(match why {
-            Stopped::Refused(reason) => Failure::new(Kind::Refused, reason),
-            Stopped::Left | Stopped::Failed(_) => failed(format!("the node stopped: {why}")),
-        }),
-        ended = &mut serving => Err(failed(format!("the HTTP server stopped: {ended:?}"))),
-        () = drained_when_idle(&handle, plan.idle_exit.value) => Ok(()),
-        never = only_when::follow(&handle, plan.only_when.value.as_deref()) => match never {},
-        () = interrupts.next() => Ok(()),
+    let is_first_start = origin.is_none();
+    let restarts = node.restarts().expect("the builder was made restartable");
+    let running =
+        Running { plan, handle: handle.clone(), restarts, listeners: copies, owns_localhost, gpus: found.gpus };
+    let mut restarter = Restarter::new(running, orders, origin);
+    let mut duties = Box::pin(async {
+        tokio::select! {
+            ended = announce::when_ready(session.printer, &node, &data_dir, plan.insecure.value), if is_first_start => ended,
+            why = node.stopped() => Err(match why {
+                Stopped::Refused(reason) => Failure::new(Kind::Refused, reason),
+                Stopped::Left | Stopped::Failed(_) => failed(format!("the node stopped: {why}")),
+            }),
+            ended = &mut serving => Err(failed(format!("the HTTP server stopped: {ended:?}"))),
+            () = drained_when_idle(&handle, plan.idle_exit.value) => Ok(()),
+            never = only_when::follow(&handle, plan.only_when.value.as_deref()) => match never {},
+        }
+    });
+    let ended = loop {
+        tokio::select! {
+            biased;
+            () = interrupts.next() => break Ok(()),
+            () = async {}, if flockwork_io::handover::must_stop() => break Ok(()),
+            ended = &mut duties => break ended,
+            frozen = restarter.until_frozen() => restarter.restart(frozen, &mut interrupts).await,
+        }
     };
+    restarter.give_up(None);
+    drop((restarter, duties));
     if ended.is_ok() {
         note("leaving the cluster; Ctrl-C again ends the node at once");
         tokio::select! {
@@ -123,6 +169,19 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
     // Connections that are still open after the timeout end with the process.
     let _ = tokio::time::timeout(HTTP_SHUTDOWN_TIMEOUT, serving).await;
     ended.map(|()| exit::SUCCESS)
+}
+
+/// Returns the listeners for clients, and whether they have both loopback addresses.
+async fn listen(plan: &NodePlan, docker: Option<PathBuf>) -> std::io::Result<(Vec<TcpListener>, bool)> {
+    let listener = match TcpListener::bind(plan.http.value).await {
+        Err(_) if Node::remove_leftover_containers(&plan.data_dir.value, docker).await => {
+            TcpListener::bind(plan.http.value).await?
+        }
+        bound => bound?,
+    };
+    let (bound, mut listeners) = (listener.local_addr()?, vec![listener]);
+    let owns_localhost = listen_on_loopback(bound, &mut listeners).await;
+    Ok((listeners, owns_localhost))
 }
 
 /// Adds listeners for the loopback addresses that `bound` does not cover. Returns `false` if another program has one of them.

@@ -264,6 +264,7 @@ async fn openapi_document_has_every_route() {
         "post /v1/jobs/{id}/tunnel",
         "post /v1/jobs/{id}/update",
         "post /v1/nodes/{id}/drain",
+        "post /v1/nodes/{id}/restart",
         "post /v1/pieces/join",
         "post /v1/pieces/missing",
         "post /v1/secrets",

@@ -254,3 +254,61 @@ async fn invalid_arguments_are_usage_errors() {
         assert_fails(&Running::start(command, arguments).finish().await, 2, &[text]);
     }
 }
+
+#[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
+async fn installed_and_added_hosts_outlast_a_reboot_and_an_upgrade_from_a_laptop() {
+    let Some(mut hosts) = Hosts::boot(&[Init::Systemd, Init::Systemd, Init::Cron]).await else { return };
+    // Without its symbols, the binary has less than half the size.
+    let stripped = std::process::Command::new("strip")
+        .arg("-o")
+        .arg(hosts.path("old"))
+        .arg(env!("CARGO_BIN_EXE_flockwork"))
+        .status();
+    assert!(stripped.unwrap().success());
+    let old = std::fs::read(hosts.path("old")).unwrap();
+    hosts.write("h0/root/flockwork", &old);
+    hosts.write("new", [&old[..], b"new"].concat());
+    hosts.write("h2/root/.profile", "echo hello; PATH=$PATH:/opt/tools; export HTTPS_PROXY=proxy.example");
+    hosts.ssh("root@h1", "loginctl enable-linger ana").await.success();
+    hosts
+        .ssh("root@h0", "./flockwork node --install --listen 10.78.0.10:7071 --http 10.78.0.10:7070 --label host=0")
+        .await
+        .success();
+    let token = hosts.ssh("root@h0", "flockwork token create me --role admin -o id").await.success();
+    hosts.flockwork(&["login", token.trim()]).await.success();
+    added(&hosts, &["--program", "old", "ana@h1", "--", "--label", "host=1"]).await;
+    added(&hosts, &["--program", "old", "root@h2", "--", "--label", "host=2", "--inherit-env", "HTTPS_PROXY"]).await;
+    let before = hosts.nodes().await;
+    for host in 0..3 {
+        hosts.reboot(host).await;
+        restarted(&hosts, before.iter().find(|node| node["labels"]["host"] == host.to_string()).unwrap()).await;
+    }
+    let variables = run_on(&hosts, "2", "echo $PATH $HTTPS_PROXY").await;
+    assert!(variables.contains("/opt/tools") && variables.ends_with(" proxy.example\n"), "{variables}");
+
+    let mut jobs = Vec::new();
+    for host in ["host=0", "host=1", "host=2"] {
+        let script = "until tail -c 3 $FLOCKWORK_PROGRAM | grep -q new; do sleep 0.5; done; echo $FLOCKWORK_ATTEMPT";
+        jobs.push(hosts.flockwork(&["submit", "--require", host, "--", "sh", "-c", script]).await.success());
+    }
+    for expected in ["its job runs on", "unchanged"] {
+        let printed = hosts.flockwork(&["upgrade", "--binary", "new"]).await.success();
+        assert_eq!(printed.matches(expected).count(), 3, "{printed}");
+    }
+    for job in jobs {
+        assert_eq!(hosts.flockwork(&["logs", "-f", job.trim()]).await.success(), "1\n");
+    }
+
+    let changed = added(&hosts, &["--program", "new", "ana@h1", "--", "--label", "host=other"]).await;
+    hosts.flockwork(&["restart", changed["name"].as_str().unwrap()]).await.success();
+    run_on(&hosts, "other", "true").await;
+    hosts
+        .ssh("root@h2", "flockwork node --uninstall && ! pgrep flockwork && ! crontab -l | grep flockwork")
+        .await
+        .success();
+    hosts
+        .ssh("ana@h1", ".local/bin/flockwork node --uninstall && ! systemctl --user is-enabled flockwork")
+        .await
+        .success();
+}

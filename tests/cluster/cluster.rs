@@ -679,8 +679,10 @@ impl Node {
             Some(path) => program_at(path, &self.dir),
             None => program(&self.dir),
         };
+        let has_config = self.settings.iter().any(|word| word == "--config");
         command
-            .args(["node", "--config", "/dev/null", "--output", "json", "--until-stdin-closes"])
+            .args(["node", "--output", "json", "--until-stdin-closes"])
+            .args((!has_config).then_some("--config=/dev/null"))
             .args(["--profile", "local", "--cluster", "stories", "--name", &self.name])
             .args(["--listen", &self.cluster_addr.text, "--http", &self.http_addr.text, "--data-dir"])
             .arg(self.data_dir())

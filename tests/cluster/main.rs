@@ -68,6 +68,7 @@ mod queues;
 mod random_flows;
 mod recipes;
 mod reports;
+mod restarts;
 mod returning;
 mod rounds;
 mod scheduling;

@@ -260,3 +260,41 @@ async fn login_learns_new_nodes_and_outlives_the_first() {
     assert_eq!(addresses(), "10.77.0.2:7070,10.77.0.1:7070");
     assert_eq!(run(&machines, 2, "token ls -o id").await.success().matches("bob").count(), 1);
 }
+
+#[tokio::test]
+async fn nodes_that_start_before_their_vpn_return_to_it() {
+    let Some(machines) = Machines::connect(2, 1) else { return };
+    let first = start(&machines, 0, &format!("--listen {FIRST} --http 10.77.0.1:7070")).await;
+    let second = start(&machines, 1, &join_option(&machines).await).await;
+    serving(&machines, 0, 2).await;
+    tokio::join!(first.stop(), second.stop());
+    let mut nodes = Vec::new();
+    for machine in 0..2 {
+        machines.renumber(machine, &format!("10.99.{machine}.5"));
+        machines.shell(machine, "ip route add default dev eth0");
+        nodes.push(start(&machines, machine, "").await);
+    }
+    machines.shell(0, "ss -ltn | grep 10.99.0.5:7070");
+    (0..2).for_each(|machine| machines.shell(machine, &format!("ip address add 10.77.0.{}/24 dev eth0", machine + 1)));
+    eventually("both have their old addresses", seconds(60), async || {
+        let listed = run(&machines, 1, "nodes -o json").await.out;
+        let is_back = listed.contains("10.77.0.1:7070") && !listed.contains("10.99.");
+        if is_back { Ok(()) } else { Err(listed) }
+    })
+    .await;
+    serving(&machines, 1, 2).await;
+}
+
+#[tokio::test]
+async fn plain_start_after_a_failed_join_tries_again() {
+    let Some(machines) = Machines::connect(2, 1) else { return };
+    let first = start(&machines, 0, &format!("--listen {FIRST}")).await;
+    let join = join_option(&machines).await;
+    first.stop().await;
+    for words in [format!("node {join}"), "node".to_owned()] {
+        assert_eq!(run(&machines, 1, &words).await.code, Some(5));
+    }
+    let _nodes = (start(&machines, 0, "").await, start(&machines, 1, "").await);
+    serving(&machines, 0, 2).await;
+    assert!(!options_file(&machines, 1).with_file_name("pending-invite").exists());
+}

@@ -12,6 +12,7 @@ use flockwork_model::id::{Dot, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::spec::OnPartition;
+use flockwork_protocol::lifecycle::RESTART_TIMEOUT;
 use flockwork_protocol::peer::Peer;
 
 use crate::network::short;
@@ -85,7 +86,9 @@ impl World {
             OnPartition::Run => self.options.repair_after,
         };
         let has_old_copies = view.values().any(|member| member.is_live() && member.info.awaited.is_some());
-        has_old_copies || down_for < record.spec().lost_after.unwrap_or(for_work).max(for_majority)
+        let is_restarting =
+            view[&attempt.claim.executor.node].info.restart_stage().is_some() && down_for < RESTART_TIMEOUT;
+        is_restarting || has_old_copies || down_for < record.spec().lost_after.unwrap_or(for_work).max(for_majority)
     }
 
     /// Checks that every executor which is still the same process has reported how its attempts ended, whatever other

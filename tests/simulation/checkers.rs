@@ -110,6 +110,7 @@ impl World {
 
     /// Ends all faults, waits until the cluster is at rest, and runs the final checks.
     pub fn heal_and_check(&mut self) {
+        self.restarts.are_over = true;
         self.write_line(|| "calm".into());
         self.set_client_pace(None);
         self.heal();

@@ -67,9 +67,10 @@ enum Fault {
     Join,
     Leave,
     Drain,
+    Restart,
 }
 
-const ALL_FAULTS: [Fault; 14] = [
+const ALL_FAULTS: [Fault; 15] = [
     Fault::Kill,
     Fault::PowerOff,
     Fault::KillAll,
@@ -84,10 +85,11 @@ const ALL_FAULTS: [Fault; 14] = [
     Fault::Join,
     Fault::Leave,
     Fault::Drain,
+    Fault::Restart,
 ];
 
-/// The largest jump of a clock: three hours.
-const CLOCK_JUMPS_MS: u64 = 3 * 3_600_000;
+/// The largest jumps of a clock: three hours, a month, and ten years.
+const CLOCK_JUMPS_MS: [u64; 3] = [3 * 3_600_000, 30 * 86_400_000, 3_650 * 86_400_000];
 
 /// The end of a fault.
 #[derive(Debug, Clone, Copy)]
@@ -173,7 +175,7 @@ impl World {
     pub(crate) fn pass_through_fault(&mut self) {
         let kinds: Vec<Fault> = ALL_FAULTS
             .into_iter()
-            .filter(|kind| !matches!(kind, Fault::Join | Fault::Leave | Fault::KillAll))
+            .filter(|kind| !matches!(kind, Fault::Join | Fault::Leave | Fault::KillAll | Fault::Restart))
             .collect();
         let kind = self.rng.pick(&kinds).expect("there are kinds");
         for (after, fault_end) in self.inject_fault(kind, false) {
@@ -260,7 +262,10 @@ impl World {
             }
             Fault::WrongClock => {
                 self.faults.wrong_clocks += 1;
-                let by_ms = self.rng.number(0..2 * CLOCK_JUMPS_MS) as i64 - CLOCK_JUMPS_MS as i64;
+                // Only one clock at a time is wrong by days.
+                let is_first = self.nodes.iter().all(|node| node.skew_ms.abs() <= self.options.skew_ms);
+                let most = CLOCK_JUMPS_MS[if is_first { self.rng.number(0..3) as usize } else { 0 }];
+                let by_ms = self.rng.number(0..2 * most) as i64 - most as i64;
                 self.set_clock(node, by_ms);
                 vec![(lasts, FaultEnd::SetClock(node, -by_ms))]
             }
@@ -283,6 +288,11 @@ impl World {
                         Vec::new()
                     };
                 }
+                Vec::new()
+            }
+            Fault::Restart => {
+                let returns_jobs = self.rng.chance(50.0);
+                self.restart_under_jobs(node, returns_jobs, lasts / 2);
                 Vec::new()
             }
             Fault::Drain => {

@@ -77,6 +77,7 @@ impl fmt::Display for Tally {
             pauses,
             bad_networks,
             wrong_clocks,
+            restarts,
             disk_faults,
             joins,
             leaves,
@@ -91,7 +92,7 @@ impl fmt::Display for Tally {
             f,
             "{crashes} crashes, {network_partitions} network partitions, {one_way_blocks} one-way blocks, \
              {pauses} pauses, {bad_networks} bad networks, {disk_faults} disk faults, \
-             {wrong_clocks} wrong clocks, {joins} joins, {leaves} leaves, {drains} drains"
+             {wrong_clocks} wrong clocks, {joins} joins, {leaves} leaves, {drains} drains, {restarts} restarts"
         )?;
         write!(f, "{} exceptions, {} violations, {} panics", self.cases.excused(), self.violations, self.panics)
     }

@@ -18,6 +18,7 @@ pub mod hooks;
 pub mod network;
 pub mod pods;
 pub mod queues;
+pub mod restarts;
 pub mod rounds;
 pub mod running_work;
 #[cfg(feature = "sabotage")]

@@ -298,7 +298,7 @@ impl World {
         if let Some(process) = self.process(to) {
             return Some(process.number);
         }
-        if !self.nodes[to].powered_off && self.network.delivers(from, to, true) {
+        if !self.nodes[to].powered_off && !self.restarts.is_in_gap(to) && self.network.delivers(from, to, true) {
             let (delay, process) = (self.rng.ms(0.2, 3.0), self.process(from)?.number);
             self.schedule(delay, SimEvent::Refused { to: from, process, peer: to });
         }

@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::restarts::{Order, Restarts};
 use flockwork_model::blob::{BlobId, BlobRef};
 use flockwork_model::config::{Config, Profile, Timing};
 use flockwork_model::features::FEATURE_LEVEL;
@@ -220,21 +221,51 @@ pub struct Process {
 #[derive(Debug, Clone)]
 pub enum SimEvent {
     /// A packet arrives.
-    Arrival { to: usize, from: usize, packet: Packet },
+    Arrival {
+        to: usize,
+        from: usize,
+        packet: Packet,
+    },
     /// The node learns that a connection was refused.
-    Refused { to: usize, process: u64, peer: usize },
+    Refused {
+        to: usize,
+        process: u64,
+        peer: usize,
+    },
     /// The node learns that a connection broke.
-    LinkDown { to: usize, process: u64, peer: usize },
+    LinkDown {
+        to: usize,
+        process: u64,
+        peer: usize,
+    },
     /// The Peer's timeout is due.
-    Timer { node: usize, process: u64 },
+    Timer {
+        node: usize,
+        process: u64,
+    },
     /// The next interval of the gossip layer begins.
-    GossipTick { node: usize, process: u64 },
+    GossipTick {
+        node: usize,
+        process: u64,
+    },
     /// The disk finishes a transaction.
-    DiskDone { node: usize, process: u64 },
+    DiskDone {
+        node: usize,
+        process: u64,
+    },
     /// The Peer learns whether a transaction succeeded.
-    Committed { node: usize, process: u64, number: u64, ok: bool },
+    Committed {
+        node: usize,
+        process: u64,
+        number: u64,
+        ok: bool,
+    },
     /// The process of a pod begins to run.
-    PodStarts { node: usize, process: u64, run: usize },
+    PodStarts {
+        node: usize,
+        process: u64,
+        run: usize,
+    },
     PodEnds {
         node: usize,
         process: u64,
@@ -250,19 +281,44 @@ pub enum SimEvent {
         since: Duration,
     },
     /// The Peer receives the events that its pods caused at one moment.
-    Pod { node: usize, process: u64, events: Vec<PodEvent> },
+    Pod {
+        node: usize,
+        process: u64,
+        events: Vec<PodEvent>,
+    },
     /// A pod reports its progress and results, if it still runs.
-    PodReports { node: usize, process: u64, run: usize },
+    PodReports {
+        node: usize,
+        process: u64,
+        run: usize,
+    },
     /// Another node receives a request for a blob.
-    BlobAsked { node: usize, process: u64, from: usize, blob: BlobId },
+    BlobAsked {
+        node: usize,
+        process: u64,
+        from: usize,
+        blob: BlobId,
+    },
     /// The Peer receives the answer to a request for a blob.
-    BlobFetched { node: usize, process: u64, from: usize, blob: BlobId, fetched: BlobFetchResult },
+    BlobFetched {
+        node: usize,
+        process: u64,
+        from: usize,
+        blob: BlobId,
+        fetched: BlobFetchResult,
+    },
     /// The process of a leaving node exits.
-    Exit { node: usize, process: u64 },
+    Exit {
+        node: usize,
+        process: u64,
+    },
+    Restart(Order),
     /// The clients send their next request.
     ClientStep,
     /// A client repeats a submit that was not acknowledged.
-    RepeatSubmit { key: String },
+    RepeatSubmit {
+        key: String,
+    },
 }
 
 /// Where the trace of a run goes.
@@ -297,6 +353,7 @@ pub struct FaultCounts {
     pub joins: u64,
     pub leaves: u64,
     pub drains: u64,
+    pub restarts: u64,
 }
 
 impl std::ops::AddAssign for FaultCounts {
@@ -311,6 +368,7 @@ impl std::ops::AddAssign for FaultCounts {
         self.joins += other.joins;
         self.leaves += other.leaves;
         self.drains += other.drains;
+        self.restarts += other.restarts;
     }
 }
 
@@ -380,6 +438,7 @@ pub struct World {
     pub running_work: RunningWork,
     pub attempts: Attempts,
     pub rounds: Rounds,
+    pub restarts: Restarts,
     /// The events that nodes published for their clients, with the node.
     pub published_events: Vec<(usize, Event)>,
     pub trace: Trace,
@@ -414,6 +473,7 @@ impl World {
             running_work: RunningWork::default(),
             attempts: Attempts::default(),
             rounds: Rounds::default(),
+            restarts: Restarts::default(),
             published_events: Vec::new(),
             trace: Trace::Off,
             queue: Queue::default(),
@@ -467,7 +527,18 @@ impl World {
         let moment = Moment::from_start(Duration::from_nanos(local as u64));
         let start_offset = self.options.start_offset.as_millis() as i64;
         let wall = START_UNIX_MS + start_offset + local / 1_000_000 + skew_ms;
-        Now { moment, wall: Timestamp(wall as u64) }
+        Now { moment, wall: Timestamp(wall.max(0) as u64) }
+    }
+
+    /// Tells a node how the clocks of the members differ from its own, as their probes do.
+    fn compare_clocks(&mut self, node: usize) {
+        let now = self.local_now(node);
+        let is_heard = |other: &usize| {
+            *other != node && self.peer(node).is_some_and(|it| it.membership().is_live(self.nodes[*other].id))
+        };
+        let skew = |other| self.local_now(other).wall.0.cast_signed() - now.wall.0.cast_signed();
+        let skews: Vec<i64> = (0..self.nodes.len()).filter(is_heard).map(skew).collect();
+        self.call(node, |peer| peer.handle_clock_skews(now, skews));
     }
 
     /// The world's time at which the clock of `node` will have reached `moment`.
@@ -528,7 +599,9 @@ impl World {
     }
 
     fn process_event(&mut self, what: SimEvent) {
+        let Some(what) = self.follow_restarts(what) else { return };
         let (node, process) = match &what {
+            SimEvent::Restart(order) => return self.continue_restart(*order),
             SimEvent::Arrival { to, from, packet } => {
                 let (to, from) = (*to, *from);
                 if let Some(expected) = packet.process()
@@ -620,7 +693,10 @@ impl World {
                     process.peer.handle_timeout(now);
                 }
             }
-            SimEvent::GossipTick { .. } => self.gossip_tick(node),
+            SimEvent::GossipTick { .. } => {
+                self.compare_clocks(node);
+                self.gossip_tick(node);
+            }
             SimEvent::Committed { number, ok, .. } => {
                 self.call(
                     node,
@@ -642,6 +718,7 @@ impl World {
             | SimEvent::LeaseExpires { .. }
             | SimEvent::Exit { .. }
             | SimEvent::ClientStep
+            | SimEvent::Restart(_)
             | SimEvent::RepeatSubmit { .. } => unreachable!("`process_event` handles these events"),
         }
     }
@@ -797,7 +874,7 @@ impl World {
             place.disk.generation += 1;
         }
         let generation = Generation(place.disk.generation);
-        let node_info = NodeInfo {
+        let mut node_info = NodeInfo {
             node: place.id,
             name: format!("n{node}"),
             generation,
@@ -832,7 +909,7 @@ impl World {
         let known_at = place.disk.known_at.clone();
         let blobs = place.disk.blobs.values().map(flockwork_model::blob::Blob::reference).collect();
         let members = place.disk.members.clone();
-        let mut contacts: Vec<NodeId> = members.iter().map(|member| member.node).collect();
+        let mut contacts: Vec<NodeId> = members.iter().map(|member| member.node).filter(|id| *id != place.id).collect();
         let has_seeds = place.has_seeds;
         // A new node gets the seed addresses of the nodes that are there.
         contacts.extend(self.nodes.iter().filter(|seed| has_seeds && !seed.has_left).map(|seed| seed.id));
@@ -840,8 +917,11 @@ impl World {
         contacts.dedup();
         let held = records.len();
         let previous_run = PreviousRunOutcomes::default();
+        let carried = self.restarts.inherit(node, number);
+        carried.iter().for_each(|it| it.announce_in(&mut node_info));
         let start = PeerStart { config, node_info, has_seeds, records, known_at, blobs, members, previous_run, seed };
-        let peer = planted(&self.options, Peer::new(self.local_now(node), start));
+        let mut peer = planted(&self.options, Peer::new(self.local_now(node), start));
+        carried.into_iter().for_each(|it| peer.adopt(self.local_now(node), it));
         self.nodes[node].process = Some(Process {
             number,
             generation,
@@ -866,6 +946,7 @@ impl World {
         } else {
             self.log_fault(text);
         }
+        self.compare_clocks(node);
         let tick = self.rng.ms(1.0, 100.0);
         self.schedule(tick, SimEvent::GossipTick { node, process: number });
         self.pump(node);
@@ -888,11 +969,13 @@ impl World {
         self.nodes[node].powered_off = true;
     }
 
-    fn end_process(&mut self, node: usize) {
+    pub(crate) fn end_process(&mut self, node: usize) {
         let Some(process) = self.nodes[node].process.take() else {
             return;
         };
-        self.ledger.end_all(node, self.now);
+        if !self.restarts.is_in_gap(node) {
+            self.ledger.end_all(node, self.now);
+        }
         let synced_unseen = self.rng.chance(50.0);
         self.nodes[node].disk.crash(synced_unseen);
         for key in self.clients.remove_coordinator(process.number) {

@@ -5,6 +5,7 @@ pub(super) mod disks;
 pub(super) mod impact;
 pub(super) mod invites;
 pub(super) mod nodes;
+pub(super) mod restarts;
 pub(super) mod secrets;
 pub(super) mod shares;
 pub(super) mod tokens;

@@ -12,6 +12,7 @@ use crate::http::errors::{ApiError, ErrorBody};
 use crate::http::input::{NoQuery, NodePath, Query};
 use crate::http::json::Json;
 use crate::jobs::views::NodeRef;
+use flockwork_model::features::RELAYS_LEVEL;
 use flockwork_model::id::{Generation, Incarnation, NodeId};
 use flockwork_model::member::{DrainOrder, Load, Member, MemberState, NodeInfo, Status};
 use flockwork_model::reach::Path;
@@ -339,15 +340,14 @@ pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<Node
 
 /// Drain a node
 ///
-/// The node finishes its jobs, hands off its job records to other nodes, and takes no new work. Send the request to the
-/// node itself. Any other node answers 409, and `hint` has the right address. But if the node has `path.is_indirect`,
-/// every node passes the request on.
+/// The node finishes its jobs, hands off its job records to other nodes, and takes no new work. Any node passes the
+/// request on.
 #[utoipa::path(post, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "drain_node",
     security(("token" = ["admin"])),
     params(("id" = String, Path, description = "ID or name of the node"),
         ("now" = Option<bool>, Query, description = "`true`: the node stops its jobs, and they continue elsewhere without using a retry")),
     responses((status = 200, description = "The node is draining", body = NodeView),
-        (status = 409, description = "This is another node. `hint` has the address of the right one", body = ErrorBody)))]
+        (status = 409, description = "The node is down or too old to get the request from another one. `hint` has its address", body = ErrorBody)))]
 pub(crate) async fn drain(
     State(app): State<App>,
     NodePath(text): NodePath,
@@ -360,11 +360,11 @@ pub(crate) async fn drain(
 
 /// Stop draining a node
 ///
-/// The node takes new work again. Send the request to the node itself.
+/// The node takes new work again.
 #[utoipa::path(delete, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "undrain_node", security(("token" = ["admin"])),
     params(("id" = String, Path, description = "ID or name of the node")),
     responses((status = 200, description = "The node takes new work", body = NodeView),
-        (status = 409, description = "This is another node. `hint` has the address of the right one", body = ErrorBody)))]
+        (status = 409, description = "The node is down or too old to get the request from another one. `hint` has its address", body = ErrorBody)))]
 pub(crate) async fn undrain(
     State(app): State<App>,
     NodePath(text): NodePath,
@@ -389,12 +389,10 @@ pub(crate) struct DrainView {
 }
 
 /// Show the progress of draining
-///
-/// Send the request to the node itself.
 #[utoipa::path(get, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "get_drain_progress", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID or name of the node")),
     responses((status = 200, body = DrainView),
-        (status = 409, description = "This is another node. `hint` has the address of the right one", body = ErrorBody)))]
+        (status = 409, description = "The node is down or too old to get the request from another one. `hint` has its address", body = ErrorBody)))]
 pub(crate) async fn drain_progress(
     State(app): State<App>,
     NodePath(text): NodePath,
@@ -454,11 +452,12 @@ fn own_node(app: &App, snapshot: &Snapshot, text: &str, method: &Method) -> Resu
     Err(ApiError::conflict(format!("this is not the node {name}: send the request to {name} itself")).with_hint(hint))
 }
 
-/// Returns the member that `text` names, if it is another node that clients may be unable to dial.
+/// Returns the member that `text` names, if it is another node to which this one can pass a request on.
 fn indirect_member<'a>(snapshot: &'a Snapshot, text: &str) -> Result<Option<&'a Member>, ApiError> {
     let member = find_node(snapshot, text)?;
     let is_indirect = snapshot.paths.get(&member.info.node).is_some_and(|report| report.is_indirect);
-    Ok((is_indirect && member.info.node != snapshot.node).then_some(member))
+    let understands = member.is_live() && member.info.feature_level >= RELAYS_LEVEL;
+    Ok(((is_indirect || understands) && member.info.node != snapshot.node).then_some(member))
 }
 
 async fn set_draining(app: &App, text: &str, order: DrainOrder) -> Result<Json<NodeView>, ApiError> {

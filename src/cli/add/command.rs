@@ -14,7 +14,7 @@ use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
 use super::messages::{InstallRequest, RunningNode, ServiceKind};
@@ -29,6 +29,10 @@ use crate::session::Session;
 
 /// How many connections are open at once. Each takes a process and three file descriptors.
 const MAX_CONNECTIONS: usize = 64;
+/// By default, `sshd` drops logins at random while more than ten are pending. All of them may pass one jump host.
+const MAX_PENDING_LOGINS: usize = 8;
+const LOGIN_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(3)];
+
 /// How many hosts are installed at once. Their copies share the network of this machine.
 const MAX_INSTALLS: usize = 8;
 /// How long an invite is valid. Each host gets one that has at least half of this time left.
@@ -111,7 +115,18 @@ async fn log_in(hosts: &[String], options: &[String]) -> Vec<Result<(Connection,
         return vec![Connection::open(host, options, prompts).await];
     }
     note(&format!("connecting to {} hosts", hosts.len()));
-    let mut logins = join_all(hosts.iter().map(|host| Connection::open(host, options, Prompts::Forbidden))).await;
+    let turns = Semaphore::new(MAX_PENDING_LOGINS);
+    let mut logins = join_all(hosts.iter().map(async |host| {
+        let _turn = turns.acquire().await;
+        for pause in LOGIN_PAUSES {
+            match Connection::open(host, options, Prompts::Forbidden).await {
+                Err(failure) if ssh::was_dropped(&failure) => tokio::time::sleep(pause).await,
+                login => return login,
+            }
+        }
+        Connection::open(host, options, Prompts::Forbidden).await
+    }))
+    .await;
     for (host, login) in hosts.iter().zip(&mut logins) {
         if can_prompt && login.as_ref().is_err_and(ssh::needs_prompt) {
             *login = Connection::open(host, options, Prompts::Allowed).await;
@@ -155,7 +170,7 @@ async fn add_host(
     Ok(node)
 }
 
-fn print_result(printer: Printer, host: &str, result: &Result<RunningNode, Failure>) -> std::io::Result<()> {
+pub(super) fn print_result(printer: Printer, host: &str, result: &Result<RunningNode, Failure>) -> std::io::Result<()> {
     let (word, tone, text, details): (_, _, _, Vec<String>) = match result {
         Ok(node) => {
             let service = match node.service {
@@ -189,7 +204,7 @@ fn print_result(printer: Printer, host: &str, result: &Result<RunningNode, Failu
     }
 }
 
-fn result_json(host: &str, result: &Result<RunningNode, Failure>) -> Value {
+pub(super) fn result_json(host: &str, result: &Result<RunningNode, Failure>) -> Value {
     match result {
         Ok(node) => json!({
             "host": host,
@@ -242,7 +257,8 @@ struct Invited {
 impl Cluster {
     /// Reads the settings of the cluster, and checks that other machines can join it.
     async fn inspect(client: Client) -> Result<Self, Failure> {
-        const START: &str = "`flockwork node --listen ADDRESS:7071`, with an address that the hosts can reach";
+        const START: &str =
+            "`flockwork node --install --listen ADDRESS:7071`, with an address that the hosts can reach";
         let list: MemberList = client.read(&Request::get("/debug/members")).await.map_err(|failure| {
             let is_unreachable = failure.kind == Kind::Unreachable;
             if is_unreachable { failure.with_hint(format!("start the first node: {START}")) } else { failure }
@@ -253,7 +269,8 @@ impl Cluster {
         let invite = new_invite(&client).await?;
         if own.cluster_addr.ip().is_loopback() {
             let message = format!("other machines cannot reach the node, because it listens on {}", own.cluster_addr);
-            return Err(Failure::new(Kind::Refused, message).with_hint(format!("stop it, and start it as {START}")));
+            return Err(Failure::new(Kind::Refused, message)
+                .with_hint(format!("stop it (a service: `flockwork node --uninstall`), and start it as {START}")));
         }
         let SharedSettings { name, partitions, replicas, forget_after_seconds } = &own.cluster;
         let options = vec![

@@ -34,6 +34,17 @@ pub(super) fn start(files: &ServiceFiles) -> Result<Child, Failure> {
     command.spawn().map_err(|error| cannot_start(files, &error))
 }
 
+/// Stops the supervisor if it runs, and waits for its end.
+pub(super) fn stop(files: &ServiceFiles) -> std::io::Result<()> {
+    if is_running(files)
+        && let Some(pid) = fs::read_to_string(files.pid_file())?.trim().parse().ok().and_then(Pid::from_raw)
+    {
+        kill_process(pid, Signal::TERM)?;
+        File::open(files.pid_file())?.lock_shared()?;
+    }
+    Ok(())
+}
+
 /// Runs the node until it ends for good, or until a signal arrives.
 pub(super) async fn supervise(files: &ServiceFiles, mut is_first_start: bool) -> Outcome {
     // This fails only for the leader of a process group, which neither the installer nor a shell of cron makes.

@@ -12,6 +12,9 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use super::login_shell;
+use crate::output::render::note;
+use flockwork_io::binary;
 use flockwork_io::private;
 
 use super::launcher::{parse_invite, with_settings};
@@ -46,7 +49,7 @@ fn read_request() -> Result<InstallRequest, Failure> {
         .map_err(|error| Failure::usage(format!("standard input has no request of `flockwork add`: {error}")))
 }
 
-fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
+pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
     let files = ServiceFiles::create()?;
     // Two names of one host can be added at once.
     let lock_path = files.install_lock();
@@ -55,17 +58,25 @@ fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
 
     let earlier = files.read_settings()?;
     let (mut service, mut was_running) = Service::choose(&files)?;
-    let settings = new_settings(request, earlier.as_ref(), &files);
+    let mut settings = new_settings(request, earlier.as_ref(), &files);
+    let of_login = std::mem::take(&mut settings.variables);
     if was_running
         && let Some(earlier) = &earlier
-        && parse_invite(&earlier.invite)?.cluster != parse_invite(&settings.invite)?.cluster
+        && parse_invite(&earlier.invite)?
+            .zip(parse_invite(&settings.invite)?)
+            .is_some_and(|(old, new)| old.cluster != new.cluster)
     {
         return Err(failed("a node of another cluster runs there")
             .with_hint(format!("drain it, stop it with `{}`, and repeat the command", service.stop_command())));
     }
     let own_program = std::env::current_exe();
     let own_program = own_program.map_err(|error| failed(format!("the program's path is unknown: {error}")))?;
-    check_settings(&own_program, &settings, &files)?;
+    if was_running && earlier.as_ref().is_some_and(|earlier| earlier.invite.is_empty()) {
+        // The first node needs no invite, and one of another cluster would keep it from its next start.
+        settings.invite.clear();
+    }
+    let inherited = check_settings(&own_program, &settings, &files)?;
+    settings.variables = of_login.into_iter().filter(|(name, _)| inherited.contains(name)).collect();
     let has_new_program = install_program(&own_program, &files.program())?;
     if let Service::Systemd(systemd, _) = service {
         systemd.write_unit()?;
@@ -109,42 +120,63 @@ fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
         if was_running && is_new {
             let stop = service.stop_command();
             warnings.push(format!(
-                "the node uses the new {what} from its next start: run `{stop}` there, which stops its jobs, and \
-                 repeat this command"
+                "the node uses the new {what} from its next start: `flockwork restart {name}` keeps its jobs. If it \
+                 refuses, run `{stop}` on its machine, and repeat this command"
             ));
         }
     }
     Ok(RunningNode { node, name, service: service.kind(), was_running, survives_reboot: at_boot.is_ok(), warnings })
 }
 
+/// Stops the node of this machine for good. Other machines with the same home directory keep theirs.
+pub(super) fn remove_service() -> Result<(), Failure> {
+    let files = ServiceFiles::of_user()?;
+    if files.read_settings()?.is_none() {
+        return Err(Failure::new(
+            Kind::NotFound,
+            "this user has no service of `flockwork add` or `flockwork node --install` here",
+        ));
+    }
+    note("stopping the node; its jobs continue elsewhere");
+    detached::remove_from_crontab(&files).map_err(failed)?;
+    detached::stop(&files).map_err(|error| failed(format!("cannot stop the node: {error}")))?;
+    let systemd = Systemd::find(&files).filter(|systemd| systemd.has_own_unit());
+    systemd.map(|systemd| systemd.control("stop")).transpose().map_err(failed)?;
+    files.write_settings(None)?;
+    systemd.filter(|_| !files.is_unit_needed()).map_or(Ok(()), |systemd| systemd.control("disable").map_err(failed))
+}
+
 fn new_settings(request: InstallRequest, earlier: Option<&ServiceSettings>, files: &ServiceFiles) -> ServiceSettings {
     let InstallRequest { invite, cluster_options, options } = request;
     let options = earlier.filter(|_| options.is_empty()).map_or(options, |earlier| earlier.options.clone());
-    let mut path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
-    // Jobs call `flockwork`, too.
-    if let Some(dir) = files.program().parent().and_then(Path::to_str)
-        && !path.split(':').any(|known| known == dir)
-    {
-        path = format!("{dir}:{path}");
-    }
-    let defaults = cluster_options.into_iter().chain(files.data_dir_option()).collect();
-    ServiceSettings { invite, defaults, options, path }
+    let variables = login_shell::variables();
+    let path = login_shell::path(&variables, &files.program(), &files.home);
+    let (invite, defaults) = match earlier.filter(|_| invite.is_empty()) {
+        Some(earlier) => (earlier.invite.clone(), earlier.defaults.clone()),
+        None => (invite, cluster_options.into_iter().chain(files.data_dir_option()).collect()),
+    };
+    ServiceSettings { invite, defaults, options, path, variables }
 }
 
-/// Checks the settings as the node would. A running node would otherwise fail only at its next start.
-fn check_settings(program: &Path, settings: &ServiceSettings, files: &ServiceFiles) -> Result<(), Failure> {
-    let output = with_settings(program, &["config", "show"], settings, files).stdin(Stdio::null()).output();
+/// Checks the settings as the node would. A running node would otherwise fail only at its next start. Returns the
+/// names of `inherit_env`.
+fn check_settings(program: &Path, settings: &ServiceSettings, files: &ServiceFiles) -> Result<Vec<String>, Failure> {
+    let output =
+        with_settings(program, &["config", "show", "--output", "json"], settings, files).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(format!("cannot check the settings: {error}")))?;
     if output.status.success() {
-        return Ok(());
+        let mut shown: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+        return Ok(serde_json::from_value(shown["node"]["inherit_env"]["value"].take())?);
     }
     let failure = last_failure(&String::from_utf8_lossy(&output.stderr));
     Err(failure.unwrap_or_else(|| failed(format!("the check of the settings ended with {}", output.status))))
 }
 
-/// Moves the copied program to its place, unless a newer version is there. Returns whether the program has changed.
+/// Copies this program to its place, unless a newer version is there. Returns whether the program has changed.
 fn install_program(own: &Path, target: &Path) -> Result<bool, Failure> {
-    if target.canonicalize().is_ok_and(|target| target == own) {
+    if target.canonicalize().is_ok_and(|target| target == own)
+        || binary::sha256(target).is_ok_and(|hash| binary::sha256(own).ok() == Some(hash))
+    {
         return Ok(false);
     }
     let installed = tools::run(&target.to_string_lossy(), &["--version"]).unwrap_or_default();
@@ -153,8 +185,15 @@ fn install_program(own: &Path, target: &Path) -> Result<bool, Failure> {
         return Err(failed(format!("{} has version {installed}, which is newer than {copied}", target.display()))
             .with_hint("run `flockwork add` with the newer version"));
     }
-    let synced = fs::File::open(own).and_then(|file| file.sync_all());
-    synced.and_then(|()| fs::rename(own, target)).map_err(cannot_write(target))?;
+    let (dir, copy) = (target.parent().unwrap_or(target), binary::temporary_path(target));
+    let installed = if own.parent() == Some(dir) {
+        binary::install(own, target)
+    } else {
+        fs::create_dir_all(dir).and_then(|()| fs::copy(own, &copy)).and_then(|_| binary::install(&copy, target))
+    };
+    // There may be no copy.
+    let _ = fs::remove_file(copy);
+    installed.map_err(cannot_write(target))?;
     Ok(true)
 }
 
@@ -292,7 +331,7 @@ fn ends_at_logout() -> Failure {
 }
 
 /// Returns the last error that this program has printed into `log`, with its hint.
-fn last_failure(log: &str) -> Option<Failure> {
+pub fn last_failure(log: &str) -> Option<Failure> {
     let lines: Vec<&str> = log.lines().collect();
     let at = lines.iter().rposition(|line| line.starts_with("error: "))?;
     let hint = lines.get(at + 1).and_then(|line| line.strip_prefix("hint: ")).map(str::to_owned);

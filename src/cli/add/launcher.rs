@@ -12,6 +12,11 @@ use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
 use crate::access::invites::{JOIN_VARIABLE, own_address_towards};
 use crate::output::error::{Failure, Kind};
 
+/// Tells a node that its options come from the settings of a service.
+const SERVICE_VARIABLE: &str = "FLOCKWORK_SERVICE";
+
+const NODE_WORDS: [&str; 3] = ["node", "--output", "json"];
+
 /// Replaces this process by the node. Returns only after a failure.
 pub(super) fn become_node(files: &ServiceFiles) -> Failure {
     match node_command(files) {
@@ -31,18 +36,21 @@ fn node_command(files: &ServiceFiles) -> Result<Command, Failure> {
     let announcement = private::file_options().write(true).create(true).truncate(true).open(&path);
     let announcement = announcement.map_err(cannot_write(&path))?;
     // After a boot, a service of a user or of cron can start before the network. The node would choose loopback then.
-    let members = parse_invite(&settings.invite)?.addresses;
-    if !members.iter().any(|member| own_address_towards(member).is_some()) {
+    let members = parse_invite(&settings.invite)?.map(|invite| invite.addresses).unwrap_or_default();
+    if !members.is_empty() && !members.iter().any(|member| own_address_towards(member).is_some()) {
         let message = format!("this machine has no route to the cluster at {}", members.join(", "));
         return Err(Failure::new(Kind::Unreachable, message));
     }
-    let mut command = with_settings(&files.program(), &["node", "--output", "json"], &settings, files);
+    let mut command = with_settings(&files.program(), &NODE_WORDS, &settings, files);
     command.stdout(announcement);
     Ok(command)
 }
 
-pub(super) fn parse_invite(text: &str) -> Result<Invite, Failure> {
-    text.parse().map_err(|error| Failure::usage(format!("the invite of the service: {error}")))
+pub(super) fn parse_invite(text: &str) -> Result<Option<Invite>, Failure> {
+    (!text.is_empty())
+        .then(|| text.parse())
+        .transpose()
+        .map_err(|error| Failure::usage(format!("the invite of the service: {error}")))
 }
 
 /// Returns a call of `program` with the options and the environment of the node.
@@ -61,6 +69,20 @@ pub(super) fn with_settings(
             command.env_remove(name);
         }
     }
+    command.envs(&settings.variables).env(SERVICE_VARIABLE, "1");
     command.env(JOIN_VARIABLE, &settings.invite).env("PATH", &settings.path).current_dir(&files.home);
     command
+}
+
+/// Returns the call of `program` with which the node of this process would start now.
+pub fn restart_command(program: &Path) -> Result<Command, Failure> {
+    let files = std::env::var_os(SERVICE_VARIABLE).map(|_| ServiceFiles::of_user()).transpose()?;
+    let settings = files.as_ref().map(ServiceFiles::read_settings).transpose()?.flatten();
+    let mut command = Command::new(program);
+    match files.zip(settings) {
+        Some((files, settings)) => command = with_settings(program, &NODE_WORDS, &settings, &files),
+        None => _ = command.args(std::env::args_os().skip(1)),
+    }
+    command.arg0(std::env::args_os().next().unwrap_or_default());
+    Ok(command)
 }

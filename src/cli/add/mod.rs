@@ -13,10 +13,12 @@
 
 pub(super) mod command;
 mod detached;
-mod installer;
-mod launcher;
+pub(super) mod installer;
+pub(super) mod launcher;
+mod login_shell;
 mod messages;
 mod node_options;
+pub(super) mod own_machine;
 mod program;
 mod service_files;
 mod ssh;

@@ -4,6 +4,7 @@
 //!   share a home directory, and no text of the user needs the quoting of systemd or cron.
 //! - The paths depend only on the user and on `HOME`, because SSH, systemd and cron set different variables.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -24,7 +25,7 @@ const DATA_FOLDER: &str = ".local/share/flockwork";
 /// How the service starts its node. It has no `Debug`, because the invite is secret until it ends.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ServiceSettings {
-    /// After its end, the invite still names the cluster and the addresses of members.
+    /// After its end, the invite still names the cluster and the addresses of members. The first node has none.
     pub(super) invite: String,
     /// Options of `flockwork node`, each as `--name=value`, that apply unless `options` sets them.
     pub(super) defaults: Vec<String>,
@@ -32,6 +33,9 @@ pub(super) struct ServiceSettings {
     pub(super) options: Vec<String>,
     /// `PATH` of the node and its jobs.
     pub(super) path: String,
+    /// The values that a login gives to the variables of `--inherit-env`.
+    #[serde(default)]
+    pub(super) variables: BTreeMap<String, String>,
 }
 
 /// The places of this user's service on this machine.
@@ -98,6 +102,12 @@ impl ServiceFiles {
     /// The file that the installer locks.
     pub(super) fn install_lock(&self) -> PathBuf {
         self.dir.join("install.lock")
+    }
+
+    /// Whether a machine with this home directory has a service. All of them share the unit of the user.
+    pub(super) fn is_unit_needed(&self) -> bool {
+        let dirs = shared_home::all_paths(&self.home.join(DATA_FOLDER), "service");
+        !self.is_root && dirs.iter().any(|dir| dir.join("settings.json").exists())
     }
 
     fn settings(&self) -> PathBuf {

@@ -85,6 +85,14 @@ pub(super) fn needs_prompt(failure: &Failure) -> bool {
     ["Permission denied", "Host key verification failed"].iter().any(|text| failure.message.contains(text))
 }
 
+/// Whether a server has closed the connection before the login, as it does beyond its `MaxStartups`.
+pub(super) fn was_dropped(failure: &Failure) -> bool {
+    !needs_prompt(failure)
+        && ["exchange_identification", "Connection closed by", "Connection reset by"]
+            .iter()
+            .any(|text| failure.message.contains(text))
+}
+
 /// The last lines that `ssh` and the host have written to standard error.
 #[derive(Debug, Default)]
 struct ErrorLines {

@@ -45,6 +45,10 @@ impl<'a> Systemd<'a> {
         }
     }
 
+    pub(super) fn has_own_unit(self) -> bool {
+        fs::read(self.unit_path()).is_ok_and(|unit| unit.starts_with(HEADER.as_bytes()))
+    }
+
     pub(super) fn is_running(self) -> bool {
         self.systemctl(&["is-active", UNIT_NAME]).is_ok()
     }
@@ -52,7 +56,16 @@ impl<'a> Systemd<'a> {
     /// Writes the unit. A running node is not affected.
     pub(super) fn write_unit(self) -> Result<(), Failure> {
         let (path, text) = (self.unit_path(), unit(self.0.is_root));
-        if !fs::read(&path).is_ok_and(|written| written == text.as_bytes()) {
+        let is_written = fs::read(&path).is_ok_and(|written| written == text.as_bytes());
+        // A reload can take the GPUs from running containers.
+        if is_written
+            && !self
+                .systemctl(&["show", "--property=NeedDaemonReload", UNIT_NAME])
+                .is_ok_and(|line| line.ends_with("=yes"))
+        {
+            return Ok(());
+        }
+        if !is_written {
             path.parent()
                 .map_or(Ok(()), fs::create_dir_all)
                 .and_then(|()| private::replace(&path, text.as_bytes()))
@@ -129,6 +142,7 @@ Delegate=yes
 OOMPolicy=continue
 TasksMax=infinity
 LimitNOFILE=65536
+LimitMEMLOCK=infinity
 
 [Install]
 WantedBy={target}.target

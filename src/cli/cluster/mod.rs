@@ -4,4 +4,5 @@ pub(super) mod autoscale;
 pub(super) mod cut;
 pub(super) mod merges;
 pub(super) mod nodes;
+pub(super) mod restart;
 pub(super) mod status;

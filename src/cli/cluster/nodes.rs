@@ -410,13 +410,14 @@ pub(crate) async fn forget(session: &Session, args: &NodeNameArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// Returns the node that `text` names, and a client of that node only, because a node accepts `drain` only for itself.
-/// For a node that cannot be dialled, any node passes the requests on.
+/// Returns the node that `text` names, and a client that reaches it. Older nodes accept `drain` only for themselves.
 async fn find(session: &Session, text: &str) -> Result<(Node, Client), Failure> {
-    let node = named(&session.client()?, text).await?;
-    let address = std::slice::from_ref(&node.addresses.http);
-    let itself = if node.path.is_indirect { session.client()? } else { session.client_of(address)? };
-    Ok((node, itself))
+    let client = session.client()?;
+    let node = named(&client, text).await?;
+    let asked = client.ask(&Request::get(format!("/v1/nodes/{}/drain", node.id))).await;
+    let is_refused = !node.path.is_indirect && asked.is_err_and(|failure| failure.kind == Kind::Refused);
+    let client = if is_refused { session.client_of(std::slice::from_ref(&node.addresses.http))? } else { client };
+    Ok((node, client))
 }
 
 /// Returns the node at the first address of `--addr`, and a client of that node only. The client uses this address, which

@@ -25,7 +25,7 @@ use flockwork_model::time::duration;
 use std::time::Duration;
 
 use super::own_address;
-use super::remembered::{Remembered, Start};
+use super::remembered::{self, Remembered, Start};
 use crate::access::invites;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
@@ -40,6 +40,15 @@ const DATA_DIR_NAME: &str = "node";
 /// `flockwork node`.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
+    /// Run the node as a service with these options, also after a reboot, and return when it is ready
+    #[arg(long)]
+    pub(crate) install: bool,
+    /// Stop the service of this machine's node, and do not start it again. Its data stays
+    #[arg(long, conflicts_with = "install")]
+    pub(crate) uninstall: bool,
+    /// Only say whether this binary can take over from a node with these facts
+    #[arg(long, hide = true, value_name = "JSON")]
+    pub check_restart: Option<String>,
     #[command(flatten)]
     pub(crate) settings: NodeFlags,
     /// Format of the log on standard error; FLOCKWORK_LOG sets its level
@@ -116,6 +125,9 @@ pub(crate) struct NodeFlags {
     /// Label that jobs can select with --require. May be repeated
     #[arg(long = "label", value_name = "K=V", value_parser = key_value)]
     labels: Option<Vec<(String, String)>>,
+    /// Variable of the node that all jobs get unless they set it, such as HTTPS_PROXY. May be repeated
+    #[arg(long, value_name = "NAME", env = "FLOCKWORK_INHERIT_ENV", value_delimiter = ',')]
+    inherit_env: Option<Vec<String>>,
     /// Set of timings for the network between the nodes: local, lan or wan [default: lan]
     #[arg(long, value_name = "PROFILE", env = "FLOCKWORK_PROFILE", value_parser = profile)]
     profile: Option<Profile>,
@@ -164,12 +176,12 @@ pub(crate) struct NodeFlags {
 pub struct NodePlan {
     pub(crate) name: Setting<Option<String>>,
     pub data_dir: Setting<PathBuf>,
-    pub(crate) listen: Setting<SocketAddr>,
+    pub listen: Setting<SocketAddr>,
     pub http: Setting<SocketAddr>,
     pub(crate) advertise: Setting<Option<String>>,
     pub(crate) seeds: Setting<Vec<String>>,
     /// Not shown by `config show`, because it is secret.
-    join: Option<Invite>,
+    pub(crate) join: Option<Invite>,
     pub(crate) slots: Setting<Option<u32>>,
     pub(crate) cpus: Setting<Option<Cpus>>,
     pub(crate) memory: Setting<Option<Memory>>,
@@ -193,8 +205,11 @@ pub struct NodePlan {
     pub docker: Setting<String>,
     pub(crate) allow_hosts: Setting<Vec<String>>,
     pub insecure: Setting<bool>,
+    pub inherit_env: Setting<Vec<String>>,
     /// The hosts in `listen` and `http` as the user wrote them, before they were resolved.
     own_hosts: [String; 2],
+    /// Their ports, if the user wrote no host.
+    ports_alone: [Option<u16>; 2],
     /// Whether the node would listen on loopback only because no option and no invite names a host.
     pub(super) is_on_loopback_by_default: bool,
     remembered: Remembered,
@@ -211,6 +226,9 @@ impl NodePlan {
             .map(crate::settings::config::with_home);
         let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
         let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
+        let join = join.or_else(|| {
+            remembered::pending_invite(&data_dir.value).filter(|_| !flags.reset_options && !flags.insecure)
+        });
         let start = Start {
             data_dir: &data_dir.value,
             invite_addresses: join.as_ref().map_or(&[], |invite| &invite.addresses),
@@ -241,6 +259,34 @@ impl NodePlan {
         self.remembered.store();
     }
 
+    /// Lets the next start try the invite again, instead of founding a cluster.
+    pub fn remember_failed_join(&self) {
+        self.join.iter().for_each(|invite| self.remembered.store_pending(invite));
+    }
+
+    /// The options of this start and those that it remembers, as words of a command line.
+    pub(crate) fn option_words(&self) -> Vec<String> {
+        self.remembered.words()
+    }
+
+    /// The settings that a node with running pods cannot change. An address counts only if it was given.
+    pub fn fixed_settings(&self) -> BTreeMap<String, serde_json::Value> {
+        const ADDRESSES: [&str; 3] = ["listen", "http", "advertise"];
+        const OTHERS: [&str; 8] =
+            ["name", "data_dir", "insecure", "cluster", "replicas", "partitions", "forget_after", "gpus"];
+        let fixed = self.entries().into_iter().filter(|(name, ..)| ADDRESSES.contains(name) || OTHERS.contains(name));
+        let value_of = |(name, value, source): (&str, Option<serde_json::Value>, Source)| {
+            let is_found = ADDRESSES.contains(&name) && matches!(source, Source::Default | Source::Remembered);
+            // Without a host, the node finds its address by its routes.
+            let port = [("listen", &self.ports_alone[0]), ("http", &self.ports_alone[1])]
+                .into_iter()
+                .find(|(of, _)| *of == name);
+            let value = port.and_then(|(_, port)| Some(format!(":{}", (*port)?).into())).or(value);
+            (name.to_owned(), value.filter(|_| !is_found).unwrap_or_default())
+        };
+        fixed.map(value_of).collect()
+    }
+
     /// Like [`settle`](Self::settle), for `flags` that include the remembered options.
     fn from_all(
         flags: NodeFlags,
@@ -263,6 +309,7 @@ impl NodePlan {
             host => host.unwrap_or(Ipv4Addr::LOCALHOST.into()),
         };
         let is_on_loopback_by_default = default_host.is_loopback() && port_alone(&listen.value).is_some();
+        let ports_alone = [&listen, &http].map(|setting| port_alone(&setting.value));
         let with_host =
             |text: String| port_alone(&text).map_or(text, |port| SocketAddr::new(default_host, port).to_string());
         let (listen, http) = (listen.map(with_host), http.map(with_host));
@@ -271,6 +318,7 @@ impl NodePlan {
             name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
             data_dir,
             is_on_loopback_by_default,
+            ports_alone,
             remembered,
             own_hosts: [&listen, &http].map(|setting| host_in(&setting.value).to_owned()),
             listen: address("listen", listen)?,
@@ -336,6 +384,7 @@ impl NodePlan {
             ),
             docker: sources.settle("docker", flags.docker, file.docker, default_docker()),
             allow_hosts: sources.settle("allow_hosts", flags.allow_hosts, file.allow_hosts, Vec::new()),
+            inherit_env: sources.settle("inherit_env", flags.inherit_env, file.inherit_env, Vec::new()),
             insecure: sources.settle("insecure", insecure.filter(|_| was_typed), file.insecure, false),
         };
         plan.check()?;
@@ -375,6 +424,18 @@ impl NodePlan {
         if let Some(wrong) = self.allow_hosts.value.iter().find(|name| name.contains([':', '/', '*', ' '])) {
             return Err(Failure::usage(format!(
                 "--allow-host {wrong}: write a host name alone, for instance build.example"
+            )));
+        }
+        let is_name = |name: &str| {
+            !name.is_empty()
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+                && !name.starts_with("FLOCKWORK_")
+        };
+        let is_set_by_node =
+            |name: &str| ["PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "CUDA_VISIBLE_DEVICES"].contains(&name);
+        if let Some(wrong) = self.inherit_env.value.iter().find(|name| !is_name(name) || is_set_by_node(name)) {
+            return Err(Failure::usage(format!(
+                "--inherit-env {wrong}: name a variable that the node does not set, such as HTTPS_PROXY"
             )));
         }
         if self.only_when.value.as_ref().is_some_and(|command| command.trim().is_empty()) {
@@ -478,6 +539,7 @@ impl NodePlan {
             entry("cache_limit", &self.cache_limit),
             entry("docker", &self.docker),
             entry("allow_hosts", &self.allow_hosts),
+            entry("inherit_env", &self.inherit_env),
             entry("insecure", &self.insecure),
         ]
     }

@@ -2,13 +2,13 @@
 //!
 //! - A node that knows members on other machines does not listen on loopback by default. This also covers the data
 //!   directories of version 0.2.0, which have no remembered options.
-//! - If the machine no longer has a remembered address, the node listens for members on the address that reaches them, and
-//!   for clients on all addresses. The ports stay.
+//! - If the machine no longer has a remembered address, the node listens for members on the address that reaches them.
+//!   The address for clients follows if it was the same one, and else becomes loopback. The ports stay.
 //! - An address that the user gives for this start stays. So do the addresses of an insecure node: everyone who reaches it
 //!   can run commands.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use flockwork_io::store::LastAddresses;
 use flockwork_model::reach::node_of_alias;
@@ -21,28 +21,33 @@ use crate::settings::config::{Setting, Source};
 
 /// Changes the addresses in `plan` where that is needed, and tells the user.
 pub(super) fn adapt(plan: &mut NodePlan) -> Result<(), Failure> {
-    let is_secure = !plan.insecure.value;
-    let old_http = plan.http.value;
-    if is_secure && widen_if_gone(&mut plan.http) {
+    let (old_http, old_listen) = (plan.http.value, plan.listen.value);
+    adapt_listen(plan)?;
+    if !plan.insecure.value && was_lost(&plan.http) {
+        let follows = old_http.ip() == old_listen.ip();
+        plan.http.value.set_ip(if follows { plan.listen.value.ip() } else { Ipv4Addr::LOCALHOST.into() });
         note_replaced("http", old_http, plan.http.value);
     }
-    let old = plan.listen.value;
-    let is_widened = is_secure && widen_if_gone(&mut plan.listen);
-    if !is_widened && !plan.is_on_loopback_by_default {
+    Ok(())
+}
+
+fn adapt_listen(plan: &mut NodePlan) -> Result<(), Failure> {
+    let (is_secure, old) = (!plan.insecure.value, plan.listen.value);
+    let is_lost = is_secure && was_lost(&plan.listen);
+    if !is_lost && !plan.is_on_loopback_by_default {
         return Ok(());
     }
     let last = LastAddresses::read(&plan.data_dir.value);
     let members = last.iter().flat_map(|last| &last.members).filter(|member| !member.ip().is_loopback());
     let members = members.filter(|member| node_of_alias(**member).is_none());
     let members: Vec<String> = members.map(SocketAddr::to_string).collect();
-    if is_widened {
+    if is_lost {
         if plan.advertise.source == Source::Remembered && plan.advertise.value == Some(old.ip().to_string()) {
             plan.advertise.value = None;
         }
-        if plan.advertise.value.is_none() {
-            let others = [members, plan.seeds.value.clone(), vec![old.to_string()]].concat();
-            plan.listen.value.set_ip(address_towards(&others)?);
-        }
+        let advertised = plan.advertise.value.iter().map(|host| format!("{host}:{}", old.port())).collect();
+        let others = [advertised, members, plan.seeds.value.clone(), vec![old.to_string()]].concat();
+        plan.listen.value.set_ip(address_towards(&others)?);
         note_replaced("listen", old, plan.listen.value);
     } else if !members.is_empty() && is_secure {
         let own = last.and_then(|last| last.own).filter(|own| !own.ip().is_loopback());
@@ -56,17 +61,8 @@ pub(super) fn adapt(plan: &mut NodePlan) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Replaces a remembered address that this machine no longer has by all addresses. Returns whether it did.
-fn widen_if_gone(setting: &mut Setting<SocketAddr>) -> bool {
-    let old = setting.value;
-    if setting.source != Source::Remembered || !is_gone(old) {
-        return false;
-    }
-    setting.value = SocketAddr::new(
-        if old.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() },
-        old.port(),
-    );
-    true
+fn was_lost(setting: &Setting<SocketAddr>) -> bool {
+    setting.source == Source::Remembered && is_gone(setting.value)
 }
 
 fn note_replaced(option: &str, old: SocketAddr, new: SocketAddr) {

@@ -4,7 +4,8 @@
 //! - The options in [`CLUSTER_TIES`] apply until they are given again. The others apply only to a start without options,
 //!   so a script that drops an option gets the default.
 //! - The settings file has precedence over a stored option.
-//! - The options in [`NEVER_STORED`] are neither written nor read. Of an invite, only the addresses are stored.
+//! - The options in [`NEVER_STORED`] are neither written nor read. Of an invite, only the addresses are stored,
+//!   unless the node has failed to join with it.
 //! - `--insecure` never opens an address that was given for a secure node.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
 use flockwork_io::private;
+use flockwork_model::invite::Invite;
 use serde::{Deserialize, Serialize};
 
 use super::options::NodeFlags;
@@ -23,6 +25,7 @@ use crate::output::render::note;
 use crate::settings::config::Sources;
 
 const FILE_NAME: &str = "options.json";
+const PENDING_INVITE_FILE: &str = "pending-invite";
 const VERSION: u32 = 1;
 
 /// The options that tie a node to its cluster.
@@ -141,6 +144,8 @@ impl Remembered {
 
     /// Stores the options for the next start. Call this only while the node holds the lock of its data directory.
     pub(super) fn store(&self) {
+        // Most nodes have no such file.
+        let _ = std::fs::remove_file(self.path.with_file_name(PENDING_INVITE_FILE));
         if self.next == self.last {
             return;
         }
@@ -149,6 +154,22 @@ impl Remembered {
             note(&format!("warning: the next start needs the same options: {}: {error}", self.path.display()));
         }
     }
+
+    pub(super) fn store_pending(&self, invite: &Invite) {
+        self.store();
+        if private::replace(&self.path.with_file_name(PENDING_INVITE_FILE), invite.to_string().as_bytes()).is_ok() {
+            note("the next start tries to join again; with --reset-options it founds a cluster instead");
+        }
+    }
+
+    pub(super) fn words(&self) -> Vec<String> {
+        words(&self.next.options).collect()
+    }
+}
+
+/// The invite with which the last start has failed to join.
+pub(super) fn pending_invite(data_dir: &Path) -> Option<Invite> {
+    std::fs::read_to_string(data_dir.join(PENDING_INVITE_FILE)).ok()?.parse().ok()
 }
 
 fn read_file(path: &Path) -> Result<Stored, Failure> {

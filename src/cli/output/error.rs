@@ -11,7 +11,7 @@ use super::render::{printable, write_stderr};
 /// The exit codes of the program. `run` and `wait` also return the exit code of the job.
 pub mod exit {
     pub const SUCCESS: u8 = 0;
-    pub(crate) const FAILED: u8 = 1;
+    pub const FAILED: u8 = 1;
     pub(crate) const USAGE: u8 = 2;
     pub(crate) const NOT_FOUND: u8 = 3;
     pub(crate) const REFUSED: u8 = 4;
@@ -52,9 +52,9 @@ pub struct Failure {
     /// The cause.
     pub(crate) kind: Kind,
     /// The error, on one line.
-    pub(crate) message: String,
+    pub message: String,
     /// Advice on how to correct the error.
-    pub(crate) hint: Option<String>,
+    pub hint: Option<String>,
     /// The field of the request that a node has refused.
     pub(crate) field: Option<String>,
 }
@@ -90,6 +90,15 @@ impl Failure {
     #[must_use]
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
+    }
+
+    /// Says how to follow submitted jobs again, if the cluster has gone out of reach.
+    pub(crate) fn while_waiting_for(self, ids: &[String]) -> Self {
+        match ids {
+            _ if self.kind != Kind::Unreachable => self,
+            [id] => self.with_hint(format!("the job is not affected: `flockwork wait {id}` waits again")),
+            _ => self.with_hint("the jobs are not affected: `flockwork wait` with their ids waits again"),
+        }
     }
 
     /// Returns the exit code for this kind of failure.

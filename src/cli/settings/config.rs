@@ -87,6 +87,7 @@ pub(crate) struct NodeSettings {
     pub(crate) cache_limit: Option<Memory>,
     pub(crate) docker: Option<String>,
     pub(crate) allow_hosts: Option<Vec<String>>,
+    pub(crate) inherit_env: Option<Vec<String>>,
     pub(crate) insecure: Option<bool>,
     /// Timings that replace those of the profile.
     pub(crate) timing: toml::Table,

@@ -148,7 +148,8 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         return Ok(code);
     }
     let ids: Vec<String> = steps.into_iter().map(|(_, id)| id).collect();
-    let of_steps = report_many(&client, id.as_deref().map(short_id), &ids, ids.len(), None, code).await?;
+    let of_steps = report_many(&client, id.as_deref().map(short_id), &ids, ids.len(), None, code).await;
+    let of_steps = of_steps.map_err(|failure| failure.while_waiting_for(id.as_slice()))?;
     let Some(id) = id else { return Ok(of_steps) };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.
     let (flow, _) = wait_once(&client, &id, None).await?;

@@ -183,12 +183,13 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if !args.wait {
         return Ok(code);
     }
-    match ids.as_slice() {
+    let waited = match ids.as_slice() {
         [] => Ok(code),
         arrays if is_array => report_arrays(&client, arrays, code).await,
-        [id] if is_single => Ok(report_end(&wait_once(&client, id, None).await?.0)),
+        [id] if is_single => wait_once(&client, id, None).await.map(|ended| report_end(&ended.0)),
         _ => report_many(&client, selection_by_name(args), &ids, outcomes.len(), events.as_mut(), code).await,
-    }
+    };
+    waited.map_err(|failure| failure.while_waiting_for(&ids))
 }
 
 /// Returns the option of `ps` that selects the submitted jobs, if they have a name.

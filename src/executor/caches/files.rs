@@ -5,6 +5,8 @@
 //! - A file that was changed on the disk is never handed out again.
 //! - Each start of a node begins with an empty cache. So no file needs a sync to survive a loss of power.
 
+pub(crate) mod handover;
+
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
@@ -15,6 +17,7 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::{entries_of, remove_dir};
 use crate::files::cannot_write;
@@ -77,10 +80,25 @@ impl Entry {
 #[derive(Debug)]
 pub(crate) struct CachedFile {
     place: Place,
-    original: Metadata,
+    original: Original,
     is_damaged: AtomicBool,
     /// The files of the cache to which a directory has hard links.
-    _parts: Vec<Arc<Self>>,
+    parts: Vec<Arc<Self>>,
+}
+
+/// The state of a file after its download.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Original {
+    size: u64,
+    modified: (i64, i64),
+    /// The mode and the owner.
+    rights: (u32, u32),
+}
+
+impl From<&Metadata> for Original {
+    fn from(file: &Metadata) -> Self {
+        Self { size: file.len(), modified: (file.mtime(), file.mtime_nsec()), rights: (file.mode(), file.uid()) }
+    }
 }
 
 impl CachedFile {
@@ -89,7 +107,7 @@ impl CachedFile {
     }
 
     pub(crate) fn size(&self) -> u64 {
-        self.original.len()
+        self.original.size
     }
 
     /// Whether a process has written to the file. Blocks.
@@ -99,9 +117,8 @@ impl CachedFile {
 
     /// Whether the file is as it was fetched. If not, the cache fetches it again for the next job. Blocks.
     pub(crate) fn check(&self) -> bool {
-        let rights = |file: &Metadata| (file.mode(), file.uid());
         let is_intact = fs::symlink_metadata(self.path())
-            .is_ok_and(|found| self.has_content_of(&found) && rights(&found) == rights(&self.original));
+            .is_ok_and(|found| self.has_content_of(&found) && Original::from(&found).rights == self.original.rights);
         self.is_damaged.fetch_or(!is_intact, Ordering::Relaxed);
         is_intact
     }
@@ -111,13 +128,13 @@ impl CachedFile {
             // The directory got its time after all its files.
             let is_intact = |found: Metadata| {
                 !found.is_file()
-                    || found.modified().ok() <= self.original.modified().ok() && found.permissions().readonly()
+                    || Original::from(&found).modified <= self.original.modified && found.permissions().readonly()
             };
             let is_intact = paths_below(self.path()).iter().all(|path| path.symlink_metadata().is_ok_and(is_intact));
             self.is_damaged.fetch_or(!is_intact, Ordering::Relaxed);
             return is_intact;
         }
-        found.len() == self.original.len() && found.modified().ok() == self.original.modified().ok()
+        found.len() == self.original.size && Original::from(found).modified == self.original.modified
     }
 }
 
@@ -196,11 +213,11 @@ impl FileCache {
         let completed = self.on_thread(move || {
             written.set_permissions(fs::Permissions::from_mode(if is_executable { 0o555 } else { 0o444 }))?;
             written.set_modified(SystemTime::now() - BACKDATING)?;
-            let original = written.metadata()?;
+            let original = Original::from(&written.metadata()?);
             close_written(written, &place.path, None)?;
             // A client can state any size.
-            place.resize(bytes_on_disk(original.len()));
-            Ok(CachedFile { place, original, is_damaged: AtomicBool::new(false), _parts: Vec::new() })
+            place.resize(bytes_on_disk(original.size));
+            Ok(CachedFile { place, original, is_damaged: AtomicBool::new(false), parts: Vec::new() })
         });
         Ok(Some(Arc::clone(slot.insert(Arc::new(completed.await?)))))
     }
@@ -244,10 +261,10 @@ impl FileCache {
             fs::File::open(&place.path)?.set_modified(SystemTime::now())?;
             std::thread::sleep(STAMP_TICK);
             Ok(CachedFile {
-                original: place.path.metadata()?,
+                original: Original::from(&place.path.metadata()?),
                 place,
                 is_damaged: AtomicBool::new(false),
-                _parts: parts,
+                parts,
             })
         });
         Ok(Arc::clone(slot.insert(Arc::new(completed.await?))))

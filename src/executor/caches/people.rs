@@ -143,6 +143,18 @@ impl CacheDirs {
         Ok(Some(dir))
     }
 
+    /// Returns the directory that a pod has had before a restart of the node.
+    pub(crate) fn find(&self, files: &Path) -> Option<Arc<CacheDir>> {
+        let state = self.state.lock();
+        state
+            .current
+            .values()
+            .map(|current| &current.dir)
+            .chain(&state.retired)
+            .find(|dir| dir.files() == files)
+            .cloned()
+    }
+
     /// Whether new jobs still get this directory.
     pub(crate) fn is_current(&self, dir: &Arc<CacheDir>) -> bool {
         self.state.lock().current.values().any(|current| Arc::ptr_eq(&current.dir, dir))

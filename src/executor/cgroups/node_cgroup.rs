@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, PidfdFlags, Signal};
 use rustix::time::ClockId;
+use serde::{Deserialize, Serialize};
 
 use super::pod_cgroups::{self, PodCgroups};
 use crate::reaping::guard::GuardProgram;
@@ -27,7 +28,7 @@ use flockwork_io::machine::OwnGroups;
 use flockwork_io::procfs::Stat;
 
 /// The control group of this node.
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct NodeCgroup {
     /// The directory of this start. It may also contain the groups of single pods.
     base: PathBuf,
@@ -38,7 +39,7 @@ pub(crate) struct NodeCgroup {
 }
 
 /// A time since the machine was started, in the kernel's clock ticks (usually 10 ms), as in `/proc/<pid>/stat`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Tick(u64);
 
 impl Tick {

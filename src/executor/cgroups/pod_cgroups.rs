@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal};
+use serde::{Deserialize, Serialize};
 
 use super::cgroup_entry::{CgroupEntry, CgroupJoin};
 use crate::reaping::pod_marker::{self, NodeRunMarker};
@@ -63,7 +64,7 @@ const OTHER_PEOPLE_GROUP: &str = "others";
 const OTHER_PEOPLE_WEIGHT_DIVISOR: u32 = 4;
 
 /// Makes the control groups of a node's pods.
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PodCgroups {
     /// The parent directory of all pods' groups in the hierarchy with the memory controller.
     memory: Hierarchy,
@@ -72,6 +73,8 @@ pub(crate) struct PodCgroups {
     pids: Option<Hierarchy>,
     /// The same in the hierarchy of version 2, if it exists beside controllers of version 1.
     unified: Option<PathBuf>,
+    /// The controller that this node may not use, if it has only the other one. Both then name the same hierarchy.
+    missing: Option<String>,
 }
 
 /// Limits for all processes of a group together. Zero or `None` means no limit.
@@ -87,7 +90,7 @@ pub(crate) struct CgroupLimits {
 }
 
 /// Directory of a group, with the version of its hierarchy.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 enum Hierarchy {
     V1(PathBuf),
     V2(PathBuf),
@@ -126,7 +129,7 @@ impl Hierarchy {
 }
 
 /// The control group of one pod. [`end`](Self::end) kills all of its processes.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PodCgroup {
     memory: Hierarchy,
     cpu: Hierarchy,
@@ -165,16 +168,20 @@ impl PodCgroups {
     /// A text for people that says why not.
     pub(crate) fn find(own: OwnGroups, origin: &NodeRunMarker) -> Result<Self, String> {
         let name = format!("{}{:016x}", prefix_of(origin), origin.start);
-        let memory = find_controller("memory", own.memory, own.unified.as_deref(), &name)?;
-        let cpu = find_controller("cpu", own.cpu, own.unified.as_deref(), &name);
-        let cpu = cpu.inspect_err(|_| remove(memory.path()))?;
+        let memory = find_controller("memory", own.memory, own.unified.as_deref(), &name);
+        let (memory, cpu, missing) = match (memory, find_controller("cpu", own.cpu, own.unified.as_deref(), &name)) {
+            (Ok(memory), Ok(cpu)) => (memory, cpu, None),
+            (Ok(memory), Err(_)) => (memory.clone(), memory, Some("cpu".to_owned())),
+            (Err(_), Ok(cpu)) => (cpu.clone(), cpu, Some("memory".to_owned())),
+            (Err(why), Err(_)) => return Err(why),
+        };
         // Optional, because few jobs need it.
         let pids = find_controller("pids", own.pids, own.unified.as_deref(), &name).ok();
         let is_pure = matches!((&memory, &cpu), (Hierarchy::V2(_), Hierarchy::V2(_)));
         // Optional: it is used to count CPU time and to kill a group at once.
         let unified = own.unified.filter(|_| !is_pure).map(|group| group.join(&name));
         let unified = unified.filter(|base| make(base).is_ok() && base.join("cgroup.kill").exists());
-        let groups = Self { memory, cpu, pids, unified };
+        let groups = Self { memory, cpu, pids, unified, missing };
         // Finding the controllers has created these groups. Most nodes never need them.
         for base in groups.bases() {
             let _ = fs::remove_dir(base);
@@ -187,7 +194,9 @@ impl PodCgroups {
         let pids = self.pids.as_ref().map(|hierarchy| (hierarchy, "pids"));
         for (hierarchy, controller) in [(&self.memory, "memory"), (&self.cpu, "cpu")].into_iter().chain(pids) {
             make(hierarchy.path())?;
-            if let Hierarchy::V2(base) = hierarchy {
+            if let Hierarchy::V2(base) = hierarchy
+                && self.missing() != Some(controller)
+            {
                 enable_controller(base, controller)?;
             }
         }
@@ -206,17 +215,24 @@ impl PodCgroups {
             cpu: self.cpu.of(OTHER_PEOPLE_GROUP),
             pids: self.pids.as_ref().map(|hierarchy| hierarchy.of(OTHER_PEOPLE_GROUP)),
             unified: self.unified.as_ref().map(|base| base.join(OTHER_PEOPLE_GROUP)),
+            missing: self.missing.clone(),
         };
         self.open()?;
         others.open()?;
         match &others.cpu {
+            _ if self.missing() == Some("cpu") => {}
             Hierarchy::V1(dir) => fs::write(dir.join("cpu.shares"), (1_024 / OTHER_PEOPLE_WEIGHT_DIVISOR).to_string())?,
             Hierarchy::V2(dir) => fs::write(dir.join("cpu.weight"), (100 / OTHER_PEOPLE_WEIGHT_DIVISOR).to_string())?,
         }
-        if memory.bytes > 0 {
+        if memory.bytes > 0 && self.missing() != Some("memory") {
             others.memory.limit_memory(memory)?;
         }
         Ok(others)
+    }
+
+    /// The controller that this node may not use: `cpu` or `memory`.
+    pub(crate) fn missing(&self) -> Option<&str> {
+        self.missing.as_deref()
     }
 
     /// Whether the number of processes can be limited.
@@ -239,6 +255,11 @@ impl PodCgroups {
             unified: self.unified.as_ref().map(|base| base.join(pod)),
         };
         self.open()?;
+        let bounds = match self.missing() {
+            Some("cpu") => CgroupLimits { cpu_quota_us: None, ..bounds },
+            Some(_) => CgroupLimits { memory: Memory::default(), ..bounds },
+            None => bounds,
+        };
         let made = group.dirs().iter().try_for_each(|dir| make(dir)).and_then(|()| group.limit(bounds));
         if made.is_err() {
             group.dirs().iter().for_each(|dir| remove(dir));

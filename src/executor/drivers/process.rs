@@ -20,6 +20,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -34,17 +35,16 @@ use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::cgroups::pod_cgroups::PodCgroup;
 use crate::context::Core;
 use crate::files;
+use crate::handover::{Gate, Supervised};
 use crate::launch::account::Identity;
 use crate::launch::failure::node_cannot_start;
 use crate::launch::permits::with_permit;
 use crate::launch::spawn;
-use crate::output::log::AttemptLog;
 use crate::pod::Pod;
 use crate::reaping::pod_marker::{self, PodMarker};
 use crate::reaping::pod_processes::PodProcesses;
 use crate::reaping::{by_user, children};
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
-use crate::supervision::usage::MemorySamples;
 use crate::tunnels::entrance::Inside;
 use flockwork_io::isolated_users::is_isolated_user;
 use flockwork_io::log::{debug, error, warn};
@@ -124,6 +124,17 @@ impl Spawned {
     pub(crate) fn without_outputs(group: Pid, control: Option<PodCgroup>) -> Self {
         let [stdout, stderr] = [Vec::new(), Vec::new()].map(Output::Complete);
         Self { group, stdin: None, stdout, stderr, control, watched: None, has_exited: false }
+    }
+
+    /// A process that has outlasted a restart of the node, with the pipes that are still open.
+    pub(crate) fn adopted(
+        group: Pid,
+        stdin: Option<OwnedFd>,
+        outputs: [Option<OwnedFd>; 2],
+        control: Option<PodCgroup>,
+    ) -> Self {
+        let [stdout, stderr] = outputs.map(|pipe| pipe.map_or(Output::Complete(Vec::new()), Output::Open));
+        Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false }
     }
 
     /// Waits up to `timeout` for the end of the process. Blocks.
@@ -236,13 +247,13 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let input = spec.stdin.as_ref().map_or(&[][..], |stdin| &stdin.0);
     let (stdin, stdout, stderr) = (spawned.stdin, spawned.stdout, spawned.stderr);
     let mut outputs = std::pin::pin!(async {
-        let log = pod.own_output();
-        tokio::join!(store_output(stdout, log, Stream::Stdout), store_output(stderr, log, Stream::Stderr));
+        let store = |output, stream| store_output(output, pod, &core.gate, stream);
+        tokio::join!(store(stdout, Stream::Stdout), store(stderr, Stream::Stderr));
     });
     let own_input =
         stdin.as_ref().and_then(|pipe| std::fs::read_link(format!("/proc/self/fd/{}", pipe.as_raw_fd())).ok());
     let mut processes = PodProcesses::new(group, PodMarker { origin: core.origin.clone(), key: start.key });
-    let mut writing_input = std::pin::pin!(write_input(stdin, input));
+    let mut writing_input = std::pin::pin!(write_input(stdin, input, &pod.supervised, &core.gate));
     let mut exited = std::pin::pin!(async {
         if !spawned.has_exited {
             wait_for_exit(group).await;
@@ -253,12 +264,12 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let may_report_late = start.submission.task_of.is_some() && spec.queue_timeout.is_none();
     let mut short = std::pin::pin!(tokio::time::sleep(if may_report_late { QUICK_EXIT_OF_TASK } else { QUICK_EXIT }));
     let mut is_short = true;
-    let mut deadlines = PodDeadlines::new(core.config.stop_grace, &pod.stop, &pod.session, spec);
+    let mut deadlines =
+        PodDeadlines::new(core.config.stop_grace, &pod.stop, &pod.session, spec).since(pod.activity.begin());
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
-    pod.activity.begin();
     pod.entrance.open(Inside::Process(group));
-    let samples = MemorySamples::default();
+    let samples = &pod.supervised.samples;
     let mut sampling = std::pin::pin!(samples.keep_sampling(pod, group));
     let mut lift_cpu_limit = spawned.control.as_ref().filter(|_| spec.cpus.millis > 0).map(PodCgroup::lift_cpu_limit);
     loop {
@@ -266,7 +277,10 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             biased;
             () = &mut exited => break,
             step = deadlines.next_step() => match step {
-                StopStep::AskToEnd => Box::pin(processes.terminate(pod.rank.is_some())).await,
+                StopStep::AskToEnd => {
+                    pod.supervised.end(&core.gate).await;
+                    Box::pin(processes.terminate(pod.rank.is_some())).await;
+                }
                 StopStep::Kill => {
                     kill(group);
                     lift_cpu_limit.take().map(tokio::task::spawn_blocking);
@@ -285,9 +299,13 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             () = &mut short, if is_short => {
                 is_short = false;
                 pod.session.report_start();
+                if deadlines.cause().is_none() {
+                    pod.supervised.begin(group);
+                }
             }
         }
     }
+    pod.supervised.end(&core.gate).await;
     let cause = deadlines.cause();
     let rest = async {
         if cause.is_some() {
@@ -524,7 +542,8 @@ fn exit_of(status: ExitStatus) -> Exit {
 }
 
 /// Stores the pod's output in the log until the last writer closes the pipe.
-async fn store_output(output: Output, log: &Arc<AttemptLog>, stream: Stream) {
+async fn store_output(output: Output, pod: &Pod, gate: &Gate, stream: Stream) {
+    let log = pod.own_output();
     let warn = |error: io::Error| warn!(%error, "cannot write the output of a pod to disk");
     let pipe = match output {
         Output::Open(pipe) => pipe,
@@ -532,12 +551,14 @@ async fn store_output(output: Output, log: &Arc<AttemptLog>, stream: Stream) {
         Output::Complete(bytes) => return log.write(stream, bytes).await.0.unwrap_or_else(warn),
     };
     let Some(pipe) = non_blocking(pipe, Receiver::from_owned_fd_unchecked) else { return };
+    let pipe = pod.supervised.share_output(stream, pipe);
     let mut buffer = Vec::new();
     let mut has_warned = false;
     loop {
         if pipe.readable().await.is_err() {
             return;
         }
+        let _unfrozen = gate.read().await;
         buffer.reserve(MIN_READ_BYTES);
         match pipe.try_read_buf(&mut buffer) {
             Ok(0) => return,
@@ -563,14 +584,16 @@ async fn store_output(output: Output, log: &Arc<AttemptLog>, stream: Stream) {
 }
 
 /// Writes the pod's input and closes the pipe. If the pod closes its end early, the rest is dropped.
-async fn write_input(pipe: Option<OwnedFd>, mut input: &[u8]) {
+async fn write_input(pipe: Option<OwnedFd>, input: &[u8], supervised: &Supervised, gate: &Gate) {
     let Some(pipe) = pipe.and_then(|pipe| non_blocking(pipe, Sender::from_owned_fd_unchecked)) else { return };
-    while !input.is_empty() {
+    let (pipe, offset) = (supervised.share_input(pipe), &supervised.input_offset);
+    while let Some(input @ [_, ..]) = input.get(offset.load(Ordering::Relaxed)..) {
         if pipe.writable().await.is_err() {
             return;
         }
+        let _unfrozen = gate.read().await;
         match pipe.try_write(input) {
-            Ok(written) => input = &input[written..],
+            Ok(written) => _ = offset.fetch_add(written, Ordering::Relaxed),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
             Err(_) => return,
         }

@@ -56,7 +56,8 @@ impl CheckpointHook {
 
 /// Stores the files of the pod for each of its checkpoints.
 pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Infallible {
-    let mut save = Save { series: (key.claim, SaveKind::Files), serial: 0 };
+    let mut save =
+        pod.session.saves.recorded_files().unwrap_or(Save { series: (key.claim, SaveKind::Files), serial: 0 });
     let (mut checkpoints, mut waiting) = (pod.checkpoints.lock().take(), Vec::new());
     while let Some(checkpoints) = &mut checkpoints
         && checkpoints.recv_many(&mut waiting, usize::MAX).await > 0

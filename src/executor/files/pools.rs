@@ -28,6 +28,10 @@ impl WorkDirPools {
         self.public.is_none()
     }
 
+    pub(crate) fn all(&self) -> impl Iterator<Item = &WorkDirPool> {
+        [&self.private].into_iter().chain(&self.public)
+    }
+
     pub(crate) fn pool_for(&self, spec: &Spec) -> &WorkDirPool {
         self.public.as_ref().filter(|_| spec.user.is_some()).unwrap_or(&self.private)
     }

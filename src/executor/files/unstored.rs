@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::Gid;
 use rustix::process::getegid;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +23,7 @@ use super::search::find_with_fallback;
 use super::work_dirs::{self, WorkDir};
 use crate::Executor;
 use crate::context::Core;
-use crate::launch::account::{Identity, Rights};
+use crate::launch::account::Rights;
 use crate::launch::temporary_dir;
 use crate::output::log::AttemptLog;
 use crate::pod::Pod;
@@ -72,12 +71,12 @@ impl Manifest {
         let Spec { mut files_in, files_out, keep_output, user, submitted_by, token_id, .. } = pod.spec().clone();
         // A project decides where the temporary files are.
         files_in.retain(|path, _| path == "./");
-        let ids = |it: &Rights| (it.identity.uid, it.identity.gid, it.groups.iter().map(|gid| gid.as_raw()).collect());
+
         Self {
             key,
             spec: Spec { files_in, files_out, keep_output, user, submitted_by, token_id, ..Spec::default() },
             cwd: pod.facts.cwd.get().cloned().unwrap_or_default(),
-            user: pod.sandbox.rights().map(ids),
+            user: pod.sandbox.rights().map(Rights::to_ids),
             inputs: pod.outputs.inputs.get().cloned().unwrap_or_default(),
             is_follower: pod.rank.as_ref().is_some_and(|rank| rank.start.number > 0),
         }
@@ -91,8 +90,7 @@ impl Manifest {
     }
 
     fn rights(&self) -> Option<Rights> {
-        let (uid, gid, groups) = self.user.clone()?;
-        Some(Rights { identity: Identity { uid, gid }, groups: groups.into_iter().map(Gid::from_raw).collect() })
+        self.user.clone().map(Rights::of_ids)
     }
 }
 

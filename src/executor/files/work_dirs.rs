@@ -199,6 +199,8 @@ impl WorkDir {
     }
 }
 
+pub(crate) type CarriedPool = (u64, Vec<PathBuf>);
+
 impl WorkDirPool {
     /// An empty pool. `dir` is created with the first work directory.
     pub(crate) fn new(dir: PathBuf) -> Self {
@@ -282,6 +284,16 @@ impl WorkDirPool {
     /// Takes back a work directory that [is untouched](WorkDir::is_untouched).
     pub(crate) fn give_back_untouched(&self, work_dir: WorkDir) {
         self.spare.lock().push(work_dir);
+    }
+
+    /// The number of the next directory, and the unused ones.
+    pub(crate) fn hand_over(&self) -> CarriedPool {
+        (self.made.load(Ordering::Relaxed), self.spare.lock().iter().map(|dir| dir.path.clone()).collect())
+    }
+
+    pub(crate) fn adopt(&self, (made, spare): CarriedPool) {
+        self.made.store(made, Ordering::Relaxed);
+        *self.spare.lock() = spare.into_iter().map(WorkDir::at).collect();
     }
 
     /// Removes all unused work directories. Blocks.

@@ -173,7 +173,18 @@ fn isolated_uid(uid_map: &str, start: u64, work_dir: u64) -> u32 {
     first + u32::try_from(start.wrapping_add(work_dir) % u64::from(count)).unwrap_or_default()
 }
 
+/// The ids of a user, its group and its further groups, as they are stored.
+pub(crate) type RightsIds = (u32, u32, Vec<u32>);
+
 impl Rights {
+    pub(crate) fn to_ids(&self) -> RightsIds {
+        (self.identity.uid, self.identity.gid, self.groups.iter().map(|gid| gid.as_raw()).collect())
+    }
+
+    pub(crate) fn of_ids((uid, gid, groups): RightsIds) -> Self {
+        Self { identity: Identity { uid, gid }, groups: groups.into_iter().map(Gid::from_raw).collect() }
+    }
+
     /// Looks something up with the rights of this user, which are less than those of a node that runs as root. Blocks.
     ///
     /// # Errors

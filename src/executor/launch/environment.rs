@@ -4,6 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use crate::ranks::mpi;
+use flockwork_io::binary;
 use flockwork_model::spec::{Spec, is_mpi_launcher};
 
 /// Variables of the node's environment that every pod inherits beside `PATH`: the user, the shell, the language and the
@@ -22,7 +23,8 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// may replace the file while the node runs, so the path is read only once.
 pub(crate) fn inherited_environment() -> Vec<(&'static str, OsString)> {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    let program = std::env::current_exe().ok().filter(|file| file.file_name() == Some(OsStr::new("flockwork")));
+    let program =
+        binary::installed().map(Path::to_owned).filter(|file| file.file_name() == Some(OsStr::new("flockwork")));
     if let Some(dir) = program.as_deref().and_then(Path::parent)
         && !std::env::split_paths(&path).any(|known| known == dir)
         && let Ok(longer) = std::env::join_paths(std::env::split_paths(&path).chain([dir.to_owned()]))

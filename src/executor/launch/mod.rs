@@ -559,7 +559,12 @@ pub(super) fn job_variables(
         ("FLOCKWORK_RESULT_FILE", places.result.into()),
         ("FLOCKWORK_TMPDIR", places.tmp.into()),
     ];
-    variables.into_iter().chain(array).chain(traceparent).chain(of_rank.into_iter().flatten()).collect()
+    let spec = &start.submission.spec;
+    let is_set = |name: &str| {
+        spec.env.contains_key(name) || spec.submitter_env.contains_key(name) || spec.secrets.iter().any(|it| it == name)
+    };
+    let of_node = core.launching.chosen_environment.get().into_iter().flatten().filter(|(name, _)| !is_set(name));
+    of_node.cloned().chain(variables).chain(array).chain(traceparent).chain(of_rank.into_iter().flatten()).collect()
 }
 
 /// Finds the program file for `name` by the rules of `execvp`. A name with a slash is a path relative to the working

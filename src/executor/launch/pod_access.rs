@@ -8,7 +8,7 @@ use flockwork_io::credentials::Credentials;
 use flockwork_model::id::ObjectId;
 use flockwork_model::invite::Token;
 use flockwork_model::pod::PodEnd;
-use flockwork_model::roster::Permission;
+use flockwork_model::roster::{Permission, Role};
 use flockwork_model::spec::{ISOLATED_USER, Spec};
 use flockwork_model::time::Timestamp;
 
@@ -17,6 +17,18 @@ use flockwork_model::time::Timestamp;
 pub(crate) struct ApiToken {
     credentials: Arc<Credentials>,
     token: Token,
+}
+
+impl ApiToken {
+    pub(crate) fn hand_over(&self) -> String {
+        self.token.to_header()
+    }
+
+    pub(crate) fn adopt(text: &str, config: &ExecutorConfig, job: ObjectId, spec: &Spec) -> Option<Self> {
+        let (credentials, token) = (config.credentials.clone()?, text.parse().ok()?);
+        credentials.restore_attempt(&token, permission_of(job, spec, spec.api?), spec.submitted_by.is_some());
+        Some(Self { credentials, token })
+    }
 }
 
 impl Drop for ApiToken {
@@ -49,15 +61,18 @@ pub(crate) fn variables(
         variables.push((name.clone(), value));
     }
     if let (Some(role), Some(addr), true) = (spec.api, config.client_addr, needs_token) {
-        let name = spec.submitted_by.clone().unwrap_or_else(|| job.to_string());
-        let os_user = spec.user.clone().filter(|user| user != ISOLATED_USER);
-        // The token ends with the attempt, whatever the clocks say.
-        let permission = Permission { name, role, ends_at: Timestamp(u64::MAX), os_user, token_id: spec.token_id };
-        let token = credentials.admit_attempt(permission, spec.submitted_by.is_some());
+        let token = credentials.admit_attempt(permission_of(job, spec, role), spec.submitted_by.is_some());
         variables.push(("FLOCKWORK_ADDR".to_owned(), addr.to_string()));
         variables.push(("FLOCKWORK_TOKEN".to_owned(), token.to_header()));
         // `api_token` is set only here.
         let _ = api_token.set(ApiToken { credentials: Arc::clone(credentials), token });
     }
     Ok(variables)
+}
+
+fn permission_of(job: ObjectId, spec: &Spec, role: Role) -> Permission {
+    let name = spec.submitted_by.clone().unwrap_or_else(|| job.to_string());
+    let os_user = spec.user.clone().filter(|user| user != ISOLATED_USER);
+    // The token ends with the attempt, whatever the clocks say.
+    Permission { name, role, ends_at: Timestamp(u64::MAX), os_user, token_id: spec.token_id }
 }

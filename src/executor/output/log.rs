@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -98,7 +99,7 @@ struct Index {
 }
 
 /// The state of one output.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 struct Output {
     /// Number of bytes that were ever written.
     end: u64,
@@ -114,7 +115,7 @@ struct Output {
     lost: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Segment {
     start: u64,
     len: u64,
@@ -124,6 +125,15 @@ impl Segment {
     fn end(self) -> u64 {
         self.start + self.len
     }
+}
+
+/// The state of a log over a restart of its node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CarriedLog {
+    outputs: [Output; 2],
+    order: Vec<u8>,
+    has_files: bool,
+    disk_error: Option<String>,
 }
 
 /// Consecutive bytes of an output, or a gap.
@@ -167,6 +177,19 @@ impl AttemptLog {
         Ok(log)
     }
 
+    /// Blocks until a write to the files has ended.
+    pub(crate) fn hand_over(&self) -> CarriedLog {
+        let _writers = lock(&self.writers);
+        let Index { outputs, order, has_files, closed: _, disk_error } = &*self.index();
+        let order = order.encode([0, 0], usize::MAX);
+        CarriedLog { outputs: outputs.clone(), order, has_files: *has_files, disk_error: disk_error.clone() }
+    }
+
+    /// Continues a log with new segments.
+    pub(crate) fn adopt(&self, CarriedLog { outputs, order, has_files, disk_error }: CarriedLog) {
+        *self.index() = Index { outputs, order: OutputOrder::decode(&order), has_files, closed: false, disk_error };
+    }
+
     /// Reads the [tails](Self::tails) of a log that was [opened](Self::open_ended) from its files.
     pub(crate) async fn load_tails(self: &Arc<Self>) {
         for (stream, length) in Stream::BOTH.into_iter().zip(self.lengths()) {
@@ -195,7 +218,7 @@ impl AttemptLog {
     ///
     /// # Errors
     /// If the disk does not accept the bytes. They are lost if another 16 KiB follow before there is space.
-    pub(super) fn append(&self, stream: Stream, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn append(&self, stream: Stream, bytes: &[u8]) -> io::Result<()> {
         if self.append_to_memory(stream, bytes) {
             return Ok(());
         }

@@ -13,12 +13,13 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Seek, Write};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
+use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::MemfdFlags;
 use rustix::io::{Errno, retry_on_intr};
@@ -37,7 +38,39 @@ pub(crate) struct OutputThreads(Mutex<BTreeMap<Option<String>, ThreadCount>>);
 
 /// Each thread has a clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ThreadCount(Arc<()>);
+pub(crate) struct ThreadCount(Arc<Copiers>);
+
+/// The threads of one person, by the inode of the pipe to the node.
+type Copiers = Mutex<BTreeMap<u64, Arc<Copier>>>;
+
+/// The state of a thread. The thread holds the lock while it has bytes in its buffer.
+#[derive(Debug, Default)]
+struct Copier {
+    state: Mutex<CopierState>,
+    resumed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct CopierState {
+    pauses: u32,
+    /// The path of the job's pipe in the table of the thread, until that is closed.
+    source: Option<PathBuf>,
+}
+
+/// A thread copies nothing while this value exists.
+#[derive(Debug)]
+pub(crate) struct PausedCopier {
+    copier: Arc<Copier>,
+    /// A further reading end of the job's pipe, which outlasts the thread.
+    pub(crate) source: File,
+}
+
+impl Drop for PausedCopier {
+    fn drop(&mut self) {
+        self.copier.state.lock().pauses -= 1;
+        self.copier.resumed.notify_one();
+    }
+}
 
 impl OutputThreads {
     /// Returns the count for further threads of a person. `None` if the person has more than the attempts in `slots` need.
@@ -46,6 +79,18 @@ impl OutputThreads {
         let count = counts.entry(person.map(str::to_owned)).or_default();
         // An attempt has three clones while it starts.
         (Arc::strong_count(&count.0) <= 3 * slots as usize + MAX_LEFTOVER_THREADS).then(|| count.clone())
+    }
+
+    /// Pauses the thread that fills a pipe of the node, if there is one. Blocks for as long as the job locks its pipe.
+    pub(crate) fn pause(&self, of_node: impl AsFd, within: Duration) -> io::Result<Option<PausedCopier>> {
+        let inode = rustix::fs::fstat(of_node)?.st_ino;
+        let Some(copier) = self.0.lock().values().find_map(|count| count.0.lock().get(&inode).cloned()) else {
+            return Ok(None);
+        };
+        let mut state = copier.state.try_lock_for(within).ok_or(io::ErrorKind::TimedOut)?;
+        let Some(source) = state.source.as_ref().map(File::open).transpose()? else { return Ok(None) };
+        state.pauses += 1;
+        Ok(Some(PausedCopier { copier: Arc::clone(&copier), source }))
     }
 }
 
@@ -78,18 +123,33 @@ pub(crate) fn outputs(count: Option<ThreadCount>, user: Option<Identity>) -> io:
 /// The node has reached its limit of open files or of threads.
 fn output(count: Option<ThreadCount>) -> io::Result<(OwnedFd, OwnedFd)> {
     let Some(count) = count else { return io::pipe().map(|(of_node, of_job)| (of_node.into(), of_job.into())) };
+    start_copier(count, None)
+}
+
+/// Starts a thread for the pipe of a job that has outlasted a restart. Returns the node's end. Blocks.
+pub(crate) fn adopt(count: ThreadCount, source: &OwnedFd) -> io::Result<OwnedFd> {
+    start_copier(count, Some(format!("/proc/self/fd/{}", source.as_raw_fd()).into())).map(|(of_node, _)| of_node)
+}
+
+/// The thread reads `source` if there is one, and else the pipe of the returned end for the job.
+fn start_copier(count: ThreadCount, source: Option<PathBuf>) -> io::Result<(OwnedFd, OwnedFd)> {
     let ((send_paths, paths), (are_open, until_open)) = (channel(), channel::<()>());
-    // After an error both pipes are closed, so the node sees the end of the output.
+    // After an error both pipes are closed, so the node sees the end of the output. `count` is dropped after that.
     let copy_output = move || {
-        // This is dropped last, after the pipes are closed.
-        let _count = count;
         leave_descriptors();
-        let pipes = Pipes::new();
+        let (pipes, copier) = (Pipes::new(source), Arc::new(Copier::default()));
+        if let Ok(pipes) = &pipes {
+            copier.state.lock().source = Some(pipes.table.join(pipes.from_job.as_raw_fd().to_string()));
+            count.0.lock().insert(pipes.inode, Arc::clone(&copier));
+        }
         let _ = send_paths.send(pipes.as_ref().map(Pipes::paths_of_outer_ends).map_err(io::Error::kind));
         let _ = until_open.recv();
-        let Pipes { from_job, to_node, outer_ends, .. } = pipes?;
+        let Pipes { from_job, to_node, outer_ends, inode, .. } = pipes?;
         drop(outer_ends);
-        copy(&from_job, to_node)
+        let copied = copy(&from_job, to_node, &copier);
+        copier.state.lock().source = None;
+        count.0.lock().remove(&inode);
+        copied
     };
     std::thread::Builder::new().name("pod-output".to_owned()).spawn(copy_output)?;
     let [of_node, of_job] = paths.recv().map_err(io::Error::other)??;
@@ -100,6 +160,8 @@ fn output(count: Option<ThreadCount>) -> io::Result<(OwnedFd, OwnedFd)> {
 
 /// Gives this thread a new table of descriptors, which has only the standard streams. Linux before 5.9 cannot do so.
 fn leave_descriptors() {
+    // The handlers of the runtime write to a descriptor of the shared table.
+    flockwork_io::handover::block_signals([libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGCHLD]);
     #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
     // SAFETY: other threads keep their descriptors, and this thread uses only those that it opens later.
     unsafe {
@@ -111,6 +173,8 @@ fn leave_descriptors() {
 struct Pipes {
     from_job: PipeReader,
     to_node: PipeWriter,
+    /// The inode of `to_node`.
+    inode: u64,
     /// The ends of the node and of the job.
     outer_ends: (PipeReader, PipeWriter),
     /// The directory in `/proc` through which other threads can open the descriptors of this one.
@@ -118,11 +182,13 @@ struct Pipes {
 }
 
 impl Pipes {
-    fn new() -> io::Result<Self> {
+    fn new(source: Option<PathBuf>) -> io::Result<Self> {
         let ((from_job, of_job), (of_node, to_node)) = (io::pipe()?, io::pipe()?);
+        let from_job = source.map(File::open).transpose()?.map_or(from_job, |file| OwnedFd::from(file).into());
+        let inode = rustix::fs::fstat(&to_node)?.st_ino;
         rustix::io::ioctl_fionbio(&from_job, true)?;
         let table = Path::new("/proc").join(std::fs::read_link("/proc/thread-self")?).join("fd");
-        Ok(Self { from_job, to_node, outer_ends: (of_node, of_job), table })
+        Ok(Self { from_job, to_node, inode, outer_ends: (of_node, of_job), table })
     }
 
     fn paths_of_outer_ends(&self) -> [PathBuf; 2] {
@@ -132,7 +198,7 @@ impl Pipes {
 }
 
 /// Copies bytes until the job or the node closes its end. `io::copy` would use `splice`, which locks both pipes.
-fn copy(from_job: &PipeReader, mut to_node: PipeWriter) -> io::Result<()> {
+fn copy(from_job: &PipeReader, mut to_node: PipeWriter, copier: &Copier) -> io::Result<()> {
     let mut buffer = vec![0; PIPE_BYTES];
     loop {
         let mut ends = [PollFd::new(from_job, PollFlags::IN), PollFd::new(&to_node, PollFlags::empty())];
@@ -140,6 +206,8 @@ fn copy(from_job: &PipeReader, mut to_node: PipeWriter) -> io::Result<()> {
         if ends[1].revents().contains(PollFlags::ERR) {
             return Ok(());
         }
+        let mut state = copier.state.lock();
+        copier.resumed.wait_while(&mut state, |state| state.pauses > 0);
         match rustix::io::read(from_job, &mut buffer[..]) {
             Ok(0) => return Ok(()),
             Ok(length) => to_node.write_all(&buffer[..length])?,
@@ -168,7 +236,7 @@ mod tests {
     fn copying_ends_when_the_node_closes_its_end() {
         let ((from_job, _of_job), (of_node, to_node)) = (io::pipe().unwrap(), io::pipe().unwrap());
         drop(of_node);
-        copy(&from_job, to_node).unwrap();
+        copy(&from_job, to_node, &Copier::default()).unwrap();
     }
 
     #[test]

@@ -27,6 +27,7 @@
 //! The server is separate from the node's API, with its own connections, memory and timeouts, so that pods cannot block
 //! the node's clients. Handlers run inside the node and use the same functions without the server.
 
+mod handover;
 mod rank_commands;
 mod saves;
 mod stored_checkpoints;
@@ -35,7 +36,6 @@ mod token;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::Ipv4Addr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -73,6 +73,8 @@ use flockwork_io::log::{debug, warn};
 use flockwork_io::per_client::Semaphores;
 use flockwork_io::polling::poll_with_turns;
 use flockwork_io::socket_user::user_of_peer;
+
+pub(crate) use handover::{CarriedEndpoint, CarriedSession, Endpoint, Pause};
 
 /// Path of the pod API.
 const PATH: &str = "/pod-status";
@@ -171,6 +173,12 @@ pub(crate) struct PodApi {
 #[derive(Debug)]
 struct Shared {
     url: String,
+    listener: TcpListener,
+    secret: [u8; 32],
+    /// Each connection shares this lock, and a [`Pause`] has it alone.
+    connections: Arc<tokio::sync::RwLock<()>>,
+    pausing: tokio::sync::Notify,
+    has_begun: OnceLock<()>,
     token_key: TokenKey,
     sessions: Mutex<BTreeMap<AttemptKey, Arc<PodSession>>>,
     pending: Mutex<PendingReports>,
@@ -197,23 +205,29 @@ struct PendingReports {
 }
 
 impl PodApi {
-    /// Starts the server on a free port of the loopback interface. It runs until `closing` is cancelled.
+    /// Creates the server. It runs from [`begin_to_accept`](Self::begin_to_accept) until `closing` is cancelled.
     ///
     /// # Errors
-    /// If no port is free, or if there is no Tokio runtime.
+    /// If there is no Tokio runtime.
     pub(crate) fn start(
+        Endpoint { listener, secret }: Endpoint,
         events: mpsc::UnboundedSender<PodEvent>,
         tracker: TaskTracker,
         closing: CancellationToken,
     ) -> io::Result<Self> {
         let runtime = Handle::try_current().map_err(io::Error::other)?;
-        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+
         listener.set_nonblocking(true)?;
         let addr = listener.local_addr()?;
         let listener = TcpListener::from_std(listener)?;
         let shared = Arc::new(Shared {
             url: format!("http://{addr}{PATH}"),
-            token_key: TokenKey::random(),
+            listener,
+            secret,
+            connections: Arc::default(),
+            pausing: tokio::sync::Notify::new(),
+            has_begun: OnceLock::new(),
+            token_key: TokenKey::new(&secret),
             sessions: Mutex::default(),
             pending: Mutex::default(),
             events,
@@ -223,11 +237,10 @@ impl PodApi {
             owners: JobConnections::new(MAX_CONNECTIONS_OF_PERSON, MAX_CONNECTIONS_OF_USER),
             uploads: Uploads::new(),
             cluster: OnceLock::new(),
-            tracker: tracker.clone(),
-            runtime: runtime.clone(),
+            tracker,
+            runtime,
             closing,
         });
-        tracker.spawn_on(accept(Arc::clone(&shared), listener), &runtime);
         Ok(Self { shared })
     }
 
@@ -368,7 +381,7 @@ impl PodSession {
     /// When the pod sent its last report. The current time while a report is being stored.
     pub(crate) fn last_report_at(&self) -> Instant {
         let activity = lock(&self.activity);
-        if activity.waiting > 0 { Instant::now() } else { activity.last_report_at }
+        if activity.waiting > 0 || self.shared.is_paused() { Instant::now() } else { activity.last_report_at }
     }
 
     /// Makes the token invalid. Returns the progress that was not sent to the node loop yet, and the last result.
@@ -577,17 +590,19 @@ impl Drop for Waiting<'_> {
 }
 
 /// Accepts connections until the executor shuts down.
-async fn accept(shared: Arc<Shared>, listener: TcpListener) {
+async fn accept(shared: Arc<Shared>) {
     let own_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // The connections of all other users share one thread.
     let turn_of_others = Arc::new(Semaphore::new(1));
     loop {
         let next = async {
             let own_slot = Arc::clone(&own_slots).acquire_owned().await.ok();
-            (own_slot, listener.accept().await)
+            let unpaused = Arc::clone(&shared.connections).read_owned().await;
+            (own_slot, unpaused, shared.listener.accept().await)
         };
-        let (own_slot, accepted) = tokio::select! {
+        let (own_slot, unpaused, accepted) = tokio::select! {
             () = shared.closing.cancelled() => return,
+            () = shared.pausing.notified() => continue,
             next = next => next,
         };
         match accepted {
@@ -600,7 +615,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
                 let turn = (!is_own).then(|| Arc::clone(&turn_of_others));
                 let serving = Arc::clone(&shared);
                 shared.tracker.spawn(async move {
-                    let _slots = slots;
+                    let _held = (slots, unpaused);
                     let take_turn = || async { turn.as_ref()?.acquire().await.ok() };
                     tokio::select! {
                         () = serving.closing.cancelled() => {}
@@ -643,10 +658,11 @@ async fn serve(shared: &Arc<Shared>, socket: TcpStream) {
 }
 
 async fn answer(shared: &Shared, request: Request) -> Response {
-    match handle_request(shared, request).await {
-        Ok(response) => response,
-        Err(refusal) => refusal.into_response(),
+    let mut response = handle_request(shared, request).await.unwrap_or_else(IntoResponse::into_response);
+    if shared.is_paused() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
+    response
 }
 
 /// An error response.

@@ -5,6 +5,7 @@
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::registry::Notices;
 use flockwork_model::id::{AttemptKey, Dot};
@@ -14,11 +15,11 @@ use flockwork_model::stored::{Purpose, Save, SaveKind};
 #[derive(Debug, Default)]
 pub(crate) struct Saves {
     pub(crate) notices: OnceLock<Notices>,
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
 }
 
-#[derive(Debug, Default)]
-struct State {
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub(super) struct State {
     /// The serial of the next checkpoint.
     serial: u64,
     /// Whether any checkpoint was a stored file.
@@ -35,6 +36,10 @@ impl Saves {
         let mut state = self.state.lock();
         state.has_stored = true;
         Purpose::Save(Save { series: (claim, SaveKind::Checkpoint), serial: state.serial })
+    }
+
+    pub(crate) fn recorded_files(&self) -> Option<Save> {
+        self.state.lock().files
     }
 
     pub(crate) fn note_recorded_files(&self, save: Save) {

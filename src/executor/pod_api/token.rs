@@ -28,8 +28,8 @@ struct Claims {
 pub(crate) struct TokenKey(hmac::Key);
 
 impl TokenKey {
-    pub(crate) fn random() -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()))
+    pub(crate) fn new(secret: &[u8; 32]) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
     }
 
     /// Returns the token of an attempt.
@@ -60,12 +60,12 @@ mod tests {
 
     #[test]
     fn only_the_unchanged_token_of_this_run_is_accepted() {
-        let key = TokenKey::random();
+        let key = TokenKey::new(&rand::random());
         let claim = Dot { actor: Actor { node: NodeId(7), generation: Generation(1) }, counter: 3 };
         let attempt = AttemptKey { job: ObjectId(5), claim };
         let token = key.token_of(attempt).unwrap();
         assert_eq!(key.attempt_of(&token), Some(attempt));
-        assert_eq!(TokenKey::random().attempt_of(&token), None);
+        assert_eq!(TokenKey::new(&rand::random()).attempt_of(&token), None);
         let other = key.token_of(AttemptKey { job: ObjectId(6), claim }).unwrap();
         let parts = |token: &str| token.split('.').map(str::to_owned).collect::<Vec<_>>();
         let mixed = format!("{}.{}.{}", parts(&token)[0], parts(&other)[1], parts(&token)[2]);

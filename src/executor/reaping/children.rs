@@ -75,6 +75,11 @@ impl Children {
         status
     }
 
+    /// Adds a process that the node has started before its restart.
+    pub(crate) fn adopt(&self, child: u32) {
+        self.known().extend(self.adopts.then_some(child));
+    }
+
     /// Removes a process from the list whose status was read in another way, or is not needed.
     pub(crate) fn forget(&self, child: u32) {
         self.known().remove(&child);
@@ -130,15 +135,19 @@ pub(crate) fn reap_children_of(is_abandoned: impl Fn(u32) -> bool) {
     if ended_child(None).is_none() {
         return;
     }
-    for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
-        let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        for child in children.split_whitespace().filter_map(|child| child.parse().ok()) {
-            reap_threads_of(child);
-            if ended_child(Some(child)).is_some_and(|ended| is_abandoned(ended.user)) {
-                reap_unknown(child);
-            }
+    for child in all() {
+        reap_threads_of(child);
+        if ended_child(Some(child)).is_some_and(|ended| is_abandoned(ended.user)) {
+            reap_unknown(child);
         }
     }
+}
+
+/// The child processes of all threads. Blocks.
+fn all() -> Vec<u32> {
+    let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let lists: Vec<String> = threads.flat_map(|thread| fs::read_to_string(thread.path().join("children"))).collect();
+    lists.iter().flat_map(|list| list.split_whitespace()).flat_map(str::parse).collect()
 }
 
 /// Reaps the ended threads of a child process, except its first one. Blocks.

@@ -82,6 +82,7 @@ use super::process_group_table::{self, ProcessGroupSlot, ProcessGroupTable};
 use crate::cgroups::node_cgroup;
 use crate::cgroups::pod_cgroups;
 use flockwork_io::clock::BootTime;
+use flockwork_io::handover::Descriptors;
 use flockwork_io::log::{debug, warn};
 
 /// Argument with which the `flockwork` program runs as the guard: its `main` then calls [`guard_main`].
@@ -212,6 +213,7 @@ struct ProcessGroupList {
     /// Each container, with its pod's marker if it has a lease.
     containers: BTreeMap<String, Option<String>>,
     pipe: Option<OwnedFd>,
+    process: Option<u32>,
     /// When the leases were last renewed. Updated even if there are no leases.
     renewed_at: BootTime,
     /// When the node last noticed that the leases had expired.
@@ -240,6 +242,7 @@ impl ProcessGroupList {
             groups: BTreeMap::new(),
             containers: BTreeMap::new(),
             pipe: None,
+            process: None,
             renewed_at: BootTime::now(),
             expired_at: None,
         }
@@ -309,22 +312,26 @@ fn group_line(group: i32, leased: Option<&str>) -> String {
 }
 
 impl Guard {
-    /// Starts the guard. The caller must also run [`keep`](Self::keep).
-    pub(crate) fn start(
-        program: GuardProgram,
-        config: GuardConfig,
-        children: Arc<Children>,
-    ) -> io::Result<(Arc<Self>, Child)> {
+    pub(crate) fn new(program: GuardProgram, config: GuardConfig, children: Arc<Children>) -> Arc<Self> {
         let table = program
             .reads_table()
             .then(ProcessGroupTable::new)
             .and_then(|made| made.inspect_err(|error| debug!(%error, "no shared table for the pod guard")).ok());
         let list = Mutex::new(ProcessGroupList::new(table));
-        let guard = Arc::new(Self { program, config, children, list, broken: Notify::new() });
-        let child = guard.spawn().map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot start the guard {:?}: {error}", guard.program))
-        })?;
-        Ok((guard, child))
+        Arc::new(Self { program, config, children, list, broken: Notify::new() })
+    }
+
+    /// Starts the guard. The caller must also run [`keep`](Self::keep).
+    pub(crate) fn start(&self) -> io::Result<Child> {
+        self.spawn().map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot start the guard {:?}: {error}", self.program))
+        })
+    }
+
+    /// Keeps the pipe open over a restart, and returns the id of the guard.
+    pub(crate) fn hand_over(&self, files: &mut Descriptors) -> io::Result<Option<u32>> {
+        let list = self.list();
+        list.pipe.as_ref().map(|pipe| files.add(pipe)).transpose().map(|_| list.process)
     }
 
     /// Starts a guard process and sends it all running pods.
@@ -351,7 +358,7 @@ impl Guard {
             child.start_kill()?;
             return Err(error.into());
         }
-        list.pipe = Some(ours);
+        (list.pipe, list.process) = (Some(ours), child.id());
         Ok(child)
     }
 

@@ -16,6 +16,10 @@ impl GuardLink {
         Self(guard)
     }
 
+    pub(crate) fn get(&self) -> Option<&Arc<Guard>> {
+        self.0.as_ref()
+    }
+
     pub(crate) fn add(&self, group: Pid, leased: Option<&PodMarker>) {
         if let Some(guard) = &self.0 {
             guard.add(group, leased);

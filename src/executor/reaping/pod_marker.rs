@@ -11,6 +11,7 @@
 use std::fmt;
 
 use rustix::process::{Pid, PidfdFlags, Signal};
+use serde::{Deserialize, Serialize};
 
 use super::proc_environ::EnvironmentReader;
 use flockwork_io::procfs::{self, ListedProcess, Stat};
@@ -20,7 +21,7 @@ use flockwork_model::id::{Actor, AttemptKey, Dot, Generation, NodeId};
 const VARIABLE: &str = "FLOCKWORK_POD";
 
 /// Identifies one start of one node's executor.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeRunMarker {
     /// Id of the node's directory, the same in every start.
     pub(crate) directory: u64,
@@ -29,7 +30,7 @@ pub(crate) struct NodeRunMarker {
 }
 
 /// Identifies one pod.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PodMarker {
     pub(crate) origin: NodeRunMarker,
     pub(crate) key: AttemptKey,

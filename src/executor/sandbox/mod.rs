@@ -91,6 +91,10 @@ impl Sandbox {
         self.user_lock.set(lock).is_ok()
     }
 
+    pub(super) fn user_lock(&self) -> Option<&File> {
+        self.user_lock.get()?.as_ref()
+    }
+
     /// Tells the servers of the node that a job of `person` has this isolated user, until the pod is dropped.
     pub(super) fn announce_user(&self, uid: u32, person: Option<String>) {
         self.running_user.get_or_init(|| RunningUser::new(uid, person));

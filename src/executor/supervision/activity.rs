@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use flockwork_model::activity::{AttemptActivity, GpuSample, MAX_GPU_SAMPLES, MAX_SAMPLES, Sample};
@@ -41,9 +42,24 @@ impl Activity {
         }
     }
 
-    /// Notes that the pod runs from now on.
-    pub(crate) fn begin(&self) {
-        *self.running.lock() = Some((Instant::now(), History::default()));
+    /// Notes that the pod runs from now on, unless it did before a restart. Returns since when it runs.
+    pub(crate) fn begin(&self) -> Instant {
+        self.running.lock().get_or_insert_with(|| (Instant::now(), History::default())).0
+    }
+
+    pub(crate) fn hand_over(&self) -> CarriedActivity {
+        let (began, history) = self.running.lock().clone().unwrap_or_else(|| (Instant::now(), History::default()));
+        CarriedActivity {
+            number: self.number,
+            gpus: self.gpus.clone(),
+            began: monotonic().saturating_sub(began.elapsed()),
+            history,
+        }
+    }
+
+    pub(crate) fn adopt(&self, carried: CarriedActivity) {
+        let began = Instant::now().checked_sub(monotonic().saturating_sub(carried.began));
+        *self.running.lock() = Some((began.unwrap_or_else(Instant::now), carried.history));
     }
 
     /// Adds a sample. `cpu_ms` is the processor time since the start of the pod.
@@ -76,12 +92,25 @@ impl Activity {
     }
 }
 
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CarriedActivity {
+    pub(crate) number: u32,
+    pub(crate) gpus: Vec<String>,
+    /// A reading of the monotonic clock.
+    began: Duration,
+    history: History,
+}
+
+fn monotonic() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().unwrap_or_default()
+}
+
 fn elapsed_ms(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The totals of a pod at one time.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct Point {
     at_ms: u64,
     cpu_ms: u64,
@@ -102,7 +131,7 @@ impl Point {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 struct History {
     points: Vec<Point>,
     /// The last point takes in new samples until its period has this length.

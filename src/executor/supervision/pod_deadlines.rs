@@ -80,6 +80,11 @@ impl<'a> PodDeadlines<'a> {
         }
     }
 
+    /// Lets the time limit count from an earlier start.
+    pub(crate) fn since(self, started_at: Instant) -> Self {
+        Self { started_at, ..self }
+    }
+
     /// Why the pod is being stopped, if it is.
     pub(crate) fn cause(&self) -> Option<Cause> {
         self.cause

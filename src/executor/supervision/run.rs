@@ -23,7 +23,7 @@ pub(crate) async fn run_pod(
     mut start: PodStart,
     begun: Option<Result<Spawned, PodEnd>>,
 ) {
-    if start.submission.hook_of.is_some() {
+    if start.submission.hook_of.is_some() && begun.is_none() {
         Box::pin(hook_output::add_to(&core, &mut start)).await;
     }
     let key = start.key;

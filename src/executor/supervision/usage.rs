@@ -28,7 +28,7 @@ const MAX_SAMPLED: usize = 1_024;
 /// The peak memory of a pod, as far as samples have seen it.
 #[derive(Debug, Default)]
 pub(crate) struct MemorySamples {
-    peak_bytes: AtomicU64,
+    pub(crate) peak_bytes: AtomicU64,
 }
 
 impl MemorySamples {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::process::Pid;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -43,7 +44,7 @@ pub(crate) enum Inside {
 }
 
 /// The surroundings in which the first process of a pod has started.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Surroundings {
     pub(crate) environment: Vec<(OsString, OsString)>,
     pub(crate) cwd: PathBuf,
@@ -55,7 +56,7 @@ pub(crate) struct Surroundings {
 /// The way into one pod.
 #[derive(Debug)]
 pub(crate) struct Entrance {
-    submission: Arc<Submission>,
+    pub(crate) submission: Arc<Submission>,
     pub(crate) surroundings: OnceLock<Arc<Surroundings>>,
     inside: Mutex<Option<Inside>>,
     visits: TaskTracker,

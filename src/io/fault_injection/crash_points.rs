@@ -56,9 +56,9 @@ pub fn pass(step: CrashPoint) {
     pass_step(step.as_str());
 }
 
-/// The same for a step of the store.
+/// The same for a step of the store or of a restart.
 #[expect(clippy::disallowed_methods, reason = "the thread must not continue")]
-pub(crate) fn pass_step(step: &str) {
+pub fn pass_step(step: &str) {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use rustix::process::{Signal, getpid, kill_process};

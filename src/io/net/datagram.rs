@@ -212,7 +212,7 @@ impl Datagrams {
     /// How far the wall clock of the node at `addr` is ahead of this node's, in milliseconds. Negative if it is behind.
     /// `None` if no probe has arrived from there recently.
     pub fn skew_of(&self, addr: SocketAddr) -> Option<i64> {
-        self.shared.skews.of(addr, self.shared.clock.moment())
+        self.shared.skews.of(addr, self.shared.clock.now())
     }
 
     /// Notes a datagram to `addr` that a datagram should answer.

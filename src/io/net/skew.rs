@@ -29,6 +29,8 @@ const MAX_SENDERS: usize = 4_096;
 #[derive(Debug, Clone, Copy)]
 struct SkewSample {
     since: Moment,
+    /// The clocks of this node at the last measurement.
+    measured: Now,
     now: i64,
     before: Option<i64>,
 }
@@ -48,23 +50,32 @@ impl Skews {
                 return;
             }
         }
-        let best = all.entry(from).or_insert(SkewSample { since: now.moment, now: seen, before: None });
+        let best = all.entry(from).or_insert(SkewSample { since: now.moment, measured: now, now: seen, before: None });
         let age = now.moment.since(best.since);
         // If the difference jumps, one of the two clocks was set. The old measurements are then useless.
         let was_set = seen.abs_diff(best.now) > MAX_TRANSIT_MS;
         if was_set {
-            *best = SkewSample { since: now.moment, now: seen, before: None };
+            *best = SkewSample { since: now.moment, measured: now, now: seen, before: None };
         } else if age >= WINDOW {
-            *best = SkewSample { since: now.moment, now: seen, before: (age < WINDOW * 2).then_some(best.now) };
+            *best = SkewSample {
+                since: now.moment,
+                measured: now,
+                now: seen,
+                before: (age < WINDOW * 2).then_some(best.now),
+            };
         } else {
-            best.now = best.now.max(seen);
+            (best.now, best.measured) = (best.now.max(seen), now);
         }
     }
 
     /// How far the clock of `from` is ahead, in milliseconds, if it was measured recently.
-    pub(crate) fn of(&self, from: SocketAddr, now: Moment) -> Option<i64> {
+    pub(crate) fn of(&self, from: SocketAddr, now: Now) -> Option<i64> {
         let best = *self.lock().get(&from)?;
-        (now.since(best.since) < WINDOW * 2).then(|| best.before.map_or(best.now, |before| before.max(best.now)))
+        // If this node's clock was set since, the others must not seem to have jumped with it.
+        let own_jump = difference(now.wall, best.measured.wall + now.moment.since(best.measured.moment));
+        let own_jump = if own_jump.unsigned_abs() > MAX_TRANSIT_MS { own_jump } else { 0 };
+        let skew = best.before.map_or(best.now, |before| before.max(best.now)).saturating_sub(own_jump);
+        (now.moment.since(best.since) < WINDOW * 2).then_some(skew)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, SkewSample>> {
@@ -97,14 +108,14 @@ mod tests {
         let receive = |ms: u64, ahead: i64, transit: u64| {
             let sent = at(ms).wall.unix_ms().saturating_add_signed(ahead) - transit;
             skews.add_measurement(peer, at(ms), Timestamp(sent));
-            skews.of(peer, at(ms).moment)
+            skews.of(peer, at(ms))
         };
-        assert_eq!(skews.of(peer, at(0).moment), None);
+        assert_eq!(skews.of(peer, at(0)), None);
         assert_eq!(receive(1_000, -HOUR_MS, 40), Some(-HOUR_MS - 40));
         assert_eq!(receive(2_000, -HOUR_MS, 1), Some(-HOUR_MS - 1));
         assert_eq!(receive(3_000, -HOUR_MS, 900), Some(-HOUR_MS - 1));
         assert_eq!(receive(4_000, 2 * HOUR_MS, 3), Some(2 * HOUR_MS - 3));
         assert_eq!(receive(70_000, 2 * HOUR_MS, 50), Some(2 * HOUR_MS - 3), "the previous window counts too");
-        assert_eq!(skews.of(peer, at(400_000).moment), None, "the measurement is too old");
+        assert_eq!(skews.of(peer, at(400_000)), None, "the measurement is too old");
     }
 }

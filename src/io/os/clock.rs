@@ -88,11 +88,10 @@ pub fn wall() -> Timestamp {
     Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// The highest generation that a node can have now, if no clock is wrong by more than a day. A generation is the time
-/// of the start, in seconds since 1970. A forged higher generation would make other nodes ignore the real node.
+/// The highest generation that a node can have. A generation is the time of the start, in seconds since 1970. Any clock
+/// can be wrong by years, so the limit only leaves room for later starts.
 pub fn latest_generation() -> Generation {
-    const DAY: u64 = 24 * 3_600;
-    Generation(wall().unix_ms() / 1_000 + DAY)
+    Generation(1 << 36)
 }
 
 #[cfg(test)]

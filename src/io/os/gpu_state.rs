@@ -76,7 +76,7 @@ fn is_watched(gpu: &Gpu) -> bool {
 
 /// Returns whether `nvidia-smi` has succeeded, and its output.
 pub(super) async fn ask(query: &[&str]) -> Option<(bool, String)> {
-    let mut command = Command::new("nvidia-smi");
+    let mut command = Command::new(super::gpus::nvidia_smi());
     command.args(query).arg("--format=csv,noheader,nounits").stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(ANSWER_TIMEOUT, command.output()).await.ok()?.ok()?;
     Some((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))

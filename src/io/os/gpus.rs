@@ -172,6 +172,12 @@ pub async fn find(chosen: Option<GpuList>) -> Found {
     Found { gpus, warnings }
 }
 
+/// The name by which `nvidia-smi` starts. WSL 2 has it outside the `PATH` of a service.
+pub(super) fn nvidia_smi() -> &'static str {
+    const IN_WSL: &str = "/usr/lib/wsl/lib/nvidia-smi";
+    if Path::new(IN_WSL).exists() { IN_WSL } else { "nvidia-smi" }
+}
+
 /// Returns the GPUs that `nvidia-smi` reports. An error without a text means that there is no such program.
 async fn ask_nvidia_smi() -> Result<Vec<FoundGpu>, Option<String>> {
     let tries = async {
@@ -202,7 +208,7 @@ async fn ask_nvidia_smi() -> Result<Vec<FoundGpu>, Option<String>> {
 }
 
 async fn run_nvidia_smi() -> Result<Vec<FoundGpu>, Option<String>> {
-    let mut command = Command::new("nvidia-smi");
+    let mut command = Command::new(nvidia_smi());
     command.args(["--query-gpu=index,uuid,name,memory.total", "--format=csv,noheader"]);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output = output.map_err(|error| (error.kind() != ErrorKind::NotFound).then(|| error.to_string()))?;

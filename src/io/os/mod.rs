@@ -1,9 +1,11 @@
 //! Reads clocks, hardware and users from the operating system, and keeps files private.
 
+pub mod binary;
 pub mod clock;
 pub mod gpu_load;
 pub mod gpu_state;
 pub mod gpus;
+pub mod handover;
 pub mod inherited;
 pub mod machine;
 pub mod private;

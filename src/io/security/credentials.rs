@@ -391,8 +391,14 @@ impl Credentials {
     #[doc(hidden)]
     pub fn admit_attempt(&self, permission: Permission, is_for_owner: bool) -> Token {
         let token = Token { cluster: self.roster().cluster(), secret: Secret(rand::random()), addresses: Vec::new() };
-        self.attempts().insert(token.id(), AttemptToken { permission, is_for_owner });
+        self.restore_attempt(&token, permission, is_for_owner);
         token
+    }
+
+    /// Accepts the token of an attempt that has outlasted a restart of this node.
+    #[doc(hidden)]
+    pub fn restore_attempt(&self, token: &Token, permission: Permission, is_for_owner: bool) {
+        self.attempts().insert(token.id(), AttemptToken { permission, is_for_owner });
     }
 
     /// Ends the token of an attempt.

@@ -54,7 +54,7 @@ const APPLICATION_ID: i64 = 0x666c_776b;
 
 /// The SQL that creates the newest schema from an empty database. Entry n changes schema n to schema n + 1. Entries are
 /// added at the end and never changed.
-const MIGRATIONS: &[&str] = &[
+pub(super) const MIGRATIONS: &[&str] = &[
     "
     CREATE TABLE record (row INTEGER PRIMARY KEY, id BLOB NOT NULL, value BLOB NOT NULL) STRICT;
     CREATE TABLE node (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID, STRICT;

@@ -184,6 +184,9 @@ impl LastAddresses {
     }
 }
 
+/// The version of the database that this release writes.
+pub const SCHEMA: usize = database::MIGRATIONS.len();
+
 /// The number of commits that may wait. The `Peer` waits for one commit before it sends the next, so this is a reserve.
 const MAX_WAITING_COMMITS: usize = 4;
 

@@ -13,11 +13,13 @@ use super::resources::Resources;
 use crate::bid::Bid;
 use crate::encoding::{at_most, is_default};
 use crate::gpu::WithheldGpus;
+use crate::id::Generation;
 use crate::id::NodeId;
 use crate::job::Job;
 use crate::jobs::driver::Driver;
 use crate::member::NodeInfo;
 use crate::resources::Memory;
+use crate::restart::{RestartStage, SavedClock};
 use crate::stored::Disk;
 use crate::time::Timestamp;
 
@@ -193,6 +195,14 @@ pub struct Sharing {
     /// The disk of the data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<Disk>,
+    /// Present if the node has taken over the pods of earlier starts: the oldest of those.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pods_since: Option<Generation>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart: Option<RestartStage>,
+    /// Only in the info that a node stores about itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub saved_clock: Option<SavedClock>,
 }
 
 impl Sharing {

@@ -32,6 +32,10 @@ pub const STORAGE_LEVEL: u16 = 3;
 #[doc(hidden)]
 pub const EXCLUSION_LEVEL: u16 = 3;
 
+/// The lowest level at which a node restarts on request, and knows that pods can outlast the restart of another one.
+#[doc(hidden)]
+pub const RESTART_LEVEL: u16 = 3;
+
 /// The lowest feature level of nodes that keep the order in which an attempt wrote its two outputs.
 pub const OUTPUT_ORDER_LEVEL: u16 = 1;
 

@@ -6,6 +6,7 @@ pub mod invite;
 pub mod member;
 pub mod part_time;
 pub mod reach;
+pub mod restart;
 pub mod ring;
 pub mod roster;
 pub mod scale;

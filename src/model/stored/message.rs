@@ -25,6 +25,10 @@ pub enum StorageMessage {
     /// Asks the receiver to read the blobs of these records, because the sender is about to drop its copies.
     Verify(#[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")] Vec<ObjectId>),
     Verified(#[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")] Vec<ObjectId>),
+    /// Asks, with the number of a round, which of these jobs the receiver holds. The sender was off for long.
+    AskKnown(u64, #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")] Vec<ObjectId>),
+    /// Also has the hour up to which the sender has deleted records.
+    Known(u64, u32, #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")] Vec<ObjectId>),
 }
 
 impl StorageMessage {

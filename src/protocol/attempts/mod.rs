@@ -1,5 +1,6 @@
 //! Tracks the attempts that this node executes.
 
+pub(crate) mod intake;
 pub mod pods;
 pub mod ranks;
 pub mod reported_outcomes;

@@ -283,6 +283,8 @@ impl Comparison {
             return difference;
         }
         let horizon = round.horizon;
+        // The clock of the other node may be corrected.
+        self.horizons.remove(&peer);
         round.unsaved.extend(unsaved);
         let mut to_fetch = Vec::new();
         for (partition, theirs) in partitions {

@@ -6,6 +6,7 @@ pub mod comparison;
 pub mod convergence;
 pub mod handoff;
 pub mod old_copies;
+pub(crate) mod old_disk;
 pub mod replication;
 pub(crate) mod sweep;
 pub mod unlisted_holders;

@@ -103,7 +103,7 @@ impl UnlistedHolders {
     }
 
     /// Adds the partitions that a member holds and has not gossiped yet.
-    fn save(&mut self, mut members: Vec<NodeInfo>) -> Vec<NodeInfo> {
+    pub(crate) fn save(&mut self, mut members: Vec<NodeInfo>) -> Vec<NodeInfo> {
         for info in &mut members {
             if let Some(copies) = self.unlisted.get(&info.node) {
                 info.held_partitions.union_with(&copies.partitions);

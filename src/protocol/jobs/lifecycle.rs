@@ -16,11 +16,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::absences::Evidence;
 use flockwork_model::attempt::{Attempt, LostMark, Phase};
 use flockwork_model::id::{Actor, Dot, KeyId, NodeId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::kind::Kind;
 use flockwork_model::member::{ClusterView, MemberState, majority_in_reach};
+use flockwork_model::restart::RestartStage;
 use flockwork_model::spec::{MAX_DURATION, OnPartition};
 use flockwork_model::time::Moment;
 
@@ -32,6 +34,9 @@ pub(crate) const NO_MAJORITY: &str = "a majority of the members was out of reach
 
 /// The reason of a job that is cancelled with its token.
 pub(crate) const TOKEN_REVOKED: &str = "its token was revoked";
+
+/// How long a node that has announced its restart may be silent, before its attempts count as lost.
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The input of the owner besides the record.
 #[derive(Debug, Clone, Copy)]
@@ -220,7 +225,7 @@ pub fn due_at(record: &Job, context: &OwnerContext<'_>) -> Moment {
 pub fn returned_executors<'a>(record: &'a Job, view: &'a ClusterView) -> impl Iterator<Item = NodeId> + 'a {
     let marked = record.attempts.values().filter(|attempt| attempt.is_protected() && attempt.lost_mark().is_some());
     let is_back = |executor: &Actor| {
-        view.get(&executor.node).is_some_and(|member| member.is_live() && member.info.generation == executor.generation)
+        view.get(&executor.node).is_some_and(|member| member.is_live() && member.info.continues(executor.generation))
     };
     marked.map(|attempt| attempt.claim.executor).filter(is_back).map(|executor| executor.node)
 }
@@ -325,12 +330,17 @@ fn loss_of(
     match member.state {
         MemberState::Left => Some((member.since, LostMark::Firm, format!("node {name} left"))),
         MemberState::Alive | MemberState::Suspect | MemberState::Down
-            if member.info.generation > executor.generation =>
+            if member.info.pods_since() > executor.generation =>
         {
             Some((member.since, LostMark::Firm, format!("node {name} was restarted")))
         }
         MemberState::Down => {
-            let (at, mark) = context.absences.down().get(&executor.node)?.loss_of(record, claim, attempt)?;
+            let absence = context.absences.down().get(&executor.node)?;
+            let (at, mark) = absence.loss_of(record, claim, attempt)?;
+            // A node keeps its port through a restart, so a refusal shows that it has died.
+            let is_restarting =
+                member.info.restart_stage() == Some(RestartStage::Announced) && absence.evidence != Evidence::Refused;
+            let at = if is_restarting { at.max(absence.since.moment + RESTART_TIMEOUT) } else { at };
             // A refutation can arrive through other nodes before this node sees that the executor is back.
             let is_refuted = attempt.was_revived() && attempt.is_live() && record.stop.is_none();
             let at = if is_refuted { at.max(context.idle_since + context.refutation_timeout) } else { at };
@@ -376,7 +386,12 @@ pub fn executor_decides(
     view: &ClusterView,
 ) -> ExecutorAction {
     debug_assert_eq!(attempt.claim.executor.node, me.node);
-    if attempt.claim.executor.generation < me.generation {
+    if attempt.claim.executor.generation < me.generation && pod == PodState::None {
+        let was_handed_over =
+            view.get(&me.node).is_some_and(|own| own.info.continues(attempt.claim.executor.generation));
+        if was_handed_over && attempt.outcome.phase == Phase::Claimed {
+            return ExecutorAction::ReturnAttempt("its node was restarting");
+        }
         // The pods of the previous run ended before this run began, so the last report of that run may be outdated.
         return if attempt.is_live() || was_marked_lost_by_observer(attempt) {
             ExecutorAction::ReportLostInRestart

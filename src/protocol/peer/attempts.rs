@@ -81,7 +81,7 @@ impl Peer {
             }
             if !attempt.is_live() && self.pods.get(*claim).is_none() {
                 self.dispatcher.release_capacity(*claim);
-                if attempt.claim.executor == self.me && attempt.lost_mark().is_none() {
+                if self.membership.me().continues(attempt.claim.executor.generation) && attempt.lost_mark().is_none() {
                     continue;
                 }
             }

@@ -62,25 +62,16 @@ impl Peer {
     }
 
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.
-    ///
-    /// A closed node gossips no driver, so that owners of all versions leave it out.
     pub fn set_open(&mut self, now: Now, is_open: bool) {
-        if is_open == self.closed_drivers.is_none() {
-            return;
-        }
-        let drivers = self.closed_drivers.take().unwrap_or_default();
-        self.closed_drivers = (!is_open).then(|| self.membership.me().drivers.clone());
-        self.membership.update_own(|info| info.drivers = drivers);
-        self.gossip_urgently = true;
-        self.dispatcher.handle_view_change();
-        if !is_open {
+        if self.intake.set_open(is_open) {
             self.return_pods(now, EndCause::NodeClosed);
         }
+        self.publish_intake();
     }
 
     /// Whether this node starts pods now.
     pub(super) fn takes_jobs(&self) -> bool {
-        self.status() == Status::Serving && self.closed_drivers.is_none()
+        self.status() == Status::Serving && self.intake.takes_jobs()
     }
 
     /// The longest time that a pod of this node asks for between SIGTERM and SIGKILL.

@@ -82,7 +82,7 @@ impl Peer {
             generation: self.me.generation,
             node_info: self.membership.me().clone(),
             not_ready,
-            complaints: self.membership.complaints(),
+            complaints: self.membership.complaints().into_iter().chain(self.old_disk_warning()).collect(),
             seeds_unanswered: 0,
             local_health: self.membership.local_health(),
             view: self.membership.view().clone(),

@@ -4,12 +4,15 @@
 //! file passes the members to them, and carries out what follows.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use flockwork_model::attempt::LostMark;
 use flockwork_model::features::{PROTECTED_ATTEMPTS_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::NodeInfo;
+use flockwork_model::member::PartitionSet;
+use flockwork_model::sharing::Sharing;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::time::Now;
 
@@ -50,15 +53,19 @@ impl Peer {
         }
     }
 
-    /// Returns the members to save for the next start. If this node must await members then, its own info names them.
+    /// Returns the members to save for the next start. Its own info has its clock, and the members to await.
     pub(super) fn members_to_save(&self) -> Vec<NodeInfo> {
         let mut members = self.membership.remembered();
         let live = members.iter().map(|member| member.node).filter(|node| self.membership.is_live(*node));
         let outlasting = live.filter(|node| self.leaving.is_some() && !self.ring.is_part_time(*node));
         let awaited: BTreeSet<NodeId> = self.old_copies.own().chain(outlasting).collect();
-        if !awaited.is_empty() {
-            members.push(NodeInfo { awaited: Some(awaited), ..self.membership.me().clone() });
-        }
+        let mut own = NodeInfo {
+            awaited: Some(awaited),
+            held_partitions: PartitionSet::default(),
+            ..self.membership.me().clone()
+        };
+        own.load.sharing = Some(Arc::new(Sharing { saved_clock: Some(self.clock.to_save()), ..Sharing::default() }));
+        members.push(own);
         members
     }
 

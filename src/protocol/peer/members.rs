@@ -87,22 +87,8 @@ impl Peer {
 
     /// Sets whether this node can run jobs that need `driver`.
     pub fn handle_driver(&mut self, driver: Driver, is_available: bool) {
-        if let Some(drivers) = &mut self.closed_drivers {
-            drivers.retain(|known| *known != driver);
-            return drivers.extend(is_available.then_some(driver));
-        }
-        if self.membership.me().drivers.contains(&driver) == is_available {
-            return;
-        }
-        self.membership.update_own(|info| {
-            if is_available {
-                info.drivers.insert(driver);
-            } else {
-                info.drivers.remove(&driver);
-            }
-        });
-        // Jobs that wait on this node may need this driver. Jobs on other nodes arrive when this node requests work.
-        self.dispatcher.wake();
+        self.intake.set_driver(driver, is_available);
+        self.publish_intake();
     }
 
     /// Forgets a member that is down or has left, before `forget_after` has passed. An operator does this if the member
@@ -132,7 +118,7 @@ impl Peer {
 
     /// Begins to serve when a joining node sees the same ring as the serving members, or after `join_grace`.
     pub(super) fn try_to_join(&mut self, now: Now) {
-        if !self.status().is_starting() || !self.membership.may_join() {
+        if !self.status().is_starting() || !self.membership.may_join() || self.old_disk.is_some() {
             return;
         }
         let waited = now.moment.since(self.started);
@@ -156,6 +142,7 @@ impl Peer {
         };
         if joined || waited >= timing.join_grace {
             self.membership.set_status(now, Status::Serving);
+            self.drain(now, self.intake.was_draining());
             self.gossip_urgently = true;
         }
     }

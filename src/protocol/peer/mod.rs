@@ -17,6 +17,8 @@
 //! | [`Ring`] | the replicas and the owner of each partition |
 //! | [`Absences`] | when the attempts on a down member count as lost |
 //! | [`OldCopies`] | whether the records of this node may be old, after it was stopped |
+//! | [`ClusterClock`], [`OldDisk`] | by which time this node deletes, and which of its jobs may have expired elsewhere |
+//! | [`Intake`] | whether this node takes jobs, or prepares a restart |
 //! | [`Ownership`] | for which partitions this node decides |
 //! | [`Records`], [`Blobs`] | the job records of this node, and the contents that belong to them |
 //! | [`Replication`], [`Comparison`] | which other nodes have the same records, and what to send them |
@@ -35,6 +37,7 @@
 //! carry out the decisions.
 
 mod attempts;
+mod clocks;
 mod copies;
 mod drain;
 mod early_claims;
@@ -51,6 +54,7 @@ mod placing;
 mod pod_reports;
 mod ranks;
 mod reconcile;
+mod restarting;
 mod ring_changes;
 mod serve;
 mod updates;
@@ -61,6 +65,9 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use crate::attempts::intake::Intake;
+use crate::cluster::clock::ClusterClock;
+use crate::copies::old_disk::OldDisk;
 use crate::counters::PeerCounters;
 use flockwork_model::blob::{Blob, BlobRef};
 use flockwork_model::config::Config;
@@ -70,7 +77,8 @@ use flockwork_model::job::Job;
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::packed::PackedRecord;
 use flockwork_model::request::{JobDraft, Request, Response};
-use flockwork_model::spec::{Driver, OnPartition};
+use flockwork_model::restart::RestartStage;
+use flockwork_model::spec::OnPartition;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Message;
 
@@ -118,6 +126,8 @@ use copies::comparing::{InSyncReplicas, OpenFetch};
 use copies::quarantine::Quarantine;
 use serve::Caller;
 
+pub use self::restarting::{CarriedPeer, Settling};
+
 /// How much a node works before it handles new inputs, as the total weight of the records. A node that becomes the owner of
 /// a million jobs stays responsive.
 const MAX_WORK_PER_STEP: usize = 512;
@@ -137,7 +147,7 @@ pub struct PeerStart {
     /// For jobs that wait for a time: when this node learned of them, by its own wall clock.
     pub known_at: BTreeMap<ObjectId, Timestamp>,
     pub blobs: Vec<BlobRef>,
-    /// The members that this node knew when it last ran. Its own info is among them if it was stopped before others.
+    /// The members that this node knew when it last ran. Its own info is among them.
     pub members: Vec<NodeInfo>,
     /// How the pods of this node's earlier runs ended, as far as that is known.
     pub previous_run: PreviousRunOutcomes,
@@ -166,15 +176,15 @@ pub struct Peer {
     replication: Replication<CopyWaiter>,
     comparison: Comparison,
     dispatcher: Dispatcher,
-    /// The drivers of this node, while it is closed to jobs.
-    closed_drivers: Option<BTreeSet<Driver>>,
+    intake: Intake,
     task_rates: TaskRates,
     early_claims: EarlyClaims,
     arrays: Arrays,
     flows: Flows,
     failure_searches: FailureSearches,
-    /// By how many milliseconds the clock of this node is ahead of the median clock of the members.
-    clock_lead_ms: i64,
+    clock: ClusterClock,
+    /// Present until this node knows which jobs only its old disk has.
+    old_disk: Option<OldDisk>,
     /// The revoked tokens whose jobs are cancelled.
     revoked_tokens: BTreeSet<KeyId>,
     client_requests: ClientRequests,
@@ -301,6 +311,8 @@ impl Peer {
         let outlasting = members.iter().find(|member| member.node == me.node).and_then(|own| own.awaited.clone());
         let old_copies = OldCopies::new(outlasting.unwrap_or_default(), moment + timing.repair_after);
         node_info.awaited = old_copies.to_gossip();
+        let (clock, old_disk) = clocks::at_start(now, me, &config, has_seeds, &members, &records);
+        let intake = Intake::new(node_info.drivers.clone());
         let dispatcher = Dispatcher::new(now, config.capacity.clone(), node_info.load.sharing.as_deref(), !seed);
         let membership = Membership::new(now, &config, node_info, members, rng.next_u64());
         Self {
@@ -317,14 +329,15 @@ impl Peer {
             replication: Replication::new(me.generation, timing.resend_after),
             comparison: Comparison::new(me.generation, timing.resend_after * 4),
             dispatcher,
-            closed_drivers: None,
+            intake,
             task_rates: TaskRates::default(),
             early_claims: EarlyClaims::default(),
             arrays: Arrays::default(),
             flows: Flows::default(),
             failure_searches: FailureSearches::default(),
             needed_jobs: NeededJobs::default(),
-            clock_lead_ms: 0,
+            clock,
+            old_disk,
             revoked_tokens: BTreeSet::new(),
             client_requests: ClientRequests::new(me.generation, timing.resend_after, timing.acknowledge_within),
             ownership: Ownership::default(),
@@ -385,7 +398,13 @@ impl Peer {
     /// draft in the same order.
     pub fn handle_submit(&mut self, now: Now, request: RequestId, drafts: Vec<JobDraft>) {
         let routing = self.ring.routing(self.membership.view());
-        self.client_requests.handle_submit(now, Requester::Client(request), drafts, routing, &mut self.rng);
+        self.client_requests.handle_submit(
+            self.clock.corrected(now),
+            Requester::Client(request),
+            drafts,
+            routing,
+            &mut self.rng,
+        );
     }
 
     /// Stores a part of a file for a client of this node. `blob` has the bytes of a piece. The answer is that of a
@@ -439,17 +458,19 @@ impl Peer {
                 }
             }
             Message::Compare { round, takeover, horizon, digests } => {
+                self.handle_horizon(now, from, horizon);
                 self.handle_compare(now, from, round, takeover, horizon, &digests);
             }
             Message::Differences { round, horizon, partitions, unsaved } => {
+                self.handle_horizon(now, from, horizon);
                 let answer = ComparisonAnswer { round, horizon, partitions, unsaved };
                 // A node that has only misplaced copies hands them off. If it also fetched newer versions, it would
                 // never finish.
-                let (me, ring, records) = (self.me, &self.ring, &self.records);
+                let (me, ring, records) = (self.membership.me(), &self.ring, &self.records);
                 let wants = |job: ObjectId| {
                     let (partition, held) = (records.partition_of(job), records.get(job));
                     (if held.is_some() { ring.is_replica(partition) } else { ring.should_keep(me.node, partition) })
-                        || held.is_some_and(|held| held.live_executors().contains(&me))
+                        || held.is_some_and(|held| held.runs_on(me))
                 };
                 let difference = self.comparison.handle_differences(now.moment, from, answer, records, wants);
                 self.apply_difference(now, from, &difference);
@@ -554,10 +575,13 @@ impl Peer {
                     || self.kept_files.has_work()
                     || self.needed_jobs.has_work();
                 self.continue_at = has_work.then_some(now.moment);
-                if self.leaving.is_some() {
+                if self.leaving.is_some() || self.intake.stage() == Some(RestartStage::Announced) {
                     self.storage_queue.end_delay();
                 }
-                return self.storage_queue.poll_commit(now, &self.records, &self.blobs).map(Effect::Commit);
+                return self
+                    .storage_queue
+                    .poll_commit(self.clock.corrected(now), &self.records, &self.blobs)
+                    .map(Effect::Commit);
             }
         }
     }
@@ -628,6 +652,7 @@ impl Peer {
         }
         if self.next_comparison <= moment {
             self.next_comparison = moment + self.jittered(self.config.timing.compare_interval);
+            self.update_clock(now);
             self.compare_with_random_member();
             self.resend_overdue_objects(moment);
             let gossip_interval = self.membership.scale().for_comparisons(self.config.timing.gossip_interval);
@@ -660,6 +685,7 @@ impl Peer {
     fn run_internal_steps(&mut self, now: Now) -> bool {
         let mut progress = self.drain_membership(now);
         self.refresh_hold_back();
+        progress |= self.check_old_disk(now);
         progress |= self.refresh_ring(now);
         progress |= self.refresh_absences(now);
         while let Some(step) = self.comparison.poll_action() {
@@ -702,7 +728,7 @@ impl Peer {
         }
         progress |= self.fetch_blobs(now);
         self.ask_for_verification(now.moment);
-        while let Some((to, message)) = self.comparison.poll_message(now.moment, now.wall.hour(), &self.records) {
+        while let Some((to, message)) = self.comparison.poll_message(now.moment, self.horizon(now), &self.records) {
             progress = true;
             self.send(to, message);
         }
@@ -748,6 +774,10 @@ impl Peer {
     }
 
     fn send(&mut self, to: NodeId, message: Message) {
+        // These messages are repeated.
+        if self.old_disk.is_some() && matches!(message, Message::Push { .. } | Message::Fetched { .. }) {
+            return;
+        }
         self.note_sent_copies(to, &message);
         self.storage_queue.send(Effect::Send { to, message });
     }

@@ -118,8 +118,11 @@ impl Peer {
     /// Writes the claim of the job's next attempt, and returns its ID. The attempt is a round unless `ranks` is empty.
     pub(super) fn write_claim(&mut self, now: Now, record: &Job, executor: Actor, ranks: Vec<Rank>) -> Dot {
         let majority = self.majority_for_claim(record);
-        let queue_fence =
-            record.spec().queue.as_ref().map(|queue| self.records.queues().next_fence(&queue.name, now.wall));
+        let queue_fence = record
+            .spec()
+            .queue
+            .as_ref()
+            .map(|queue| self.records.queues().next_fence(&queue.name, self.clock.corrected(now).wall));
         self.dispatch(now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
         self.counters.claimed += 1;
         let is_cut_off = self.is_from_before_cut(record.id) && !self.sabotage.has(Bug::TrustMinority);

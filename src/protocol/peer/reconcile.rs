@@ -153,12 +153,12 @@ impl Peer {
             self.publish_event(now, EventKind::Rejected { job, from, reason: invalid.to_string() });
             return None;
         }
-        if record.expires_hour().is_some_and(|hour| hour < now.wall.hour())
+        if record.expires_hour().is_some_and(|hour| hour < self.horizon(now))
             && (!record.is_file() || self.may_drop_files(now.moment))
         {
             // The record has expired by this node's clock. The returned version lets the sender count this node as a
             // replica that stored it. A copy whose expiry was postponed stays.
-            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(now.wall.hour());
+            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(self.horizon(now));
             if self.records.get(job).is_some_and(|held| !is_postponed(&held)) {
                 self.counters.expired += 1;
                 self.drop_record(job);
@@ -456,7 +456,7 @@ impl Peer {
             || self.is_replica_after_restart(partition)
             || self.has_too_few_copies(partition)
             || self.pods.runs(job)
-            || held.live_executors().contains(&self.me);
+            || held.runs_on(self.membership.me());
         if keep && !active.contains(&self.me.node) {
             return;
         }
@@ -562,7 +562,7 @@ impl Peer {
         let tell_again_at = now.moment + self.config.timing.resend_after * 2;
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: Some(tell_again_at) });
         self.records.schedule_review(job, Some(tell_again_at));
-        if executor == self.me {
+        if executor.node == self.me.node {
             self.start_pod(now, job, claim);
         } else {
             self.send(executor.node, Message::Start { record, claim });

@@ -211,11 +211,6 @@ mod tests {
         holds.begin_preemption(NOW, ObjectId(1), slots(1), Vec::new());
         assert_eq!([true, false].map(|it| holds.room(NOW, slots(3), None, Some(&ticket(0, "", it))).slots), [2, 3]);
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
 
     #[test]
     fn capacity_that_was_freed_for_the_holder_goes_to_no_preemptible_job() {

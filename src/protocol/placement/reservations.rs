@@ -97,6 +97,11 @@ impl Reservations {
         self.holds(claim)
     }
 
+    pub(super) fn restore(&mut self, job: ObjectId, claim: Dot, capacity: Resources) {
+        self.used = self.used.plus(&capacity);
+        self.in_use.insert(claim, (job, Arc::new(capacity)));
+    }
+
     /// Lets an attempt use the capacity of `holder`. The caller makes sure that their pods never run at the same time.
     pub fn share(&mut self, job: ObjectId, claim: Dot, holder: Dot) {
         if let Some((_, capacity)) = self.in_use.get(&holder) {

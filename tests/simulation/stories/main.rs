@@ -6,6 +6,7 @@
 mod arrays;
 mod cache;
 mod checkers;
+mod clocks;
 mod copies;
 mod deaths;
 mod dependencies;
@@ -21,6 +22,7 @@ mod partitions;
 mod placement;
 mod queues;
 mod random_runs;
+mod restarts;
 mod rounds;
 mod schedules;
 mod seals;

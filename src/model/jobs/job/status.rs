@@ -161,9 +161,16 @@ impl Job {
 /// Returns the overlap of two attempts, or `None` if one followed the other.
 fn overlap((one_claim, one): (Dot, &Attempt), (other_claim, other): (Dot, &Attempt)) -> Option<Overlap> {
     let (here, there) = (one.claim.executor, other.claim.executor);
-    let in_turn = (here.node == there.node && here.generation != there.generation && one.round.is_none())
-        || one.outcome_was_known_to(&other.claim.known_writes)
-        || other.outcome_was_known_to(&one.claim.known_writes);
+    let (earlier, later) = if here.generation < there.generation { (one, there) } else { (other, here) };
+    // A pod has outlasted a restart if the later start has something else to report about it than its loss.
+    let outcome = &earlier.outcome;
+    let was_carried = outcome.reported_by_executor
+        && outcome.phase != Phase::Lost
+        && outcome.dot.actor.generation >= later.generation;
+    let in_turn =
+        (here.node == there.node && here.generation != there.generation && one.round.is_none() && !was_carried)
+            || one.outcome_was_known_to(&other.claim.known_writes)
+            || other.outcome_was_known_to(&one.claim.known_writes);
     let (first, second) = (one_claim.min(other_claim), one_claim.max(other_claim));
     (!in_turn).then(|| Overlap { first, second, certain: one.certainly_ran() && other.certainly_ran() })
 }

@@ -121,8 +121,8 @@ impl Peer {
             // first refute that it is down, and then asks again.
             return;
         }
-        if now.wall.hour() > horizon {
-            let (horizon, partitions, unsaved) = (now.wall.hour(), Vec::new(), Vec::new());
+        if self.horizon(now) > horizon {
+            let (horizon, partitions, unsaved) = (self.horizon(now), Vec::new(), Vec::new());
             return self.send(from, Message::Differences { round, horizon, partitions, unsaved });
         }
         let mut differing = Vec::new();

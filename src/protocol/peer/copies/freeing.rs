@@ -66,6 +66,10 @@ impl Peer {
                 let unused = self.kept_files.sweep.handle_needed(now.moment, from, round, &ids);
                 self.free(now, unused);
             }
+            StorageMessage::AskKnown(round, jobs) => self.answer_old_disk(now, from, round, jobs),
+            StorageMessage::Known(round, horizon, jobs) => {
+                self.old_disk.iter_mut().for_each(|disk| disk.handle_known(from, round, horizon, &jobs));
+            }
             StorageMessage::Verify(jobs) => self.kept_files.verification.handle_question(from, jobs),
             StorageMessage::Verified(jobs) => {
                 self.kept_files.verification.handle_answer(now.moment, from, &jobs);
@@ -74,7 +78,7 @@ impl Peer {
         }
     }
 
-    fn tell(&mut self, now: Now, to: NodeId, message: StorageMessage) {
+    pub(in crate::peer) fn tell(&mut self, now: Now, to: NodeId, message: StorageMessage) {
         if to == self.me.node {
             self.handle_storage_message(now, to, message);
         } else {
@@ -156,16 +160,17 @@ impl Peer {
         if self.kept_files.sweep.poll_timeout().is_none_or(|at| at > now.moment) {
             return;
         }
-        let members = self.members_that_must_agree();
+        let (members, horizon, wall) =
+            (self.members_that_must_agree(), self.horizon(now), self.clock.corrected(now).wall);
         let standing = |id| {
             let Some(held) = self.records.get(id) else { return Standing::Gone };
             let record = held.record();
-            match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > now.wall)) {
+            match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > wall)) {
                 (None, _) if !record.is_removed() => Standing::Gone,
-                (Some(_), _) if record.is_freed() && held.counts_at(now.wall.hour()) => Standing::Gone,
-                (Some(_), Some(until)) => Standing::Promised(until.since(now.wall)),
+                (Some(_), _) if record.is_freed() && held.counts_at(horizon) => Standing::Gone,
+                (Some(_), Some(until)) => Standing::Promised(until.since(wall)),
                 // No attempt that can be reused has an expired directory.
-                (Some(FileContent::Directory(_)), None) if held.counts_at(now.wall.hour()) => {
+                (Some(FileContent::Directory(_)), None) if held.counts_at(horizon) => {
                     Standing::Open(held.version, OFFER_TIME)
                 }
                 _ => Standing::Open(held.version, MIN_PAUSE),
@@ -188,7 +193,7 @@ impl Peer {
             files.extend(record.files_before_removal().map(|file| file.id));
             if !record.is_file() {
                 claims.extend(record.attempts.keys());
-            } else if held.counts_at(now.wall.hour()) {
+            } else if held.counts_at(self.horizon(now)) {
                 record.end_saves(|save| self.kept_files.sweep.is_removed(save.series.0));
                 record.end_shared_uses();
                 self.save_and_push(now, record);

@@ -26,6 +26,8 @@ pub(in crate::peer) struct Quarantine {
     kept: BTreeMap<ObjectId, QuarantinedRecord>,
     /// Invalid records that peers sent, the latest last.
     refused: Vec<QuarantinedRecord>,
+    /// Some of the jobs that this node has paused, because they come from an old disk.
+    paused: Vec<ObjectId>,
 }
 
 impl Quarantine {
@@ -58,6 +60,16 @@ impl Quarantine {
         if self.refused.len() > MAX_NAMED {
             self.refused.remove(0);
         }
+    }
+
+    pub(in crate::peer) fn note_paused(&mut self, job: ObjectId) {
+        if self.paused.len() < MAX_NAMED {
+            self.paused.push(job);
+        }
+    }
+
+    pub(in crate::peer) fn paused(&self) -> impl Iterator<Item = ObjectId> {
+        self.paused.iter().copied()
     }
 
     pub(in crate::peer) fn forget(&mut self, job: ObjectId) {

@@ -70,7 +70,7 @@ impl Peer {
             .iter()
             .filter(|partition| !self.is_replica_after_restart(*partition))
             .flat_map(|partition| self.records.in_partition(partition))
-            .filter(move |(_, held)| !held.live_executors().contains(&self.me))
+            .filter(move |(_, held)| !held.runs_on(self.membership.me()))
             .map(|(job, _)| job)
     }
 
@@ -81,7 +81,7 @@ impl Peer {
         let with_pods: BTreeSet<ObjectId> = self.pods.iter().map(|key| key.job).collect();
         let stays = |job: &ObjectId| {
             left(&self.records.partition_of(*job))
-                && self.records.get(*job).is_some_and(|held| held.live_executors().contains(&self.me))
+                && self.records.get(*job).is_some_and(|held| held.runs_on(self.membership.me()))
         };
         held - with_pods.iter().filter(|job| stays(job)).count() as u64
     }

@@ -18,7 +18,7 @@
 //! - A node that received its first record of the partition a moment ago has not gossiped this yet. The nodes that
 //!   exchanged records with it do not agree until it has: see `unlisted_holders`.
 //!
-//! **Expiry.** A seal names the hour after which the record expires. Each node deletes the record by its own clock. A
+//! **Expiry.** A seal names the hour after which the record expires. Each node deletes it by its `ClusterClock`. A
 //! comparison ignores records that have expired by the clock of either node, so a clock difference does not bring them
 //! back. The expiry is postponed while other jobs need the record: see `needed_jobs`.
 //!
@@ -29,11 +29,9 @@
 //! `forget_after` beyond their retention, about a month by default. An older copy then meets the seal. This concerns
 //! only jobs that were submitted before the node went down and had not ended when it was forgotten, so about a day's
 //! jobs. If all nodes were off, none sealed anything, and all copies are as they were. A node that returns even later
-//! must start with an empty data directory. Otherwise its unfinished copies run again.
+//! pauses the unfinished jobs that only it knows: see `old_disk`.
 //!
-//! An absent part-time node prolongs only the records that name it, and of which it may have an unfinished copy. **Known gap:** a node
-//! that has just become part-time also holds other records. If it vanishes before their handoff and returns after their
-//! retention, its unfinished copies run again.
+//! An absent part-time node prolongs only the records that name it, and of which it may have an unfinished copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,6 +42,7 @@ use flockwork_model::job::{Job, Seal, Version};
 use flockwork_model::member::{Member, MemberState};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::time::Now;
+use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Message;
 
 use crate::membership::wall_time;
@@ -223,8 +222,9 @@ impl Peer {
         } else {
             Duration::ZERO
         };
-        let expires_hour =
-            (now.wall + keep.saturating_add(keep_also)).max(record.kept_until.unwrap_or(now.wall)).hour();
+        let expires_hour = (self.clock.latest(now) + keep.saturating_add(keep_also))
+            .max(record.kept_until.unwrap_or(Timestamp(0)))
+            .hour();
         self.counters.sealed += 1;
         self.write(now, job, |record, dot| record.seal(Seal { expires_hour, dot, at: now.wall }));
     }
@@ -279,7 +279,7 @@ impl Peer {
                 self.drop_record(job);
             }
         }
-        let hour = if self.sabotage.has(Bug::ExpireTooEarly) { u32::MAX } else { now.wall.hour() };
+        let hour = if self.sabotage.has(Bug::ExpireTooEarly) { u32::MAX } else { self.horizon(now) };
         let with_files = self.may_drop_files(now.moment);
         if !with_files {
             self.sweep_expired_files(now);

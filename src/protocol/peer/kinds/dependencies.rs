@@ -20,7 +20,8 @@ impl Peer {
         self.needed_jobs.handle_waiting(record.id);
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
-                self.write(now, record.id, |record, dot| record.release(dot, now.wall));
+                let at = self.clock.corrected(now).wall;
+                self.write(now, record.id, |record, dot| record.release(dot, at));
             }
             DependencyStep::Ask(job, request) => self.request(now.moment, Requester::Dependency(job), request, None),
             DependencyStep::Skip(reason) => self.stop_job(now, record.id, StopKind::Cancelled, reason, true),

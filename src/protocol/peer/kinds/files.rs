@@ -109,9 +109,9 @@ impl Peer {
         let (existed, retention) = (known.is_some(), self.config.file_retention);
         let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
         if record.later().uses.is_some() || lowest_level_of_all(self.membership.view()) >= STORAGE_LEVEL {
-            record.add_use(dot, now.wall, retention, &request.unwrap_or_default());
+            record.add_use(dot, self.clock.latest(now), retention, &request.unwrap_or_default());
         } else {
-            record.keep_until(dot, now.wall + retention);
+            record.keep_until(dot, self.clock.latest(now) + retention);
         }
         self.save_and_push(now, record);
         self.blobs.drop_unreferenced_content();
@@ -127,8 +127,9 @@ impl Peer {
 
     /// Asks the members about expired files, while this node may not delete them by itself.
     pub(in crate::peer) fn sweep_expired_files(&mut self, now: Now) {
-        if std::mem::replace(&mut self.kept_files.swept_hour, now.wall.hour()) != now.wall.hour() {
-            for file in self.records.expired(now.wall.hour(), usize::MAX, true) {
+        let hour = self.horizon(now);
+        if std::mem::replace(&mut self.kept_files.swept_hour, hour) != hour {
+            for file in self.records.expired(hour, usize::MAX, true) {
                 self.kept_files.sweep.add(now.moment, file);
             }
         }
@@ -232,7 +233,7 @@ impl Peer {
         let owned = jobs.into_iter().filter(|job| self.decides_for(self.records.partition_of(*job)));
         let records = owned.filter_map(|job| self.records.get(job)).map(|held| held.record());
         let files = records.flat_map(|record| self.files_to_keep(now, &record)).collect();
-        self.keep_files(now, files, now.wall + retention, false);
+        self.keep_files(now, files, self.clock.latest(now) + retention, false);
     }
 
     /// Tells the owners of these files to keep them. `are_parts` is true if the files are parts of other files.
@@ -263,7 +264,7 @@ impl Peer {
         are_parts: bool,
     ) {
         // A sender with a wrong clock must not keep files for ever.
-        let until = until.min(now.wall + self.config.file_retention);
+        let until = until.min(self.clock.latest(now) + self.config.file_retention);
         if self.kept_files.clear_recent_at <= now.moment {
             self.kept_files.recent.clear();
             self.kept_files.clear_recent_at = now.moment + self.config.file_retention / (4 * ROUNDS_PER_RETENTION);

@@ -122,14 +122,14 @@ impl Peer {
         self.count_work(job);
         let retention = record.spec().ttl.unwrap_or(self.config.retention);
         let keep = retention.max(MIN_KEEP);
-        let (half, until) = (now.wall + keep / 2, now.wall + keep);
+        let (half, until) = (self.clock.latest(now) + keep / 2, self.clock.latest(now) + keep);
         let expires_soon = |hour: u32| hour < half.hour();
         if record.is_removed() && (with_files || record.submission.task_of.is_some()) {
             // The other job was submitted on the other side of a network partition.
             self.keep_files(
                 now,
                 record.file_layers().iter().map(|file| file.id).collect(),
-                now.wall + self.config.file_retention,
+                self.clock.latest(now) + self.config.file_retention,
                 false,
             );
         }
@@ -171,7 +171,7 @@ impl Peer {
         let partition = self.records.partition_of(job);
         let record = self.owned_job(job)?;
         self.check_ttl(request).map_err(SubmitOutcome::Refused)?;
-        self.keep_job(now, &record, now.wall + request.ttl.unwrap_or_default());
+        self.keep_job(now, &record, self.clock.latest(now) + request.ttl.unwrap_or_default());
         Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, partition), true))
     }
 

@@ -11,6 +11,7 @@
 //! continue. A later cancel is stronger, and stops them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use flockwork_model::array::{ArrayProgress, TaskOf};
 use flockwork_model::dependency::{Condition, Dependency};
@@ -31,23 +32,20 @@ use crate::schedules::{DueRuns, ScheduleStep, next_step};
 /// Why a run is cancelled under [`Overlap::Replace`].
 const REPLACED: &str = "the next run of its schedule is due";
 
+/// A schedule reads the clock again after this time, because the clock may have been corrected.
+const MAX_WAIT: Duration = Duration::from_mins(1);
+
 fn stop_runs(reason: &'static str) -> TasksToStop {
     TasksToStop { kind: StopKind::Cancelled, reason, running: true }
 }
 
 impl Peer {
-    /// Sets by how much the clock of this node is ahead of the median clock of the members, in milliseconds. Schedules
-    /// follow the median, so that one wrong clock cannot begin a run early.
-    pub fn set_clock_lead(&mut self, ms: i64) {
-        self.clock_lead_ms = ms;
-    }
-
     /// Pauses or resumes a schedule, and returns the answer for the client.
     pub(in crate::peer) fn pause_schedule(&mut self, now: Now, job: ObjectId, is_paused: bool) -> Response {
         if let Err(refusal) = self.schedule_record(job) {
             return Response::Refused(refusal);
         }
-        let at = self.schedule_time(now);
+        let at = self.clock.agreed(now);
         self.write(now, job, |record, dot| record.set_paused(dot, is_paused, at));
         self.job_answer(now, job)
     }
@@ -75,7 +73,7 @@ impl Peer {
 
     /// Begins a run for the second `at`, and returns its id.
     fn trigger(&mut self, now: Now, record: &Job, at: Timestamp) -> Result<ObjectId, RequestError> {
-        let (id, wall) = (record.id, self.schedule_time(now));
+        let (id, wall) = (record.id, self.clock.agreed(now));
         let refuse = |why: &str| Err(RequestError::new(ErrorCode::Conflict, format!("schedule {id} {why}")));
         if record.stop.is_some() {
             return refuse("was cancelled or replaced");
@@ -136,11 +134,6 @@ impl Peer {
         handled.into_iter().flatten().fold(schedule.submission.submitted_at, Timestamp::max)
     }
 
-    /// The time of the members' median clock, which schedules follow.
-    fn schedule_time(&self, now: Now) -> Timestamp {
-        Timestamp(now.wall.0.saturating_add_signed(-self.clock_lead_ms))
-    }
-
     /// Begins the runs of a schedule that are due, and plans the next review.
     pub(in crate::peer) fn run_schedule(&mut self, now: Now, record: &Job) {
         let (id, spec) = (record.id, record.spec());
@@ -164,11 +157,11 @@ impl Peer {
             self.records.schedule_review(id, Some(now.moment + delay));
             return self.save_schedule(now, record, None);
         }
-        let wall = self.schedule_time(now);
+        let wall = self.clock.agreed(now);
         let newest = self.records.newest_task(id).map(|(number, state)| (Timestamp::from_secs(number.into()), state));
         let handled = self.handled_until(record);
         let counted_at =
-            record.tasks.as_ref().map_or(start, |counts| self.schedule_time(Now { wall: counts.at, ..now }));
+            record.tasks.as_ref().map_or(start, |counts| counts.at + wall.since(now.wall) - now.wall.since(wall));
         let unfinished_since = (runs.unfinished() > 0).then_some(counted_at);
         // The end of a run causes another call.
         let DueRuns { begin, last } = match next_step(schedule, &times, handled, wall, unfinished_since) {
@@ -197,7 +190,7 @@ impl Peer {
         let ended = newest.filter(|(_, state)| state.is_terminal()).map(|(time, _)| time);
         self.save_schedule(now, record, without_run.max(ended));
         if let Some(next) = times.next_after(last.unwrap_or(handled).max(wall)) {
-            self.records.schedule_review(id, Some(now.moment + next.since(wall)));
+            self.records.schedule_review(id, Some(now.moment + next.since(wall).min(MAX_WAIT)));
         }
     }
 

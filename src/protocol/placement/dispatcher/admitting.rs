@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use flockwork_model::attempt::Attempt;
 use flockwork_model::bid::{Bid, Outlook};
+use flockwork_model::id::AttemptKey;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::resources::Resources;
@@ -106,6 +107,11 @@ impl Dispatcher {
     /// See [`Reservations::share`](crate::placement::reservations::Reservations::share).
     pub(crate) fn share_capacity(&mut self, job: ObjectId, claim: Dot, holder: Dot) {
         self.reservations.share(job, claim, holder);
+    }
+
+    /// Gives a pod the capacity that it had before a restart, also if the node has less now.
+    pub(crate) fn restore_capacity(&mut self, key: AttemptKey, capacity: Resources) {
+        self.reservations.restore(key.job, key.claim, capacity);
     }
 
     pub(crate) fn release_capacity(&mut self, claim: Dot) {

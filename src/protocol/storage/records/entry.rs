@@ -6,6 +6,7 @@ use crate::heavy_records::HeavyRecords;
 use crate::quotas::{QuotaHolder, QuotaUsage, Quotas};
 use flockwork_model::id::{Actor, ObjectId};
 use flockwork_model::job::{Job, JobState, Version};
+use flockwork_model::member::NodeInfo;
 use flockwork_model::packed::{Packed, Submitter, Summary};
 use flockwork_model::request::JobFilter;
 use flockwork_model::time::{CoarseMoment, Moment};
@@ -151,6 +152,11 @@ impl Held<'_> {
             return Vec::new();
         }
         self.record().live_executors().collect()
+    }
+
+    /// Whether a live attempt belongs to the present start of this node.
+    pub(crate) fn runs_on(&self, node: &NodeInfo) -> bool {
+        self.live_executors().iter().any(|it| it.node == node.node && node.continues(it.generation))
     }
 
     /// Whether the filter may accept the record, as far as this is known without unpacking it.

@@ -1,0 +1,196 @@
+//! `flockwork restart` and `flockwork upgrade` check all chosen nodes, and then restart one after the other.
+//!
+//! No plan is stored. A repeated upgrade goes on where the last one has stopped, because it skips the nodes that have the binary.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::{StreamExt, stream};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::{Value, json};
+
+use super::nodes::{Node, among, members};
+use crate::client::{Client, Request, RetrySafety};
+use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::output::render::{OutputForm, add_bar, note, printable, short_id};
+use crate::session::Session;
+use crate::submit::input_files::progress_bar;
+use flockwork_io::binary;
+use flockwork_model::restart::{NewBinary, ORDER_LEASE, RestartOrder, RestartState};
+
+/// The shortest and the longest pause between two orders.
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+/// How long a node may take to fetch and check a binary.
+const CHECK_TIMEOUT: Duration = Duration::from_mins(30);
+
+const MAX_PARALLEL_CHECKS: usize = 4;
+
+/// `flockwork restart`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RestartArgs {
+    /// IDs or names of the nodes
+    #[arg(value_name = "NODE", required_unless_present = "all")]
+    nodes: Vec<String>,
+    /// Restart all nodes, one after the other
+    #[arg(long, conflicts_with = "nodes")]
+    all: bool,
+    /// Stop the jobs that cannot outlast the restart, instead of waiting for them; they use no retry
+    #[arg(long)]
+    now: bool,
+}
+
+/// `flockwork upgrade`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct UpgradeArgs {
+    /// IDs or names of the nodes [default: all]
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
+    /// Binary for the nodes [default: this one]
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// Stop the jobs that cannot outlast the restart, instead of waiting for them; they use no retry
+    #[arg(long)]
+    now: bool,
+}
+
+pub(crate) async fn restart(session: &Session, args: &RestartArgs) -> Outcome {
+    until_ctrl_c(run(session, &args.nodes, args.now, None)).await
+}
+
+pub(crate) async fn upgrade(session: &Session, args: &UpgradeArgs) -> Outcome {
+    let path = args.binary.as_deref().unwrap_or(Path::new(binary::RUNNING));
+    let sha256 =
+        binary::sha256(path).map_err(|error| Failure::usage(format!("--binary {}: {error}", path.display())))?;
+    until_ctrl_c(run(session, &args.nodes, args.now, Some((path, sha256)))).await
+}
+
+async fn until_ctrl_c(command: impl Future<Output = Outcome>) -> Outcome {
+    tokio::select! {
+        outcome = command => outcome,
+        _ = tokio::signal::ctrl_c() => {
+            note(&format!("Ctrl-C: a node that still waits takes jobs again within {} s", ORDER_LEASE.as_secs()));
+            Ok(exit::CANCELLED)
+        }
+    }
+}
+
+async fn run(session: &Session, names: &[String], now: bool, binary: Option<(&Path, String)>) -> Outcome {
+    let client = session.client()?.persistent();
+    let (nodes, absent): (Vec<_>, Vec<_>) = choose(&client, names).await?.into_iter().partition(Node::is_live);
+    let mut order = RestartOrder { now, ..RestartOrder::default() };
+    if let Some((path, sha256)) = binary.filter(|_| !nodes.is_empty()) {
+        let bar = progress_bar(path.metadata()?.len()).with_finish(ProgressFinish::AndClear);
+        let upload = Request::post("/v1/files", RetrySafety::Freely).file(path, bar).answer_within(CHECK_TIMEOUT);
+        order.binary = Some(NewBinary { file: client.read(&upload).await?, sha256 });
+    }
+    let mut results = Vec::new();
+    let outcome = restart_all(session, &client, &nodes, &order, &mut results).await;
+    if session.printer.form == OutputForm::Json {
+        session.printer.json(&json!({ "nodes": results }))?;
+    }
+    outcome?;
+    if absent.is_empty() {
+        return Ok(exit::SUCCESS);
+    }
+    let absent: Vec<&str> = absent.iter().map(|node| node.name.as_str()).collect();
+    Err(Failure::new(Kind::Failed, format!("not running, and left out: {}", absent.join(", ")))
+        .with_hint("repeat the command for these nodes when they are back"))
+}
+
+/// Returns the named nodes, or all that have not left. The idlest comes first, because a failure costs least there.
+async fn choose(client: &Client, names: &[String]) -> Result<Vec<Node>, Failure> {
+    let all = members(client).await?;
+    let named = names.iter().map(|name| Ok(among(&all, name)?.id.clone())).collect::<Result<Vec<_>, Failure>>()?;
+    let is_chosen = |node: &Node| if names.is_empty() { node.state != "left" } else { named.contains(&node.id) };
+    let mut chosen: Vec<Node> = all.into_iter().filter(is_chosen).collect();
+    chosen.sort_by_key(|node| (node.slots.used, node.name.clone()));
+    Ok(chosen)
+}
+
+async fn restart_all(
+    session: &Session,
+    client: &Client,
+    nodes: &[Node],
+    order: &RestartOrder,
+    results: &mut Vec<Value>,
+) -> Result<(), Failure> {
+    let style = ProgressStyle::with_template("{spinner} {msg} ({pos} of {len} done) {elapsed}")
+        .expect("the template is a valid constant");
+    let bar = add_bar(ProgressBar::new(nodes.len() as u64).with_style(style).with_finish(ProgressFinish::AndClear));
+    bar.enable_steady_tick(POLL_INTERVALS.0);
+    bar.set_message("checking the nodes");
+    let checks = stream::iter(nodes).map(|node| send(client, node, order)).buffered(MAX_PARALLEL_CHECKS);
+    let checks: Vec<_> = checks.inspect(|_| bar.inc(1)).collect().await;
+    if let Some(kind) = checks.iter().find_map(|check| Some(check.as_ref().err()?.kind)) {
+        checks.iter().filter_map(|check| check.as_ref().err()).for_each(print_failure);
+        let hint = checks.iter().any(Result::is_ok).then(|| "to leave a node out, name the others".to_owned());
+        return Err(Failure { hint, ..Failure::new(kind, "no node was restarted") });
+    }
+    bar.set_position(0);
+    for (node, checked) in nodes.iter().zip(checks.into_iter().flatten()) {
+        bar.set_message(format!("restarting {}", printable(&node.name)));
+        let (result, state) = if checked.has_binary {
+            ("unchanged", checked)
+        } else {
+            let order = RestartOrder { generation: Some(checked.generation), ..order.clone() };
+            (if order.binary.is_some() { "upgraded" } else { "restarted" }, restart_one(client, node, &order).await?)
+        };
+        bar.inc(1);
+        let jobs = if result == "unchanged" { 0 } else { state.carried_jobs };
+        let row = json!({"node": node.id, "name": node.name, "result": result, "version": state.version, "carried_jobs": jobs});
+        let kept = match jobs {
+            0 => String::new(),
+            1 => ", and its job runs on".to_owned(),
+            _ => format!(", and its {jobs} jobs run on"),
+        };
+        match session.printer.form {
+            OutputForm::Table | OutputForm::Wide => {
+                session.printer.message(&printable(&format!("{}: {result} ({}){kept}", node.name, state.version)))?
+            }
+            OutputForm::Jsonl => session.printer.json(&row)?,
+            OutputForm::Id => session.printer.line(&node.id)?,
+            OutputForm::Json => results.push(row),
+        }
+    }
+    Ok(())
+}
+
+/// Repeats the order until the node has restarted, and is in its cluster again.
+async fn restart_one(client: &Client, node: &Node, order: &RestartOrder) -> Result<RestartState, Failure> {
+    let (mut named, mut pause) = (Vec::new(), POLL_INTERVALS.0);
+    loop {
+        let state = send(client, node, order).await?;
+        if state.is_ready && Some(state.generation) != order.generation {
+            let lacks_binary =
+                (order.binary.is_some() && !state.has_binary).then(|| "another command has restarted it".to_owned());
+            let Some(why) = state.failure.clone().or(lacks_binary) else { return Ok(state) };
+            return Err(Failure::new(Kind::Failed, format!("{}: {why}", node.name))
+                .with_hint("no further node was restarted; it is safe to repeat the command"));
+        }
+        for awaited in state.awaited {
+            if !named.contains(&awaited.job) && pause > POLL_INTERVALS.0 * 2 {
+                if named.is_empty() {
+                    let way = if order.now { "" } else { " (--now stops those that cannot run on)" };
+                    note(&format!("{} takes no new jobs, and waits for these{way}:", node.name));
+                }
+                note(&format!("  {}: {}", short_id(&awaited.job), awaited.reason));
+                named.push(awaited.job);
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause + pause / 10).min(POLL_INTERVALS.1);
+    }
+}
+
+async fn send(client: &Client, node: &Node, order: &RestartOrder) -> Result<RestartState, Failure> {
+    let request = Request::post(format!("/v1/nodes/{}/restart", node.id), RetrySafety::Freely);
+    client.read(&request.json(&json!(order)).answer_within(CHECK_TIMEOUT)).await.map_err(|failure| {
+        if failure.kind == Kind::NotFound && failure.message.contains("/restart") {
+            return Failure::new(Kind::Refused, "the node that answers is older than 0.4.0, and cannot restart a node")
+                .with_hint("once by hand: drain each node, then stop its service, replace its binary, and start it");
+        }
+        Failure { message: format!("{}: {}", node.name, failure.message), ..failure }
+    })
+}

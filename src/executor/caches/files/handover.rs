@@ -1,0 +1,72 @@
+//! Carries the cached inputs over a restart of the node. Running pods have links to them, or mounts.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde::{Deserialize, Serialize};
+
+use super::{CachedFile, Entry, FileCache, Original, Place};
+use flockwork_model::id::ObjectId;
+
+/// Files of the cache by their paths. The cache removes none of them while this value exists.
+pub(crate) type FilesByPath = BTreeMap<PathBuf, Arc<CachedFile>>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CarriedCache {
+    counter: u64,
+    /// The key, the last use and the path of each entry.
+    entries: Vec<((ObjectId, bool), u64, PathBuf)>,
+    files: Vec<CarriedFile>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct CarriedFile {
+    path: PathBuf,
+    bytes: u64,
+    original: Original,
+    is_damaged: bool,
+    parts: Vec<PathBuf>,
+}
+
+/// Adds a file with its parts, and returns its path.
+pub(crate) fn hold(held: &mut FilesByPath, file: &Arc<CachedFile>) -> PathBuf {
+    held.extend(file.parts.iter().chain([file]).map(|file| (file.path().to_owned(), Arc::clone(file))));
+    file.path().to_owned()
+}
+
+impl FileCache {
+    /// `held` has the files of the pods, and gets all others.
+    pub(crate) fn hand_over(&self, held: &mut FilesByPath) -> CarriedCache {
+        let entry = |(key, entry): (&_, &Entry)| {
+            Some((*key, entry.last_use, hold(held, entry.file.try_lock().ok()?.as_ref()?)))
+        };
+        let entries = self.entries.lock().iter().filter_map(entry).collect();
+        let files = held.iter().map(|(path, file)| CarriedFile {
+            path: path.clone(),
+            bytes: file.place.bytes,
+            original: file.original,
+            is_damaged: file.is_damaged.load(Ordering::Relaxed),
+            parts: file.parts.iter().map(|part| part.path().to_owned()).collect(),
+        });
+        CarriedCache { counter: self.counter.load(Ordering::Relaxed), entries, files: files.collect() }
+    }
+
+    pub(crate) fn adopt(&self, CarriedCache { counter, entries, mut files }: CarriedCache) -> FilesByPath {
+        self.counter.store(counter, Ordering::Relaxed);
+        files.sort_by_key(|file| file.parts.len());
+        let mut held = FilesByPath::new();
+        for CarriedFile { path, bytes, original, is_damaged, parts } in files {
+            let mut place = Place { path: path.clone(), bytes: 0, used_bytes: Arc::clone(&self.used_bytes) };
+            place.resize(bytes);
+            let parts = parts.iter().filter_map(|part| held.get(part).cloned()).collect();
+            held.insert(path, Arc::new(CachedFile { place, original, is_damaged: is_damaged.into(), parts }));
+        }
+        let entry = |(key, last_use, path)| {
+            (key, Entry { last_use, file: Arc::new(held.get::<PathBuf>(&path).cloned().into()) })
+        };
+        *self.entries.lock() = entries.into_iter().map(entry).collect();
+        held
+    }
+}
