@@ -18,6 +18,7 @@ mod cluster;
 mod command_groups;
 mod compat;
 mod help;
+mod job_names;
 mod jobs;
 mod json;
 mod local;
@@ -136,7 +137,7 @@ enum ClusterCommand {
     Parallel(Box<parallel::ParallelArgs>),
     /// List jobs, newest first
     #[command(after_help = help::PS, visible_alias = "list", alias = "ls")]
-    Ps(jobs::PsArgs),
+    Ps(jobs::ps::PsArgs),
     /// Show what the running jobs and the nodes use now
     #[command(after_help = help::TOP_COMMAND)]
     Top(top::TopArgs),
@@ -506,7 +507,7 @@ fn perform<'a>(
         ClusterCommand::Run(args) => run::run(session, args).boxed_local(),
         ClusterCommand::Submit(args) => until_ctrl_c(submit::submit(session, args).boxed_local()).boxed_local(),
         ClusterCommand::Parallel(args) => parallel::parallel(session, args).boxed_local(),
-        ClusterCommand::Ps(args) => jobs::ps(session, args).boxed_local(),
+        ClusterCommand::Ps(args) => jobs::ps::ps(session, args).boxed_local(),
         ClusterCommand::Top(args) => top::top(session, args).boxed_local(),
         ClusterCommand::Exec(args) => exec::exec(session, args).boxed_local(),
         ClusterCommand::PortForward(args) => port_forward::port_forward(session, args).boxed_local(),

@@ -3,13 +3,11 @@
 use std::io;
 
 use clap::ArgMatches;
-use flockwork_model::id::{JobIdPrefix, ObjectId};
 use serde_json::Value;
 
-use super::client::{Client, Request, answers};
+use super::client::Client;
 use super::output::error::Failure;
 use super::output::json_array::JsonArray;
-use super::output::render;
 use super::output::render::{OutputForm, Printer};
 use super::settings::config::{Setting, Source};
 use super::settings::login::Login;
@@ -46,47 +44,6 @@ impl Session {
         let client = Client::new(addresses, self.login.as_ref())?;
         let is_guessed = matches!(self.addresses.source, Source::Default | Source::LocalCluster);
         Ok(if is_guessed { client.with_guessed_addresses() } else { client })
-    }
-
-    /// Returns the job that `text` names as a part of a request path: an id or the beginning of one, and for a task of
-    /// an array a point and its number. `last` is replaced by the id of the job that this user submitted last.
-    pub(crate) fn name_in_path(&self, text: &str) -> Result<String, Failure> {
-        if let Some(task) = text.strip_prefix("last").filter(|task| task.is_empty() || task.starts_with('.')) {
-            let parts = self.state.last_parts()?;
-            if task.is_empty() && parts.len() > 1 {
-                let ids: Vec<String> = parts.iter().map(|part| render::short_id(&part.id.to_string())).collect();
-                render::note(&format!("warning: `last` is only the last array of its list here: {}", ids.join(" ")));
-            }
-            let number = task.strip_prefix('.').and_then(|number| number.parse().ok()).unwrap_or(u32::MAX);
-            let part = parts.iter().rfind(|part| part.first_task <= number).unwrap_or(&parts[0]);
-            return Ok(format!("{}{task}", part.id));
-        }
-        let _: JobIdPrefix = text.parse().map_err(|error: flockwork_model::id::ParseIdError| {
-            Failure::usage(error.to_string()).with_hint("`flockwork ps` lists the jobs; `last` is the newest from here")
-        })?;
-        Ok(text.to_ascii_lowercase())
-    }
-
-    /// Returns these names of jobs. If the newest submit was a list in several arrays, all of them replace `last`.
-    pub(crate) fn with_whole_list(&self, names: &[String]) -> Result<Vec<String>, Failure> {
-        let mut all = Vec::with_capacity(names.len());
-        for name in names {
-            match name.as_str() {
-                "last" => all.extend(self.state.last_parts()?.iter().map(|part| part.id.to_string())),
-                _ => all.push(name.clone()),
-            }
-        }
-        Ok(all)
-    }
-
-    /// Returns the full id of the job that `text` names. Asks a node if `text` is only the beginning of an id.
-    pub(crate) async fn resolve(&self, client: &Client, text: &str) -> Result<String, Failure> {
-        let name = self.name_in_path(text)?;
-        if name.parse::<ObjectId>().is_ok() {
-            return Ok(name);
-        }
-        let job: answers::Job = client.read(&Request::get(format!("/v1/jobs/{name}"))).await?;
-        Ok(job.id)
     }
 
     /// Collects the results from now on, if the command has got `--json-array`.

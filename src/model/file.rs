@@ -58,6 +58,10 @@ pub const ATTRIBUTES_FILE: &str = "/attributes";
 /// The path of the working directory of a job, and of a stored directory itself.
 pub const TOP: &str = ".";
 
+/// A directory with one of these entries is an environment or a cache.
+#[doc(hidden)]
+pub const ENVIRONMENT_MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
+
 /// The number of names that a message lists.
 const MAX_LISTED: usize = 5;
 

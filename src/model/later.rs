@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::end_cause::EndCause;
 use crate::file::FileRef;
-use crate::id::Dot;
+use crate::id::{Dot, ObjectId};
 use crate::resources::Memory;
 use crate::saved_work::{CheckpointFiles, ResumedWork};
 use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
@@ -33,6 +33,11 @@ pub struct LaterSpec {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resume: Vec<ResumedWork>,
+    /// Lists of arrays that count as one array in `files_from`, which names the first of each.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<Vec<String>>)]
+    pub source_groups: Vec<Vec<ObjectId>>,
 }
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.

@@ -40,6 +40,7 @@ mod disks;
 mod docker_faults;
 mod ends;
 mod files;
+mod finding;
 mod flows;
 mod gpus;
 mod hooks;

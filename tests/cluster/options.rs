@@ -58,7 +58,7 @@ async fn parallel_and_last_cover_all_arrays_of_a_list() {
     assert_eq!(flockwork(&cluster, &options, &[&script]).await.success(), ids);
     let after = flockwork(&cluster, "submit --dry-run --after last true", &[]).await.success();
     assert!(ids.lines().all(|id| after.contains(id)), "{after}");
-    assert!(flockwork(&cluster, "job last", &[]).await.err.contains("only the last array"));
+    assert!(flockwork(&cluster, "job -o json last", &[]).await.err.contains("only the last array"));
 }
 
 #[tokio::test]

@@ -76,6 +76,10 @@ pub(crate) struct RetryBody {
     /// `true`: each new job or task continues from the checkpoint of the old one, and keeps its files of `files_out`.
     #[serde(default)]
     resume: bool,
+    /// New jobs by the ids of old ones. A job that waited for such an old job waits for the new one. Not with `flow`.
+    #[serde(default)]
+    #[schema(value_type = BTreeMap<String, String>)]
+    replaced: BTreeMap<ObjectId, ObjectId>,
     /// Replaces this field of each spec.
     #[serde(default)]
     #[schema(value_type = Option<f64>)]
@@ -216,8 +220,11 @@ pub(crate) async fn retry(
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
     let _turn = app.turn(Work::BulkRequest).await;
-    let RetryBody { jobs, flow, project, files_in, resume, cpus, memory, gpus, timeout, total_timeout } =
+    let RetryBody { jobs, flow, project, files_in, resume, replaced, cpus, memory, gpus, timeout, total_timeout } =
         read_json(&body, JOBS_EXAMPLE)?;
+    if flow && !replaced.is_empty() {
+        return Err(ApiError::invalid("replaced", "is not allowed with `flow`"));
+    }
     let mut seen = BTreeSet::new();
     if let Some(at) = jobs.iter().position(|job| !seen.insert(job)) {
         return Err(ApiError::invalid(format!("jobs[{at}]"), "is listed twice"));
@@ -248,20 +255,26 @@ pub(crate) async fn retry(
     if resume {
         super::resuming::resume(&app, &mut drafts, flow).await?;
     }
-    if flow && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec)) && !drafts.is_empty() {
+    // A step cannot name a group of other steps.
+    let has_groups = drafts.iter().flatten().any(|draft| !draft.spec.later().source_groups.is_empty());
+    if flow && !has_groups && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec)) && !drafts.is_empty() {
         let drafts = drafts.into_iter().collect::<Result<_, _>>()?;
         return Ok(bulk_response(submit_as_flow(&app, drafts, key).await?));
     }
-    Ok(bulk_response(retry_in_order(&app, drafts).await?))
+    Ok(bulk_response(retry_in_order(&app, drafts, replaced).await?))
 }
 
 /// Submits the retries of several jobs, each after those on which it depends. Their fields `after` then name the new
 /// jobs instead of the old ones.
-async fn retry_in_order(app: &App, drafts: Vec<Result<JobDraft, ApiError>>) -> Result<Vec<JobOutcome>, ApiError> {
+async fn retry_in_order(
+    app: &App,
+    drafts: Vec<Result<JobDraft, ApiError>>,
+    replaced: BTreeMap<ObjectId, ObjectId>,
+) -> Result<Vec<JobOutcome>, ApiError> {
     let mut outcomes: Vec<Option<JobOutcome>> = drafts.iter().map(|_| None).collect();
     let mut waiting: BTreeMap<usize, Result<JobDraft, ApiError>> = drafts.into_iter().enumerate().collect();
     // The new job for each old one. `None` if the retry was refused.
-    let mut new_ids: BTreeMap<ObjectId, Option<ObjectId>> = BTreeMap::new();
+    let mut new_ids: BTreeMap<_, _> = replaced.into_iter().map(|(old, new)| (old, Some(new))).collect();
     while !waiting.is_empty() {
         let old_ids: BTreeSet<ObjectId> = waiting.values().flatten().filter_map(|draft| draft.retry_of).collect();
         let is_ready = |draft: &JobDraft| !draft.spec.after.iter().any(|after| old_ids.contains(&after.job));

@@ -24,6 +24,7 @@ use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query};
 use crate::http::json::Json;
 use crate::limits::turns::Work;
+use flockwork_model::array::group::is_group_id;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use flockwork_model::job::{JobState, MAX_REASON_BYTES};
 use flockwork_model::request::{
@@ -82,6 +83,14 @@ enum Fields {
     Usage,
 }
 
+/// The conditions that this node checks itself, because the other nodes do not know them.
+#[derive(Debug, Clone)]
+struct Sieve {
+    exact_name: Option<String>,
+    group: Option<String>,
+    is_mine: bool,
+}
+
 /// Jobs as JSON, each followed by a comma.
 #[derive(Default)]
 struct WrittenJobs {
@@ -104,6 +113,7 @@ struct WrittenJobs {
         ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest. `usage` adds to `row` what each attempt has used"),
         ("mine" = Option<bool>, Query, description = "`true`: only jobs that were submitted with a token of the same name as that of this request, or likewise without a token"),
         ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first, or the steps of this flow. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
+        ("group" = Option<String>, Query, description = "Only the arrays of this group, which hold one long list"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
         ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs, and the steps of retried flows"),
         ("limit" = Option<u32>, Query, description = "Number of jobs on a page: 1 to 1000, or to 10000 with `fields=row`. The default is 100. A page can have fewer, or none, if the jobs are large or the search takes long. Only a page without `next_cursor` is the last one"),
@@ -147,10 +157,16 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         person: query.take_flag("mine")?.then(|| Requester::current().name().to_owned()),
     };
     // Each name matches itself as a pattern. So the nodes search for the pattern, and this one leaves out other names.
-    let exact_name: Option<Arc<str>> = match (query.take_flag("exact")?, &filter.name) {
+    let exact_name = match (query.take_flag("exact")?, &filter.name) {
         (true, None) => return Err(ApiError::invalid("exact", "needs the parameter `name`")),
-        (is_exact, name) => name.as_deref().filter(|_| is_exact).map(Arc::from),
+        (is_exact, name) => name.clone().filter(|_| is_exact),
     };
+    let group = query.take("group", |text| {
+        is_group_id(text)
+            .then(|| text.to_ascii_lowercase())
+            .ok_or_else(|| "must be `g` and 12 hexadecimal digits".to_owned())
+    })?;
+    let sieve = Sieve { exact_name, group, is_mine: filter.person.is_some() };
     let fields = query.take("fields", |text| match text {
         "short" => Ok(Fields::Short),
         "row" => Ok(Fields::Row),
@@ -186,10 +202,8 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             && jobs.json.len() < MAX_LIST_BYTES / 2
             && Instant::now() < until;
         let following = OptionFuture::from(part.next().filter(|_| goes_on).map(|after| read(Some(after), left)));
-        let (following, written) = tokio::join!(
-            following,
-            write_page(&part, &snapshot, fields.unwrap_or(Fields::All), exact_name.as_ref(), filter.person.is_some())
-        );
+        let (following, written) =
+            tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All), &sieve));
         let WrittenJobs { json, count } = written?;
         jobs.json.extend(json);
         jobs.count += count;
@@ -214,14 +228,12 @@ async fn write_page(
     page: &Arc<JobPage<EncodedJob>>,
     snapshot: &Arc<Snapshot>,
     fields: Fields,
-    exact_name: Option<&Arc<str>>,
-    is_mine: bool,
+    sieve: &Sieve,
 ) -> Result<WrittenJobs, ApiError> {
     let write = async |range: Range<usize>| {
         let (page, snapshot, requester) = (Arc::clone(page), Arc::clone(snapshot), Requester::current());
-        let name = exact_name.cloned();
-        let writing =
-            move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, name.as_deref(), is_mine));
+        let sieve = sieve.clone();
+        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, &sieve));
         tokio::task::spawn_blocking(writing).await.map_err(cannot_write)?
     };
     let count = page.records.len();
@@ -236,13 +248,12 @@ async fn write_page(
     Ok(first)
 }
 
-/// Writes jobs until they exceed [`MAX_LIST_BYTES`]. With `exact_name`, leaves out jobs with another name.
+/// Writes jobs until they exceed [`MAX_LIST_BYTES`].
 fn write_jobs(
     records: &[EncodedJob],
     snapshot: &Snapshot,
     fields: Fields,
-    exact_name: Option<&str>,
-    is_mine: bool,
+    Sieve { exact_name, group, is_mine }: &Sieve,
 ) -> Result<WrittenJobs, ApiError> {
     // Nodes of version 0.2.0 send the jobs of all people.
     let filter = JobFilter { person: is_mine.then(|| Requester::current().name().to_owned()), ..JobFilter::default() };
@@ -252,7 +263,8 @@ fn write_jobs(
         written.count += 1;
         if !record.is_listed()
             || !filter.accepts_person_of(record.spec())
-            || exact_name.is_some_and(|name| record.spec().name.as_deref() != Some(name))
+            || exact_name.is_some() && record.spec().name != *exact_name
+            || group.is_some() && record.spec().group() != *group
         {
             continue;
         }
@@ -464,8 +476,10 @@ pub(crate) struct FitView {
     node: NodeId,
     /// Name of the node.
     name: String,
-    /// True if the node can run the job now.
+    /// True if the node can run the job when it has free capacity.
     fits: bool,
+    /// True if the node fits, and has enough free capacity now.
+    free: bool,
     /// Why the node cannot run the job. Null if it can.
     obstacle: Option<String>,
 }
@@ -481,7 +495,8 @@ pub(crate) async fn explain(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<ExplanationView>, ApiError> {
-    let prefix = app.job(prefix).await?.record.id.into();
+    let record = app.job(prefix).await?.record;
+    let (prefix, need) = (record.id.into(), record.need());
     let Explanation { id, state, reason, owner, due_at, ahead, nodes } =
         app.answer(app.handle().explain(prefix)).await?;
     let snapshot = app.handle().snapshot();
@@ -490,6 +505,7 @@ pub(crate) async fn explain(
         node,
         name: names.of(node),
         fits: obstacle.is_none(),
+        free: obstacle.is_none() && snapshot.view.get(&node).is_some_and(|member| member.info.free().fits(&need)),
         obstacle,
     };
     let (owner, nodes) = (NodeRef::new(owner, names), nodes.into_iter().map(fit).collect());

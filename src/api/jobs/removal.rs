@@ -58,7 +58,7 @@ pub(crate) async fn remove(
     }
     let (mut reader, array) = (None, job.submission.task_of.map(|task| task.array));
     let note_reader = |other: &Job| {
-        if other.spec().files_from.values().any(|source| parts.ids.contains(source) || Some(*source) == array) {
+        if other.spec().sources().any(|source| parts.ids.contains(&source) || Some(source) == array) {
             reader = Some(other.shown_id());
         }
     };

@@ -176,9 +176,12 @@ pub(super) fn with_new_dependencies(
                 after.push(Dependency { job: *job, ..old });
                 let sources = draft.spec.files_from.values_mut().filter(|source| **source == old.job);
                 sources.for_each(|source| *source = *job);
+                draft.spec.update_later(|later| {
+                    later.source_groups.iter_mut().flatten().filter(|it| **it == old.job).for_each(|it| *it = *job)
+                });
             }
             Some(None) => return Err(ApiError::conflict(format!("job {}, for which it waits, was refused", old.job))),
-            None if draft.spec.files_from.values().any(|source| *source == old.job) => after.push(old),
+            None if draft.spec.sources().any(|source| source == old.job) => after.push(old),
             // Another run of the same schedule, see `runs_to_await`.
             None if draft.retry_of.is_some_and(|run| run.without_task_number() == old.job.without_task_number()) => {
                 after.push(old);
@@ -289,7 +292,7 @@ async fn check_references<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> +
 /// about each of these jobs once, and about many at the same time.
 async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> + Clone) -> Vec<Result<(), ApiError>> {
     let jobs: BTreeSet<ObjectId> = specs.clone().flat_map(|spec| &spec.after).map(|after| after.job).collect();
-    let sources: &BTreeSet<ObjectId> = &specs.clone().flat_map(|spec| spec.files_from.values().copied()).collect();
+    let sources: &BTreeSet<ObjectId> = &specs.clone().flat_map(Spec::sources).collect();
     let read = |job: ObjectId| async move {
         let record = app.job(job.into()).await?.record;
         let removed = if sources.contains(&job) { super::removal::removed_part(app, &record).await } else { None };
@@ -313,7 +316,7 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
             Ok(_) => Ok(()),
         }
     };
-    let check_source = |job: &ObjectId| match kinds.get(job) {
+    let check_source = |job: ObjectId| match kinds.get(&job) {
         Some(Ok((Kind::Flow, _))) => {
             Err(ApiError::invalid("files_from", format!("{job} is a flow, and only its steps have files")))
         }
@@ -325,11 +328,7 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
     };
     specs
         .map(|spec| {
-            spec.after
-                .iter()
-                .enumerate()
-                .try_for_each(check)
-                .and_then(|()| spec.files_from.values().try_for_each(check_source))
+            spec.after.iter().enumerate().try_for_each(check).and_then(|()| spec.sources().try_for_each(check_source))
         })
         .collect()
 }

@@ -159,6 +159,9 @@ pub(crate) struct JobView {
     /// Number of the task in its array. For a run of a schedule, its planned time in seconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) number: Option<u32>,
+    /// ID of the group, if this array holds a part of a long list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) group: Option<String>,
     /// ID of the flow, if this job is a step of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -243,6 +246,9 @@ pub(crate) struct ShortJobView {
     /// How many tasks each job of the array runs. If it is more than 1, `tasks` counts the jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     tasks_per_job: Option<u32>,
+    /// ID of the group, if this array holds a part of a long list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
     /// ID of the array, if this job is a task of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -356,6 +362,7 @@ impl ShortJobView {
             input: input_of(record),
             reused_from: record.representative_reuse().map(Reuse::shown_origin),
             retry_of: record.submission.retry_of,
+            group: record.spec().group(),
             paused: record.is_paused() || record.is_held(),
             next_run: record.next_runs(now, 1).first().copied(),
             submitted_at: record.submission.submitted_at,
@@ -678,6 +685,7 @@ impl JobView {
             state,
             is_final: record.is_final(),
             retry_of: record.submission.retry_of,
+            group: record.spec().group(),
             reused_from: record.representative_reuse().map(Reuse::shown_origin),
             reason: reason::of(record, pending.as_ref(), snapshot, now),
             waiting_for: pending.map(|reason| reason.waiting_for),

@@ -17,15 +17,11 @@ use crate::jobs::reason::Names;
 use crate::jobs::views::NodeRef;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{MemberState, Status, majority_in_reach};
-use flockwork_model::time::Timestamp;
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::snapshot::Snapshot;
 
 /// Most entries in the list.
 pub(super) const MAX_ENTRIES: usize = 20;
-
-/// Failed jobs are listed for this long after their end.
-const FAILURES_SHOWN_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// Clocks that differ by more than this are listed.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
@@ -55,23 +51,28 @@ pub(crate) struct AttentionView {
 
 /// Returns the entries in the order of [`AttentionKind`], and the number of further ones.
 pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot) -> (Vec<AttentionView>, usize) {
-    let mut entries = of_jobs(jobs, snapshot.now.wall);
-    entries.extend(of_nodes(snapshot));
-    let omitted = entries.len().saturating_sub(MAX_ENTRIES);
+    let (mut entries, of_nodes) = (of_jobs(jobs), of_nodes(snapshot));
+    let omitted = (entries.len() + of_nodes.len()).saturating_sub(MAX_ENTRIES);
+    // The failures of a week must not hide a node that is down.
+    entries.truncate(MAX_ENTRIES - of_nodes.len().min(MAX_ENTRIES / 2));
+    entries.extend(of_nodes);
     entries.truncate(MAX_ENTRIES);
     (entries, omitted)
 }
 
-fn of_jobs(jobs: &Jobs, now: Timestamp) -> Vec<AttentionView> {
+fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
     let arrays: BTreeMap<ObjectId, &IndexedJob> =
         jobs.iter().filter(|job| job.tasks.is_some()).map(|job| (job.id, job)).collect();
     // The jobs with one problem, or the tasks of one array with one problem: their number, and the newest one of them.
     let mut problems: BTreeMap<(AttentionKind, Option<ObjectId>, &str), (usize, &IndexedJob)> = BTreeMap::new();
-    let is_old = |job: &IndexedJob| job.ended_at.is_some_and(|end| now.since(end) >= FAILURES_SHOWN_FOR);
+    let superseded = jobs.superseded();
     for job in jobs.iter() {
         let array = job.task_of.map(|task| task.array);
-        let problem =
-            job.problem.as_ref().filter(|_| !is_old(job)).map(|problem| (problem.kind, array, &*problem.text));
+        let problem = job
+            .problem
+            .as_ref()
+            .filter(|_| !superseded.contains(&job.id))
+            .map(|problem| (problem.kind, array, &*problem.text));
         let ran_twice = (job.overlapping() == Overlapping::Certainly).then_some((AttentionKind::RanTwice, None, ""));
         for key in [problem, ran_twice].into_iter().flatten() {
             problems.entry(key).or_insert((0, job)).0 += 1;
@@ -198,6 +199,7 @@ mod tests {
     use flockwork_model::job::{Job, Submission};
     use flockwork_model::member::ClusterView;
     use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
 
     const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
 
@@ -249,7 +251,7 @@ mod tests {
             failed(job(ObjectId(2 << 96), "two", None), 1),
         ];
         let jobs = Jobs::of(&records, &ClusterView::new(), Timestamp(9));
-        let entries = of_jobs(&jobs, Timestamp(9));
+        let entries = of_jobs(&jobs);
         let texts: Vec<(&str, &str)> = entries.iter().map(|entry| (&*entry.text, &*entry.command)).collect();
         assert_eq!(
             texts,
@@ -259,7 +261,5 @@ mod tests {
                 ("`render 5` failed: exit code 2: cannot read the input", "flockwork logs abcdef01.5"),
             ]
         );
-        let day_later = Timestamp(4) + FAILURES_SHOWN_FOR;
-        assert_eq!(of_jobs(&jobs, day_later), [], "old failures are no news");
     }
 }

@@ -81,6 +81,7 @@ pub(crate) struct IndexedJob {
     pub(crate) ended_at: Option<Timestamp>,
     /// The array to which the job belongs as a task.
     pub(crate) task_of: Option<TaskOf>,
+    pub(super) retry_of: Option<ObjectId>,
     /// The latest count of the tasks, if the job is an array.
     pub(crate) tasks: Option<ArrayProgress>,
     /// The node of an attempt whose start was not reported. The attempt may run all the same.
@@ -139,6 +140,7 @@ impl IndexedJob {
                 None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
             },
             ended_at: record.ended_at(),
+            retry_of: record.submission.retry_of.filter(|_| task_of.is_none()),
             task_of,
             tasks,
             claimed_on: claimed.map(|(_, attempt)| attempt.claim.executor.node),
@@ -253,6 +255,25 @@ impl Jobs {
     /// Returns all entries, newest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &IndexedJob> {
         self.entries.values().rev().map(|(_, job)| job)
+    }
+
+    /// Returns the jobs and tasks for which a later retry has succeeded or failed.
+    pub(super) fn superseded(&self) -> BTreeSet<ObjectId> {
+        let retried_array = |job: &IndexedJob| Some((job.id, job.tasks.and(job.retry_of)?));
+        let arrays: BTreeMap<ObjectId, ObjectId> = self.iter().filter_map(retried_array).collect();
+        let of_task = |task: TaskOf| Some(arrays.get(&task.array)?.of_task(task.number));
+        let earlier: BTreeMap<ObjectId, ObjectId> =
+            self.iter().filter_map(|job| Some((job.id, job.task_of.map_or(job.retry_of, of_task)?))).collect();
+        let (mut decided, mut superseded) = (BTreeSet::new(), BTreeSet::new());
+        for job in self.iter().filter(|job| matches!(job.state, JobState::Succeeded | JobState::Failed)) {
+            let runs = std::iter::successors(earlier.get(&job.id), |run| earlier.get(run)).take(earlier.len());
+            let Some(first) = runs.inspect(|run| _ = superseded.insert(**run)).last() else { continue };
+            // One job can be retried twice.
+            if !decided.insert(first) {
+                superseded.insert(job.id);
+            }
+        }
+        superseded
     }
 
     fn insert(&mut self, record: &Job, view: &ClusterView, now: Timestamp) {

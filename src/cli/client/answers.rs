@@ -110,6 +110,9 @@ pub(crate) struct Job {
     /// The number of a task.
     #[serde(default)]
     pub(crate) number: Option<u32>,
+    /// The group of an array.
+    #[serde(default)]
+    pub(crate) group: Option<String>,
     /// The flow of a step.
     #[serde(default)]
     pub(crate) flow: Option<String>,
@@ -262,6 +265,8 @@ pub(crate) struct ListedJob {
     pub(crate) number: Option<u32>,
     #[serde(default)]
     pub(crate) paused: bool,
+    #[serde(default)]
+    pub(crate) group: Option<String>,
     /// The line or the row of a task.
     #[serde(default)]
     pub(crate) input: Option<String>,
@@ -313,6 +318,7 @@ impl From<Job> for ListedJob {
             tasks: job.tasks,
             tasks_per_job: job.spec["array"]["tasks_per_job"].as_u64().and_then(|tasks| tasks.try_into().ok()),
             array: job.array,
+            group: job.group,
             number: job.number,
             paused: job.paused,
             submitted_at: job.submitted_at,

@@ -20,6 +20,10 @@ const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of jobs on one page of a list.
 pub(crate) const PAGE_SIZE: u32 = 1_000;
 
+pub(crate) async fn read_job(client: &Client, id: &str) -> Result<Job, Failure> {
+    client.read(&Request::get(format!("/v1/jobs/{id}"))).await
+}
+
 /// Returns the job as soon as it has ended, or its present state after `timeout`.
 pub(crate) async fn wait_once(client: &Client, id: &str, timeout: Option<Duration>) -> Result<(Job, Value), Failure> {
     let begun = Instant::now();

@@ -10,6 +10,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use flockwork_model::array::TaskCounts;
+use flockwork_model::array::group::refresh_interval;
 use flockwork_model::job::JobState;
 use futures_util::stream::{FuturesUnordered, LocalBoxStream, StreamExt};
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
@@ -241,10 +242,12 @@ pub(crate) async fn wait_for_array(
     timeout: Option<Duration>,
 ) -> Result<(Job, Value), Failure> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
-    let mut progress = None;
+    let (mut progress, mut poll) = (None, ARRAY_POLL_TIMEOUT);
     loop {
-        let left = deadline.map_or(ARRAY_POLL_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
-        let (job, raw) = wait_once(client, id, Some(left.min(ARRAY_POLL_TIMEOUT))).await?;
+        let left = deadline.map_or(poll, |at| at.saturating_duration_since(Instant::now()));
+        let (job, raw) = wait_once(client, id, Some(left.min(poll))).await?;
+        let lines = job.spec["array"]["lines"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        poll = poll.max(refresh_interval(lines.map(str::len).sum()));
         if let Some(tasks) = &job.tasks {
             progress.get_or_insert_with(|| Progress::new(tasks.total() as usize)).show(tasks);
         }

@@ -237,7 +237,7 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
             printable(&node.name).into_owned(),
             node.id.clone(),
             printer.paint(&node.state, Tone::of_node(&node.state)),
-            status.to_owned(),
+            if status == "serving" && !node.is_live() { "-" } else { status }.to_owned(),
             slots,
             used_of(&node.load.used.cpus, &node.capacity.cpus),
             used_of(&node.load.used.memory.rounded(), &node.capacity.memory.rounded()),

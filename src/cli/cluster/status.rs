@@ -28,6 +28,8 @@ struct Summary {
     sentence: String,
     jobs: JobNumbers,
     #[serde(default)]
+    tasks: Option<TaskNumbers>,
+    #[serde(default)]
     attention: Vec<Attention>,
     #[serde(default)]
     attention_omitted: usize,
@@ -42,6 +44,11 @@ struct JobNumbers {
     by_state: std::collections::BTreeMap<JobState, usize>,
     #[serde(default)]
     ran_twice: usize,
+}
+
+#[derive(Debug, Deserialize)]
+struct TaskNumbers {
+    by_state: std::collections::BTreeMap<JobState, usize>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -90,6 +97,14 @@ fn format_summary(printer: Printer, summary: &Summary) -> String {
     text.push('\n');
     for (name, number) in numbers {
         text.push_str(&format!("\n{}", printer.format_field(name, 9, &format!("{number:>width$}"))));
+    }
+    if let Some(tasks) =
+        summary.tasks.as_ref().filter(|tasks| tasks.by_state != *by_state && !tasks.by_state.is_empty())
+    {
+        let counts: Vec<String> =
+            tasks.by_state.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
+        let line = format!("\nAn array counts as one job here. Counted by tasks: {}", counts.join(", "));
+        text.push_str(&printer.wrapped(&line));
     }
     if !complete {
         text.push_str("\nthere may be more jobs than these");

@@ -5,6 +5,7 @@
 //! - The command first reads the ids of all jobs that match a filter. So users see how many jobs match before any is
 //!   cancelled, and jobs that are submitted meanwhile are not changed.
 
+mod retry_group;
 mod retry_inputs;
 mod retry_limits;
 
@@ -13,6 +14,9 @@ use std::io::BufRead;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
+use self::retry_group::GroupRetry;
+use crate::job_names::Intent;
+use crate::job_names::Named;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use flockwork_model::job::JobState;
@@ -54,7 +58,7 @@ const SELECTION_KEY: &str = "retry";
 /// `flockwork cancel`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CancelArgs {
-    /// IDs of the jobs, their beginnings, or `last`
+    /// IDs of the jobs, their beginnings, their names, or `last`
     #[arg(value_name = "ID", required_unless_present_any = ["state", "name"], conflicts_with_all = ["state", "name"])]
     jobs: Vec<String>,
     /// Select all jobs in this state, instead of ids [default with --name: both states]
@@ -82,7 +86,7 @@ pub(crate) struct CancelArgs {
 /// `flockwork retry`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RetryArgs {
-    /// IDs of the jobs, their beginnings, or `last`
+    /// IDs of the jobs, their beginnings, their names, or `last`
     #[arg(value_name = "ID", required_unless_present_any = ["state", "name"], conflicts_with_all = ["state", "name"])]
     jobs: Vec<String>,
     /// Select all jobs in this state, instead of ids [default with --name: failed]
@@ -129,13 +133,13 @@ enum EndedState {
 
 pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     let client = session.client()?;
-    let mut ids = named(session, &session.with_whole_list(&args.jobs)?)?;
+    let mut ids = session.find_all(&client, &args.jobs, Intent::Change).await?;
     if args.flow {
-        ids = flow_steps::flows_of(session, &client, &args.jobs).await?;
+        ids = flow_steps::flows_of(&client, &ids).await?;
     } else if ids.len() > args.jobs.len() {
         // The end of an array can start the next one of its list, so the later ones are cancelled first.
-        for array in session.state.last_parts()?.iter().skip(1).rev() {
-            match client.ask(&cancel_request(&array.id.to_string(), args.reason.as_deref())).await {
+        for array in ids.iter().skip(1).rev() {
+            match client.ask(&cancel_request(array, args.reason.as_deref())).await {
                 Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
                 // The requests below report a refusal.
                 Ok(_) | Err(_) => {}
@@ -262,7 +266,17 @@ fn cancel_bar(jobs: usize) -> ProgressBar {
 
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let client = session.client()?;
-    let mut ids = named(session, &args.jobs)?;
+    let (mut ids, mut group) = (Vec::new(), None);
+    for text in &args.jobs {
+        match session.find(&client, text, Intent::Change).await? {
+            Named::Job(id) => ids.push(id),
+            Named::Group(parts) => {
+                let retry = GroupRetry::read(&client, &parts).await?;
+                ids.extend(retry.old_ids());
+                group = (args.jobs.len() == 1 && !args.flow).then_some(retry);
+            }
+        }
+    }
     let is_selection = ids.is_empty();
     let is_flow = args.flow || matches!(ids.as_slice(), [id] if flow_steps::is_flow(&client, id).await);
     crate::submit::warnings::of_memory("--mem", args.limits.memory.unwrap_or_default());
@@ -274,7 +288,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         if flow_steps::knows_flows(&client).await? {
             body["flow"] = true.into();
         }
-        ids = flow_steps::to_retry(session, &client, &ids).await?;
+        ids = flow_steps::to_retry(&client, &ids).await?;
         if ids.is_empty() {
             note("no job of the flow or of its retries can run again now: nothing was submitted");
             return Ok(exit::SUCCESS);
@@ -303,7 +317,9 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let remarks = args.inputs.store(&client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;
     let (mut new, mut retried_before) = (Vec::new(), 0);
-    if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, body != json!({})) {
+    if let Some(group) = group {
+        new = group.submit(session, &client, body).await?;
+    } else if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, body != json!({})) {
         let request = Request::post(format!("/v1/jobs/{id}/retry"), RetrySafety::OnlyIfUnsent).with_random_key();
         let answer = client.ask(&request).await?;
         new.extend(print_retried(session, &answer.read()?, &answer.body)?);
@@ -342,7 +358,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let newest = new.last().cloned();
     remarks.iter().filter(|_| newest.is_some()).for_each(|remark| note(remark));
     if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
-        && let Ok(flow) = flow_steps::flow_of(session, &client, step).await
+        && let Ok(flow) = flow_steps::flow_of(&client, step).await
     {
         note(&format!("the new flow is {0}: `flockwork wait {0}` waits for it", short_id(&flow)));
     }
@@ -402,10 +418,6 @@ fn print_retried(session: &Session, new: &Submitted, raw: &Value) -> Result<Opti
 fn report_refusal(failure: Failure) -> u8 {
     print_failure(&failure);
     failure.exit_code()
-}
-
-fn named(session: &Session, jobs: &[String]) -> Result<Vec<String>, Failure> {
-    jobs.iter().map(|text| session.name_in_path(text)).collect()
 }
 
 /// Sends a request about many jobs, and returns one answer for each.

@@ -5,6 +5,7 @@
 
 mod copying;
 mod destination;
+mod parts;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,8 @@ use std::time::SystemTime;
 
 use self::copying::{Copier, Wanted};
 use self::version::Version;
+use crate::client::jobs::read_job;
+use crate::job_names::Intent;
 use clap::Args;
 use destination::Destination;
 use flockwork_model::array::{Row, differs_between_tasks};
@@ -56,6 +59,12 @@ pub(crate) struct FetchArgs {
     /// Directory to copy into
     #[arg(long, value_name = "DIR", default_value = ".")]
     to: PathBuf,
+    /// Copy the whole flow of this step, into one directory for each step
+    #[arg(long)]
+    flow: bool,
+    /// Of a schedule, copy only the newest run that has succeeded
+    #[arg(long, conflicts_with = "flow")]
+    newest: bool,
     #[command(flatten)]
     version: Version,
     #[command(flatten)]
@@ -83,6 +92,21 @@ struct File {
     #[serde(default)]
     executable: bool,
     place: Option<PackPlace>,
+}
+
+/// One run of the command.
+#[derive(Debug, Clone, Copy)]
+struct Fetch<'a> {
+    session: &'a Session,
+    client: &'a Client,
+    args: &'a FetchArgs,
+}
+
+/// Whether the tasks share a directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    Merged,
+    Numbered,
 }
 
 /// A job whose files are fetched.
@@ -123,12 +147,36 @@ impl Source {
 
 pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
-    let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&args.job)?))).await?;
-    let sources = sources_of(&client, &job, args.version).await?;
+    let ids = session.find(&client, &args.job, Intent::Read).await?.with_all_rows(&client).await?;
+    let job = read_job(&client, &ids[0]).await?;
+    if args.newest && job.spec["schedule"].is_null() {
+        return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
+    }
+    let fetch = Fetch { session, client: &client, args };
+    let has_copied = if args.flow || !job.steps.is_empty() {
+        fetch.steps(&job).await?
+    } else if job.spec["schedule"].is_object() {
+        fetch.runs(&job).await?
+    } else {
+        let mut sources = sources_of(&client, &job, args.version).await?;
+        for id in &ids[1..] {
+            sources.extend(sources_of(&client, &read_job(&client, id).await?, args.version).await?);
+        }
+        copy(fetch, &job, &sources, &args.to).await?.is_some()
+    };
+    if has_copied { Ok(exit::SUCCESS) } else { Err(args.version.nothing_in(&job)) }
+}
 
+/// Copies the files of `job`, which `sources` have. Returns `None` if there are none.
+async fn copy(
+    Fetch { session, client, args }: Fetch<'_>,
+    job: &Job,
+    sources: &[Source],
+    to: &Path,
+) -> Result<Option<Layout>, Failure> {
     let mut listing = Vec::with_capacity(sources.len());
-    for source in &sources {
-        listing.push(files_of(&client, source, job.tasks.is_some()));
+    for source in sources {
+        listing.push(files_of(client, source, job.tasks.is_some()));
     }
     let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
@@ -142,8 +190,8 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     // A checkpoint has a directory of its own, and is whole only with its hidden files.
     let whole = (args.version.checkpoint && args.paths.is_empty()).then(|| vec!["checkpoint".to_owned()]);
     select(whole.as_ref().unwrap_or(&args.paths), &mut trees)?;
-    let is_apart = job.tasks.is_some()
-        && (args.version.checkpoint || is_table_with_common_names(&job) || have_equal_names(&trees));
+    let is_apart =
+        job.tasks.is_some() && (args.version.checkpoint || is_table_with_common_names(job) || have_equal_names(&trees));
     let directory_of = |source: &Source| if is_apart { format!("{}/", source.directory) } else { String::new() };
     let directory_modes =
         sources.iter().zip(modes).flat_map(|(source, modes)| below(&directory_of(source), modes)).collect();
@@ -168,9 +216,8 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         note(&format!("warning: left out links that differ between tasks; fetch one task for them: {links}"));
     }
     if all.entries() == 0 {
-        return Err(args.version.nothing_in(&job));
+        return Ok(None);
     }
-    let to = &args.to;
     // `--in` sends the targets of links, and `--out` may bring them back unchanged.
     files.retain(|Wanted { path, .. }| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[path]));
     all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
@@ -178,7 +225,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));
     let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
     let bar = progress_bar(all.files.values().map(|file| file.size).sum());
-    Copier { client: &client, all: &all, destination: &destination, dir: to, bar: &bar }.copy_all(files).await?;
+    Copier { client, all: &all, destination: &destination, dir: to, bar: &bar }.copy_all(files).await?;
     bar.finish_and_clear();
     for path in all.attributes.directories.keys() {
         destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
@@ -201,7 +248,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     if job.tasks.is_some() {
         warn_of_other_directories(to, &all, is_apart);
     }
-    Ok(exit::SUCCESS)
+    Ok(Some(if is_apart { Layout::Numbered } else { Layout::Merged }))
 }
 
 async fn sources_of(client: &Client, job: &Job, version: Version) -> Result<Vec<Source>, Failure> {

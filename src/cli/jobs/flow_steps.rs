@@ -11,6 +11,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::client::answers::Step;
+use crate::client::jobs::read_job;
 use flockwork_model::dependency::Condition;
 use flockwork_model::features::FLOWS_LEVEL;
 use flockwork_model::job::JobState;
@@ -21,7 +23,6 @@ use crate::client::jobs::for_each_job;
 use crate::client::{Client, Request};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{note, short_id};
-use crate::session::Session;
 
 /// Returns the jobs for which `job` waits, each with its condition.
 fn dependencies(job: &Job) -> impl Iterator<Item = (&str, Condition)> {
@@ -45,8 +46,8 @@ pub(crate) async fn knows_flows(client: &Client) -> Result<bool, Failure> {
 }
 
 /// Returns the id of the flow that `text` names, or of which it names a step.
-pub(super) async fn flow_of(session: &Session, client: &Client, text: &str) -> Result<String, Failure> {
-    let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(text)?))).await?;
+pub(super) async fn flow_of(client: &Client, text: &str) -> Result<String, Failure> {
+    let job = read_job(client, text).await?;
     match job.flow {
         Some(flow) => Ok(flow),
         None if !job.steps.is_empty() => Ok(job.id),
@@ -56,10 +57,10 @@ pub(super) async fn flow_of(session: &Session, client: &Client, text: &str) -> R
 }
 
 /// Returns the flows of these steps, each once.
-pub(super) async fn flows_of(session: &Session, client: &Client, steps: &[String]) -> Result<Vec<String>, Failure> {
+pub(super) async fn flows_of(client: &Client, steps: &[String]) -> Result<Vec<String>, Failure> {
     let mut flows = Vec::new();
     for step in steps {
-        let flow = flow_of(session, client, step).await?;
+        let flow = flow_of(client, step).await?;
         flows.extend((!flows.contains(&flow)).then_some(flow));
     }
     Ok(flows)
@@ -71,8 +72,8 @@ pub(super) async fn is_flow(client: &Client, id: &str) -> bool {
 }
 
 /// Returns the ids of the steps to run again, of the flows of these jobs. Each follows those for which it waits.
-pub(super) async fn to_retry(session: &Session, client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
-    let flow = read_connected(session, client, jobs).await?;
+pub(super) async fn to_retry(client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
+    let flow = read_connected(client, jobs).await?;
     // The record of a flow ends a moment after its steps.
     if let Some(job) = flow.values().find(|job| !job.state.is_terminal() && job.steps.is_empty()) {
         let message = format!("job {} of the flow is {}", job.short_id(), job.state.as_str());
@@ -91,12 +92,28 @@ pub(super) async fn to_retry(session: &Session, client: &Client, jobs: &[String]
     Ok(choose(&flow).into_iter().map(str::to_owned).collect())
 }
 
+/// Returns the name of each step of a flow, with its newest run. A retried flow has the steps of the first one.
+pub(super) async fn newest_steps(client: &Client, id: &str) -> Result<Vec<(String, Job)>, Failure> {
+    let jobs = read_connected(client, &[id.to_owned()]).await?;
+    let earlier_flow = |step: &Step| jobs.get(jobs.get(jobs.get(&step.id)?.retry_of.as_ref()?)?.flow.as_ref()?);
+    let flows = std::iter::successors(jobs.get(id), |flow| flow.steps.iter().find_map(earlier_flow));
+    let (newest, first) = (newest_runs(&jobs), flows.take(jobs.len()).last());
+    let run_of = |step: &Step| {
+        let run = newest.get(&*step.id);
+        if run.is_none() {
+            note(&format!("warning: step {} has expired", step.name));
+        }
+        Some((step.name.clone(), Job::clone(run?)))
+    };
+    Ok(first.iter().flat_map(|flow| &flow.steps).filter_map(run_of).collect())
+}
+
 /// Returns all jobs that flows, `--after` and retries connect with these. Only the jobs of the same people count: anybody can
 /// submit a job that connects two unrelated ones.
-async fn read_connected(session: &Session, client: &Client, jobs: &[String]) -> Result<BTreeMap<String, Job>, Failure> {
+async fn read_connected(client: &Client, jobs: &[String]) -> Result<BTreeMap<String, Job>, Failure> {
     let (mut next, mut submitters) = (Vec::new(), Vec::new());
     for job in jobs {
-        let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(job)?))).await?;
+        let job = read_job(client, job).await?;
         submitters.push(job.spec["submitted_by"].clone());
         next.push(job.id);
     }

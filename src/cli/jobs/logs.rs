@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::client::jobs::read_job;
+use crate::job_names::Intent;
 use clap::{Args, ValueEnum};
 use flockwork_model::array::{COLUMN_PREFIX, Row};
 use flockwork_model::job::JobState;
@@ -43,7 +45,7 @@ const MAX_TRIES_AFTER_END: u32 = 4;
 /// `flockwork logs`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LogsArgs {
-    /// IDs of the jobs, their beginnings, or `last`; the output is shown one job after the other
+    /// IDs of the jobs, their beginnings, their names, or `last`; the output is shown one job after the other
     #[arg(value_name = "ID", required = true)]
     jobs: Vec<String>,
     /// Follow the output until the job has ended
@@ -93,9 +95,9 @@ impl StreamName {
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut code = exit::SUCCESS;
-    for job in &session.with_whole_list(&args.jobs)? {
-        let id = session.resolve(&client, job).await?;
-        let job: Job = client.read(&Request::get(format!("/v1/jobs/{id}"))).await?;
+    for job in &session.find_all(&client, &args.jobs, Intent::Read).await? {
+        let job = read_job(&client, job).await?;
+        let id = job.id.clone();
         if args.jobs.len() > 1 {
             match session.printer.form {
                 OutputForm::Table | OutputForm::Wide => note(&format!("output of {}", job.shown_id())),

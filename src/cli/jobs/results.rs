@@ -7,6 +7,8 @@ mod tasks;
 
 use std::io::{IsTerminal, Write};
 
+use crate::client::jobs::read_job;
+use crate::job_names::Intent;
 use clap::Args;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::attempt::Phase;
@@ -31,7 +33,7 @@ const MAX_RESULT_BYTES: u64 = 1 << 20;
 /// The arguments of `flockwork results`.
 #[derive(Debug, Args)]
 pub(crate) struct ResultsArgs {
-    /// ID of the array, its beginning, or `last`
+    /// ID of the array, its beginning, its name, or `last`
     #[arg(value_name = "ID")]
     array: String,
 }
@@ -63,9 +65,8 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     let _written = Written::to_stdout();
     let client = session.client()?.persistent();
     let mut tasks = Vec::new();
-    for name in session.with_whole_list(std::slice::from_ref(&args.array))? {
-        let array = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&name)?))).await?;
-        tasks.extend(tasks_of(&client, array).await?);
+    for id in session.find(&client, &args.array, Intent::Read).await?.with_all_rows(&client).await? {
+        tasks.extend(tasks_of(&client, read_job(&client, &id).await?).await?);
     }
     if session.printer.form == OutputForm::Id {
         tasks.iter().try_for_each(|task| session.printer.line(&task.id))?;

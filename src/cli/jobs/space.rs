@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use super::with_spinner;
 use crate::client::{Request, RetrySafety};
+use crate::job_names::Intent;
 use crate::output::error::{Outcome, exit};
 use crate::output::render::{OutputForm, local_date_and_time, note, printable, short_id};
 use crate::session::Session;
@@ -121,14 +122,14 @@ pub(crate) async fn df(session: &Session) -> Outcome {
 
 pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
     let (client, printer, mut answers, mut absent) = (session.client()?, session.printer, Vec::new(), Vec::new());
-    let names = session.with_whole_list(&args.jobs)?;
+    let names = session.find_all(&client, &args.jobs, Intent::Change).await?;
     // A mistyped id must delete nothing.
     for name in &names {
-        client.ask(&Request::get(format!("/v1/jobs/{}", session.name_in_path(name)?))).await?;
+        client.ask(&Request::get(format!("/v1/jobs/{name}"))).await?;
     }
     for name in &names {
-        let request = Request::delete(format!("/v1/jobs/{}/files", session.name_in_path(name)?), RetrySafety::Freely)
-            .answer_within(ANSWER_TIMEOUT);
+        let request =
+            Request::delete(format!("/v1/jobs/{name}/files"), RetrySafety::Freely).answer_within(ANSWER_TIMEOUT);
         let answer = with_spinner("removing", client.ask(&request)).await;
         if answer.is_err() && Some(name) != names.last() {
             note(&format!("the jobs after {name} were not removed"));

@@ -3,13 +3,14 @@
 use super::JobArgs;
 use crate::client::answers::Job;
 use crate::client::{Request, RetrySafety};
+use crate::job_names::Intent;
 use crate::output::error::{Outcome, exit};
 use crate::output::render::{OutputForm, note};
 use crate::session::Session;
 
 /// Prints the new run. `last` then means this run.
 pub(crate) async fn trigger(session: &Session, args: &JobArgs) -> Outcome {
-    let path = format!("/v1/jobs/{}/trigger", session.name_in_path(&args.job)?);
+    let path = format!("/v1/jobs/{}/trigger", session.find_one(&session.client()?, &args.job, Intent::Change).await?);
     // A later request would begin a second run.
     let answer = session.client()?.ask(&Request::post(path, RetrySafety::OnlyIfUnsent)).await?;
     let run: Job = answer.read()?;

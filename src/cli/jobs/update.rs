@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::job_names::Intent;
 use clap::Args;
 use flockwork_model::time::duration;
 use serde_json::{Map, Value};
@@ -113,11 +114,9 @@ pub(crate) async fn pause(session: &Session, args: &JobArgs, is_paused: bool) ->
 
 /// Returns the jobs that an argument names. `last` is all that was submitted last: a whole flow, or all arrays of a list.
 async fn named_jobs(session: &Session, client: &Client, text: &str) -> Result<Vec<String>, Failure> {
-    if text != "last" {
-        return Ok(vec![session.name_in_path(text)?]);
-    }
-    let mut ids = session.with_whole_list(&[text.to_owned()])?;
-    if let [id] = ids.as_mut_slice()
+    let mut ids = session.find(client, text, Intent::Change).await?.ids();
+    if text == "last"
+        && let [id] = ids.as_mut_slice()
         && let Some(flow) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await?.flow
     {
         *id = flow;

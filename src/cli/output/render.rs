@@ -41,7 +41,7 @@ pub struct Printer {
     /// The requested format.
     pub form: OutputForm,
     colour: bool,
-    /// The width of the terminal. `None`: unlimited, for pipes and `-o wide`.
+    /// The width of the terminal. `None`: unlimited, for pipes.
     columns: Option<usize>,
 }
 
@@ -107,8 +107,7 @@ impl Tone {
 impl Printer {
     /// Creates a printer that uses colours only if standard output is a terminal and the user wants them.
     pub(crate) fn new(form: OutputForm) -> Self {
-        let screen = || Term::stdout().size_checked().map(|(_, columns)| usize::from(columns).max(1));
-        let columns = if form == OutputForm::Wide { None } else { screen() };
+        let columns = Term::stdout().size_checked().map(|(_, columns)| usize::from(columns).max(1));
         Self { form, colour: wants_colour(io::stdout().is_terminal()), columns }
     }
 
@@ -182,7 +181,7 @@ impl Printer {
         self,
         header: &[&str],
         texts: &[&str],
-        mut rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>> + Clone,
+        rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>> + Clone,
     ) -> String {
         let column =
             |(at, title): (usize, &&str)| Column { at, width: text_width(title), is_text: texts.contains(title) };
@@ -192,23 +191,35 @@ impl Printer {
                 column.width = column.width.max(text_width(cell));
             }
         }
-        let shown = match self.columns {
-            Some(total_width) => fit_columns(columns, total_width),
-            None => columns,
+        let blocks = match self.columns {
+            Some(total_width) if self.form == OutputForm::Wide => split_columns(&columns, total_width),
+            Some(total_width) => vec![fit_columns(columns, total_width)],
+            None => vec![columns],
         };
+        let tables = blocks.iter().map(|shown| self.format_columns(header, shown, rows.clone()));
+        tables.reduce(|above, below| above + "\n\n" + &below).unwrap_or_default()
+    }
+
+    fn format_columns<'a>(
+        self,
+        header: &[&str],
+        shown: &[Column],
+        mut rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>>,
+    ) -> String {
         let mut table =
             String::with_capacity(rows.len() * shown.iter().map(|column| column.width + GAP).sum::<usize>());
         if header.iter().any(|title| !title.is_empty()) {
-            push_row(&mut table, &shown, header.iter().map(|title| self.paint(title, Tone::Faint)));
+            push_row(&mut table, shown, header.iter().map(|title| self.paint(title, Tone::Faint)));
         } else if let Some(first) = rows.next() {
-            push_row(&mut table, &shown, first);
+            push_row(&mut table, shown, first);
         }
-        if shown.len() < header.len() && self.columns.is_some_and(|width| measure_text_width(&table) + GAP < width) {
+        let is_cut = shown.len() < header.len() && self.form != OutputForm::Wide;
+        if is_cut && self.columns.is_some_and(|width| measure_text_width(&table) + GAP < width) {
             table.push_str("  …");
         }
         for row in rows {
             table.push('\n');
-            push_row(&mut table, &shown, row);
+            push_row(&mut table, shown, row);
         }
         table
     }
@@ -233,6 +244,21 @@ struct Column {
     at: usize,
     width: usize,
     is_text: bool,
+}
+
+/// Spreads the columns over tables that fit into `total_width`. Each begins with the first column.
+fn split_columns(columns: &[Column], total_width: usize) -> Vec<Vec<Column>> {
+    let mut tables = vec![Vec::<Column>::new()];
+    for column in columns {
+        let has_room = |table: &&mut Vec<Column>| {
+            table.len() < 2 || table.iter().map(|it| it.width + GAP).sum::<usize>() + column.width <= total_width
+        };
+        match tables.last_mut().filter(has_room) {
+            Some(table) => table.push(*column),
+            None => tables.push(vec![columns[0], *column]),
+        }
+    }
+    tables
 }
 
 /// Returns the columns that fit into `total_width`, with their new widths.
@@ -474,6 +500,17 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn wide_table_continues_below_instead_of_wrapping() {
+        let printer = Printer { columns: Some(16), ..Printer::plain(OutputForm::Wide) };
+        let table = printer.format_table(
+            &["NAME", "STATE", "LABELS"],
+            &[],
+            vec![["a", "alive", "gpu=yes"].map(str::to_owned).to_vec()],
+        );
+        assert_eq!(table, "NAME  STATE\na     alive\n\nNAME  LABELS\na     gpu=yes");
     }
 
     #[test]

@@ -81,13 +81,11 @@ impl StateFolder {
         self.write(LAST_LIST, &serde_json::to_vec(parts)?)
     }
 
-    /// Returns the arrays of the newest submit if it was a long list, and else only the newest job.
-    pub(crate) fn last_parts(&self) -> Result<Vec<ListPart>, Failure> {
-        let id = self.last()?;
+    /// Returns the arrays of the newest long list, if `id` is the last of them.
+    pub(crate) fn list_ending_with(&self, id: ObjectId) -> Option<Vec<ListPart>> {
         let stored = self.path(LAST_LIST).and_then(|path| std::fs::read(path).ok());
         let parts = stored.and_then(|json| serde_json::from_slice::<Vec<ListPart>>(&json).ok());
-        let parts = parts.filter(|parts| parts.last().is_some_and(|part| part.id == id));
-        Ok(parts.unwrap_or_else(|| vec![ListPart { id, first_task: 0 }]))
+        parts.filter(|parts| parts.last().is_some_and(|part| part.id == id))
     }
 
     /// Returns the invite with which nodes of this user found clusters on this machine. Creates it if there is none. So

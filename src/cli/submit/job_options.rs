@@ -9,6 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::earlier_specs::restore_without_scripts;
+use crate::job_names::Intent;
+use crate::job_names::full_id;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use flockwork_model::dependency::Dependency;
@@ -92,6 +94,8 @@ pub(crate) struct JobOptions {
     /// has succeeded. May be repeated
     #[arg(long, value_name = "NAME=ID", value_parser = key_value)]
     files_from: Vec<(String, String)>,
+    #[arg(skip)]
+    source_groups: Vec<Vec<flockwork_model::id::ObjectId>>,
     /// Keep the files that match this pattern, such as 'plots/*.png'; `flockwork fetch` copies them. May be repeated
     #[arg(long = "out", value_name = "PATTERN")]
     files_out: Vec<String>,
@@ -227,23 +231,31 @@ impl JobOptions {
     pub(crate) async fn resolve_dependencies(&mut self, session: &Session) -> Result<(), Failure> {
         for text in std::mem::take(&mut self.after) {
             let (job, condition) = text.split_once(':').unwrap_or((&text, "ok"));
-            let jobs = session.with_whole_list(&[job.to_owned()])?;
+            let jobs = session.find(&session.client()?, job, Intent::Read).await?.ids();
             if jobs.len() > 1 && condition == "failed" {
-                return Err(Failure::usage(format!("--after {text}: `last` is a list in {} arrays", jobs.len()))
-                    .with_hint("name the id of one array, or use last:any"));
+                return Err(Failure::usage(format!("--after {text}: `{job}` is a list in {} arrays", jobs.len()))
+                    .with_hint(format!("name the id of one array, or use {job}:any")));
             }
             for job in jobs {
-                self.after.push(format!("{}:{condition}", session.resolve(&session.client()?, &job).await?));
+                self.after.push(format!("{}:{condition}", full_id(&session.client()?, &job).await?));
             }
         }
         let mut sources = BTreeMap::new();
         for (name, job) in &mut self.files_from {
-            (*name, *job) = (plain_path(name), session.resolve(&session.client()?, job).await?);
+            let client = session.client()?;
+            let mut ids = session.find(&client, job, Intent::Read).await?.with_all_rows(&client).await?;
+            ids[0] = full_id(&client, &ids[0]).await?;
+            (*name, *job) = (plain_path(name), ids[0].clone());
             if sources.insert(name.clone(), job.clone()).is_some_and(|other| other != *job) {
                 return Err(Failure::usage(format!("--files-from: two jobs have the NAME `{name}`")));
             }
-            if !self.after.iter().any(|after| after.starts_with(&*job)) {
-                self.after.push(format!("{job}:ok"));
+            for id in &ids {
+                if !self.after.iter().any(|after| after.starts_with(id)) {
+                    self.after.push(format!("{id}:ok"));
+                }
+            }
+            if ids.len() > 1 {
+                self.source_groups.push(ids.iter().flat_map(|id| id.parse()).collect());
             }
         }
         Ok(())
@@ -433,7 +445,7 @@ impl JobOptions {
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
             ..self.hooks.set_in(Spec::default())
         };
-        spec.update_later(|later| later.gpu_memory = self.gpu_mem);
+        spec.update_later(|later| (later.gpu_memory, later.source_groups) = (self.gpu_mem, self.source_groups.clone()));
         Ok(spec)
     }
 }

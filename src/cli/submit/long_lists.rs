@@ -1,8 +1,11 @@
-//! Submits a list that needs several arrays, so that its limits and the name `last` cover all of them.
+//! Submits a list that needs several arrays, as one group: its id, its limits and `last` cover all of them.
 //!
 //! With `--parallel` or `--halt`, each array waits for the one before it. The nodes then keep the limits without the client.
 
+use crate::client::answers::Job;
+use crate::client::jobs::read_job;
 use flockwork_model::array::Halt;
+use flockwork_model::array::group::GROUP_KEY_PREFIX;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
@@ -15,6 +18,30 @@ use crate::output::error::Failure;
 use crate::output::render::note;
 use crate::session::Session;
 use crate::settings::state::ListPart;
+
+/// A longer list gets a warning.
+const MAX_USUAL_JOBS: usize = 1_000_000;
+
+/// Returns a base for the keys of a new group. With a task's number, it is as long as the key of any other job.
+pub(crate) fn random_base() -> String {
+    format!("{GROUP_KEY_PREFIX}{:022x}", rand::random::<u128>() >> 40)
+}
+
+/// Lets `last` stand for these arrays, and prints the id of their group.
+pub(crate) async fn announce(session: &Session, client: &Client, parts: &[ListPart]) {
+    remember(session, parts);
+    if let Some(last) = parts.last()
+        && let Ok(Job { group: Some(group), .. }) = read_job(client, &last.id.to_string()).await
+    {
+        note(&format!("{group} stands for the whole list: `flockwork wait {group}`"));
+    }
+}
+
+fn remember(session: &Session, parts: &[ListPart]) {
+    if let Err(error) = session.state.remember_list(parts) {
+        note(&format!("cannot save the ids of the arrays for `last`: {error}"));
+    }
+}
 
 /// Returns how each array must end before the next one starts. `None` if the arrays may run at once.
 ///
@@ -37,24 +64,41 @@ pub(super) async fn submit(
     condition: Option<Condition>,
 ) -> Result<Vec<SubmittedJob>, Failure> {
     let (count, mut outcomes, mut parts) = (arrays.len(), Vec::new(), Vec::<ListPart>::new());
+    warn_of_size(&arrays);
+    let base = random_base();
     for array in arrays {
         let mut spec = spec_of(&array)?;
         spec.after
             .extend(parts.last().zip(condition).map(|(before, condition)| Dependency { job: before.id, condition }));
         let numbers = spec.array.as_ref().and_then(|array| array.numbers().ok()).unwrap_or_default();
+        let first_task = numbers.first().copied().unwrap_or_default();
+        spec.key.get_or_insert_with(|| format!("{base}/{first_task}"));
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, false, outcomes);
         let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], &show).await;
         for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count))? {
             let id = accepted(&outcome.answer)?.parse::<ObjectId>();
             let id = id.map_err(|error| Failure::internal(error.to_string()))?;
-            parts.push(ListPart { id, first_task: numbers.first().copied().unwrap_or_default() });
+            parts.push(ListPart { id, first_task });
             outcomes.push(outcome);
         }
-        if let Err(error) = session.state.remember_list(&parts) {
-            note(&format!("cannot save the ids of the arrays for `last`: {error}"));
-        }
+        remember(session, &parts);
     }
+    announce(session, client, &parts).await;
     Ok(outcomes)
+}
+
+fn warn_of_size(arrays: &[Value]) {
+    let jobs_of = |array: &Value| {
+        array["lines"].as_array().map_or(0, Vec::len).div_ceil(array["tasks_per_job"].as_u64().unwrap_or(1) as usize)
+    };
+    let jobs: usize = arrays.iter().map(|spec| jobs_of(&spec["array"])).sum();
+    if jobs > MAX_USUAL_JOBS {
+        note(&format!(
+            "warning: submitting {jobs} jobs in {} arrays. Nodes keep each job in memory, and create no more \
+             while it is short; --tasks-per-job makes fewer jobs",
+            arrays.len()
+        ));
+    }
 }
 
 fn with_progress(failure: Failure, submitted: usize, count: usize) -> Failure {

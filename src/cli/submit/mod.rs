@@ -13,7 +13,7 @@ pub(super) mod input_files;
 pub(super) mod job_options;
 mod line_jobs;
 mod lines;
-mod long_lists;
+pub(crate) mod long_lists;
 mod old_nodes;
 pub(super) mod replace;
 mod report;

@@ -6,6 +6,7 @@
 //! A new schedule waits for the end of the old one, which ends after its runs. So no runs of both overlap, and the old
 //! schedule continues if this command is interrupted.
 
+use crate::job_names::Intent;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::features::SCHEDULE_ACTIONS_LEVEL;
 use flockwork_model::id::ObjectId;
@@ -33,7 +34,7 @@ pub(crate) struct Replaced {
 impl Replaced {
     /// Reads the job that `text` names. Fails if the job has ended.
     pub(crate) async fn find(session: &Session, text: &str) -> Result<Self, Failure> {
-        let name = session.name_in_path(text)?;
+        let name = session.find_one(&session.client()?, text, Intent::Change).await?;
         let answer = session.client()?.ask(&Request::get(format!("/v1/jobs/{name}"))).await?;
         let job: Job = answer.read()?;
         if job.state.is_terminal() {

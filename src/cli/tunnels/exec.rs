@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::remote_process::{Ending, Streams, connect};
 use super::terminal::own_terminal;
+use crate::job_names::Intent;
 use crate::output::error::Outcome;
 use crate::session::Session;
 
@@ -27,6 +28,7 @@ pub(crate) struct ExecArgs {
 
 pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Outcome {
     let target = json!({"command": args.command, "terminal": args.tty.then(own_terminal)});
-    let tunnel = session.client()?.tunnel(&session.name_in_path(&args.job)?, &target).await?;
+    let client = session.client()?;
+    let tunnel = client.tunnel(&session.find_one(&client, &args.job, Intent::Change).await?, &target).await?;
     connect(tunnel, Streams { has_input: args.interactive, has_terminal: args.tty }).await.map(Ending::code)
 }

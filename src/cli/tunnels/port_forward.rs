@@ -2,6 +2,8 @@
 
 use std::net::Ipv4Addr;
 
+use crate::client::jobs::read_job;
+use crate::job_names::Intent;
 use clap::Args;
 use flockwork_io::socket_user::user_of_sender;
 use futures_util::StreamExt;
@@ -9,7 +11,6 @@ use futures_util::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::answers::Job;
 use crate::client::jobs::wait_once;
 use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind, Outcome, print_failure};
@@ -41,7 +42,7 @@ fn ports(text: &str) -> Result<(Option<u16>, u16), String> {
 /// Prints the local address, and forwards connections until the job has ended.
 pub(crate) async fn port_forward(session: &Session, args: &PortForwardArgs) -> Outcome {
     let (client, (local, port)) = (session.client()?.persistent(), args.ports);
-    let job: Job = client.read(&Request::get(format!("/v1/jobs/{}", session.name_in_path(&args.job)?))).await?;
+    let job = read_job(&client, &session.find_one(&client, &args.job, Intent::Read).await?).await?;
     let check = Request::post(format!("/v1/jobs/{}/tunnel", job.id), RetrySafety::Freely).query("dry_run", true);
     client.ask(&check.json(&json!({"port": port}))).await?;
     // The job may run on this machine and not listen yet, so its own port is not the default.

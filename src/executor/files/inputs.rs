@@ -47,6 +47,9 @@ pub struct JobInputs {
     /// The job, or the array of the task.
     #[doc(hidden)]
     pub submit: Option<ObjectId>,
+    /// The field of the spec.
+    #[doc(hidden)]
+    pub source_groups: Vec<Vec<ObjectId>>,
     /// The bytes that were read from the cluster.
     #[doc(hidden)]
     pub fetched_bytes: Arc<AtomicU64>,
@@ -65,6 +68,7 @@ impl JobInputs {
     pub(super) fn of(spec: &Spec) -> Self {
         Self {
             submitted_by: spec.submitted_by.clone(),
+            source_groups: spec.later().source_groups.clone(),
             is_container: spec.driver == Driver::Container,
             ..Self::default()
         }

@@ -19,6 +19,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use flockwork_io::log::warn;
+use flockwork_model::file::ENVIRONMENT_MARKERS;
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, SeekFrom};
 use rustix::io::Errno;
 
@@ -85,6 +86,8 @@ pub(crate) struct Removal {
     /// How many files and directories were deleted.
     files: u64,
     directories: u64,
+    /// How many of the files were in environments and caches.
+    generated_files: u64,
 }
 
 /// A directory on the way from the top to the one that is being emptied.
@@ -93,12 +96,14 @@ struct Level {
     id: (u64, u64),
     /// The removal continues to read the directory at this offset.
     position: u64,
+    /// The directory is an environment or a cache, or lies in one.
+    is_generated: bool,
 }
 
 impl Removal {
     /// A removal that deletes everything, however long that takes.
     pub(crate) fn unlimited() -> Self {
-        Self { is_allowed: |_| true, deadline: None, files: 0, directories: 0 }
+        Self { is_allowed: |_| true, deadline: None, files: 0, directories: 0, generated_files: 0 }
     }
 
     /// A removal that fails after `timeout`.
@@ -112,9 +117,9 @@ impl Removal {
         Self { is_allowed, ..Self::unlimited() }
     }
 
-    /// How many files were deleted.
+    /// How many files were deleted outside of environments and caches.
     pub(crate) fn files(&self) -> u64 {
-        self.files
+        self.files - self.generated_files
     }
 
     /// Deletes a directory with everything in it. Blocks.
@@ -152,9 +157,15 @@ impl Removal {
         let (mut deleted_before, mut useless_dead_ends) = (0, 0);
         while let Some(level) = levels.back_mut().filter(|_| useless_dead_ends < MAX_PASSES) {
             let is_at_start = level.position == 0;
-            match self.delete_entries(&current, &mut level.position)?.map(|name| open(&current, &name)) {
-                Some(Ok(below)) => {
-                    levels.push_back(self.level_of(&below)?);
+            let files_before = self.files;
+            let next = self.delete_entries(&current, &mut level.position);
+            if level.is_generated {
+                self.generated_files += self.files - files_before;
+            }
+            match next?.map(|name| open(&current, &name).map(|below| (name, below))) {
+                Some(Ok((name, below))) => {
+                    let is_generated = level.is_generated || is_generated(&name, &below);
+                    levels.push_back(Level { is_generated, ..self.level_of(&below)? });
                     current = below;
                     if levels.len() > MAX_LEVELS {
                         levels.pop_front();
@@ -185,7 +196,7 @@ impl Removal {
 
     fn level_of(&self, dir: &OwnedFd) -> Result<Level, Errno> {
         let found = rustix::fs::fstat(dir)?;
-        let level = Level { id: (found.st_dev, found.st_ino), position: 0 };
+        let level = Level { id: (found.st_dev, found.st_ino), position: 0, is_generated: false };
         if (self.is_allowed)(found.st_uid) { Ok(level) } else { Err(Errno::PERM) }
     }
 
@@ -232,6 +243,12 @@ impl Removal {
         }
         Ok(true)
     }
+}
+
+/// Whether a tool has filled the directory, and would do so again.
+fn is_generated(name: &CStr, dir: &OwnedFd) -> bool {
+    let has = |marker: &&str| rustix::fs::statat(dir, *marker, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    [c"__pycache__", c"node_modules"].contains(&name) || ENVIRONMENT_MARKERS.iter().any(has)
 }
 
 fn split(dir: &Path) -> io::Result<(OwnedFd, CString)> {

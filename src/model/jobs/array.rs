@@ -7,6 +7,8 @@
 //! - The id of a task follows from the id of its array and its number ([`ObjectId::of_task`]). So all nodes give a task
 //!   the same id, and it lies in the partition of its array: one owner sees the array and all its tasks.
 
+#[doc(hidden)]
+pub mod group;
 mod placeholders;
 mod row;
 
@@ -638,6 +640,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     // These fields are equal in all tasks, and can be large.
     let mut template = Spec { stdin: None, ..template };
     template.files_from.retain(|path, _| has_placeholder(path));
+    template.update_later(|later| later.source_groups.clear());
     template.after.retain(|after| template.files_from.values().any(|job| *job == after.job));
     inputs.iter().try_for_each(|input| task_spec(&template, last, input).validate())?;
     Ok(TaskMemory { largest, total })
@@ -647,7 +650,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
 pub fn template(array: &Spec) -> Spec {
     let without_lines = Spec { array: None, ..array.clone() };
     // The array waits for other jobs. Its tasks name only those whose files they get.
-    let sources = array.after.iter().filter(|after| array.files_from.values().any(|job| *job == after.job));
+    let sources = array.after.iter().filter(|after| array.sources().any(|job| job == after.job));
     let after = sources.map(|after| Dependency { condition: Condition::Ended, ..*after }).collect();
     Spec {
         after,

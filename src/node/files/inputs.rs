@@ -14,6 +14,7 @@ use super::directories::Directory;
 use flockwork_executor::{InputFile, JobInputs, Parts};
 use flockwork_io::log::warn;
 use flockwork_model::array::Row;
+use flockwork_model::array::group::source_group;
 use flockwork_model::file::{FileRef, TOP, check_path, usual_mode};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
@@ -139,7 +140,12 @@ impl ClusterFiles {
             return Err(RequestError::new(ErrorCode::Conflict, message));
         }
         let (_turn, left) = if found.record.has_tasks() {
-            (Some(inputs.uncounted_list.lock().await), self.left_by_array(&found.record).await?)
+            let turn = inputs.uncounted_list.lock().await;
+            let mut left = self.left_by_array(&found.record).await?;
+            for array in &source_group(&inputs.source_groups, &job)[1..] {
+                left.extend(self.left_by_array(&self.look_up(*array).await?.record).await?);
+            }
+            (Some(turn), left)
         } else {
             (None, BTreeMap::from([(0, found.record.file_layers())]))
         };

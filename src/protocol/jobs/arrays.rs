@@ -3,7 +3,7 @@
 //! - The owner of an array creates its tasks late: only as many are unfinished at a time as the cluster needs to be
 //!   busy. So a large array takes little memory before it runs, and other jobs wait behind few of its tasks.
 //! - The owner counts the tasks that it holds. It stores the counts in the record of the array at most once a second,
-//!   so that every node can show how far the array is.
+//!   so that every node can show how far the array is. Each write copies the lines, so long lists are counted less often.
 //! - After a network partition, both sides may have created tasks. A task has the same id everywhere, so it is one job.
 //!   The side without a majority begins with the last task, so that fewer tasks run twice.
 
@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flockwork_model::array::group::refresh_interval;
 use flockwork_model::array::{ArrayProgress, Halt, TaskCounts};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Changes, Job, StopKind, Submission};
@@ -40,6 +41,8 @@ const MAX_CREATED_BYTES: usize = 2 << 20;
 pub struct Arrays {
     running: BTreeMap<ObjectId, RunningArray>,
     changed: BTreeSet<ObjectId>,
+    /// The size of the lines of all running arrays.
+    line_bytes: usize,
     /// The plan that was read last of an array that does not run. A cancel of many tasks needs it for each.
     last_plan: Option<Arc<TaskPlan>>,
     sabotage: Sabotage,
@@ -56,6 +59,7 @@ struct RunningArray {
     /// The counts in the record.
     stored: Option<ArrayProgress>,
     stored_at: Option<Moment>,
+    line_bytes: usize,
     /// The positions in the plan of tasks that may not exist yet.
     missing: std::ops::Range<usize>,
     /// When the present period of `RATE_PERIOD` began, and how many tasks had ended then.
@@ -117,7 +121,10 @@ impl Arrays {
     pub fn update(&mut self, now: Moment, record: &Job) {
         let array = self.running.entry(record.id).or_insert_with(|| {
             let plan = Arc::new(TaskPlan::of(record));
+            let line_bytes = record.spec().array.iter().flat_map(|array| &array.lines).map(String::len).sum();
+            self.line_bytes += line_bytes;
             RunningArray {
+                line_bytes,
                 shape: Shape::of(record.spec()),
                 missing: 0..plan.jobs.numbers.len(),
                 plan,
@@ -184,7 +191,7 @@ impl Arrays {
 
     /// Forgets an array that has ended, or that another node owns now.
     pub fn remove(&mut self, array: ObjectId) {
-        self.running.remove(&array);
+        self.line_bytes -= self.running.remove(&array).map_or(0, |array| array.line_bytes);
         self.changed.remove(&array);
     }
 
@@ -286,7 +293,10 @@ impl Arrays {
             tasks: counts,
         };
         if array.stored.is_none_or(|stored| (stored.tasks, stored.is_halted) != (counts, progress.is_halted)) {
-            let due = array.stored_at.map_or(now.moment, |at| at + SAVE_INTERVAL);
+            let is_routine = array.stored.is_some_and(|stored| milestones(&stored) == milestones(&progress));
+            let is_long = refresh_interval(array.line_bytes) > SAVE_INTERVAL;
+            let interval = if is_routine && is_long { refresh_interval(self.line_bytes) } else { SAVE_INTERVAL };
+            let due = array.stored_at.map_or(now.moment, |at| at + interval);
             if due <= now.moment || counts.unfinished() == 0 {
                 steps.count = Some(progress);
                 (array.stored, array.stored_at) = (Some(progress), Some(now.moment));
@@ -296,6 +306,11 @@ impl Arrays {
         }
         steps
     }
+}
+
+/// Whether a task has started, whether one has failed, and whether the array is halted.
+fn milestones(ArrayProgress { tasks, is_halted, .. }: &ArrayProgress) -> [bool; 3] {
+    [tasks.pending < tasks.total(), tasks.failed > 0, *is_halted]
 }
 
 /// Whether tasks of an array have expired since its last count. An array that has ended stays as it was counted then:

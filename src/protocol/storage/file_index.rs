@@ -17,8 +17,8 @@ pub(crate) struct FileIndex {
 
 /// The files that a record needs, and the jobs whose files it needs. A task 0 stands for all tasks of its array.
 pub(crate) fn needs_of(record: &Job) -> impl Iterator<Item = ObjectId> + '_ {
-    let jobs = record.spec().files_from.values().filter(|_| !record.state().is_terminal());
-    record.files().map(|file| file.id).chain(jobs.flat_map(|job| [*job, job.of_task(0)]))
+    let jobs = record.spec().sources().filter(|_| !record.state().is_terminal());
+    record.files().map(|file| file.id).chain(jobs.flat_map(|job| [job, job.of_task(0)]))
 }
 
 /// Returns one id for all tasks of the array to which `task` belongs.

@@ -1,5 +1,6 @@
 //! Turns `--dependency` into the jobs for which a job waits.
 
+use crate::job_names::full_id;
 use flockwork_model::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
 use flockwork_model::queue::Queue;
 
@@ -67,7 +68,7 @@ pub(super) async fn dependencies(
             Wish::After(condition, jobs) => {
                 let client = session.client()?;
                 for job in jobs.iter().flat_map(JobName::path_names) {
-                    let id = session.resolve(&client, &job).await;
+                    let id = full_id(&client, &job).await;
                     let id = id.map_err(|failure| with_numbers(failure, &jobs))?;
                     let dependency = format!("{id}:{condition}").parse();
                     after.push(dependency.map_err(Failure::internal)?);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::client::jobs::read_job;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
@@ -80,10 +81,6 @@ fn check_kind(job: &Job) -> Result<(), Failure> {
     };
     Err(Failure::new(Kind::Refused, format!("results needs an array with a job for each task, but {id} {what}"))
         .with_hint(hint))
-}
-
-async fn read_job(client: &Client, id: &str) -> Result<Job, Failure> {
-    client.read(&Request::get(format!("/v1/jobs/{id}"))).await
 }
 
 async fn own_tasks(client: &Client, array: &Job, is_retry: bool) -> Result<BTreeMap<u32, Task>, Failure> {

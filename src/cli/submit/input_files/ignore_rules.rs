@@ -20,6 +20,7 @@ use super::written::real_path;
 use crate::output::error::Failure;
 use crate::output::render::note;
 use crate::settings::text;
+use flockwork_model::file::ENVIRONMENT_MARKERS;
 
 /// Files and directories that usually have secrets. Links to them, or into them, are left out too.
 const CREDENTIALS: &str = "\
@@ -33,9 +34,6 @@ const USUALLY_LOCAL: &str = "\
     node_modules/ .nox/ .pixi/ .tox/ .venv/ \
     .cache/ __pycache__/ .ipynb_checkpoints/ .mypy_cache/ .pytest_cache/ .ruff_cache/ \
     .DS_Store .*.swp .~lock.*# ~$*";
-
-/// A directory with one of these entries is a virtual environment or a cache, whatever its name is.
-const MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
 
 /// The rules of the directories from the top one to the one that is being read.
 #[derive(Debug)]
@@ -125,7 +123,7 @@ impl IgnoreRules {
                 || self.credentials.matched(&path, is_dir).is_ignore()
                 || self.is_link_to_credentials(&path, is_dir)
                 || self.is_collected(name)
-                || is_dir && MARKERS.iter().any(|marker| path.join(marker).exists())
+                || is_dir && ENVIRONMENT_MARKERS.iter().any(|marker| path.join(marker).exists())
         };
         self.always.contains(name)
             || verdict(&self.of_flockwork, &path, is_dir)

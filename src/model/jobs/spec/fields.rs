@@ -171,6 +171,7 @@ classify! {
     [later]
     gpu_memory         3      YES      YES      NO       YES      YES      YES      YES;
     resume             3      YES      YES      NO       YES      YES      NO       YES;
+    source_groups      3      YES      YES      NO       YES      NO       NO       YES;
 }
 
 /// Whether an entry of `files_in` belongs to one attempt of a worker.

@@ -285,7 +285,11 @@ impl Spec {
             return wrong("data", "must not be the working directory itself, because the job writes there");
         }
         self.files_from.keys().try_for_each(|path| check_path("files_from", path))?;
-        if !self.files_from.values().all(|job| self.after.iter().any(|after| after.job == *job)) {
+        let groups = &self.later().source_groups;
+        if !groups.is_empty() && groups.len().max(self.sources().count()) > crate::dependency::MAX_DEPENDENCIES {
+            return wrong("source_groups", "must stand for at most 1000 jobs");
+        }
+        if !self.sources().all(|job| self.after.iter().any(|after| after.job == job)) {
             return wrong("files_from", "must name only jobs that are in `after`, because their files must exist");
         }
         if self.files_out.iter().map(String::len).sum::<usize>() > MAX_PATTERNS_BYTES {

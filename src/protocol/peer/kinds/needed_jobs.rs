@@ -61,7 +61,7 @@ fn needs_of(record: &Job) -> impl Iterator<Item = (ObjectId, bool)> + '_ {
     // A job that has expired counts as ended.
     let awaited =
         record.spec().after.iter().filter(|after| after.condition != Condition::Ended && waits_for_jobs(record));
-    awaited.map(|after| (after.job, false)).chain(record.spec().files_from.values().map(|job| (*job, true)))
+    awaited.map(|after| (after.job, false)).chain(record.spec().sources().map(|job| (job, true)))
 }
 
 impl Peer {

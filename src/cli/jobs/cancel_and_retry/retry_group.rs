@@ -1,0 +1,81 @@
+//! Retries the arrays of a long list as if they were one array. The new arrays are a group again.
+
+use crate::submit::send::accepted;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{RESUME_TIMEOUT, ask_for_many, print_retried};
+use crate::client::answers::Submitted;
+use crate::client::jobs::read_job;
+use crate::client::{Client, Request, RetrySafety};
+use crate::jobs::with_spinner;
+use crate::output::error::{Failure, Kind};
+use crate::session::Session;
+use crate::settings::state::ListPart;
+use crate::submit::long_lists::{announce, random_base};
+
+/// The arrays that run again.
+#[derive(Debug)]
+pub(super) struct GroupRetry(Vec<OldArray>);
+
+#[derive(Debug)]
+struct OldArray {
+    part: ListPart,
+    has_succeeded: bool,
+    /// The array for which it waited because of `--parallel` or `--halt`.
+    follows: Option<ObjectId>,
+}
+
+impl GroupRetry {
+    pub(super) async fn read(client: &Client, parts: &[ListPart]) -> Result<Self, Failure> {
+        let mut arrays = Vec::<OldArray>::new();
+        for &part in parts {
+            let job = read_job(client, &part.id.to_string()).await?;
+            if !job.state.is_terminal() {
+                let message = format!("array {} of the list is {}", job.short_id(), job.state.as_str());
+                return Err(
+                    Failure::new(Kind::Refused, message).with_hint("cancel the list first, or wait until it ends")
+                );
+            }
+            let is_chained = !job.spec["parallel"].is_null() || !job.spec["halt"].is_null();
+            let follows = arrays.last().filter(|_| is_chained).map(|before| before.part.id);
+            arrays.push(OldArray { part, has_succeeded: job.state == JobState::Succeeded, follows });
+        }
+        if arrays.iter().any(|array| !array.has_succeeded) {
+            arrays.retain(|array| !array.has_succeeded);
+        }
+        Ok(Self(arrays))
+    }
+
+    pub(super) fn old_ids(&self) -> impl Iterator<Item = String> {
+        self.0.iter().map(|array| array.part.id.to_string())
+    }
+
+    /// Submits and prints the new arrays. Each has its own request, because nodes limit the tasks of one.
+    pub(super) async fn submit(
+        &self,
+        session: &Session,
+        client: &Client,
+        mut body: Value,
+    ) -> Result<Vec<String>, Failure> {
+        let (key, mut parts) = (random_base(), Vec::<ListPart>::new());
+        for old in &self.0 {
+            body["jobs"] = json!([old.part.id]);
+            if let Some((followed, before)) = old.follows.zip(parts.last()) {
+                body["replaced"] = json!({followed.to_string(): before.id});
+            }
+            let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body).with_key(&key);
+            let answers = with_spinner("submitting the new jobs", ask_for_many(client, request, RESUME_TIMEOUT)).await;
+            for raw in answers.map_err(|failure| failure.if_node_lacks(&["replaced"]))? {
+                let submitted = Submitted::deserialize(&raw)?;
+                let id = serde_json::from_value(accepted(&submitted)?.into())?;
+                print_retried(session, &submitted, &raw)?;
+                parts.push(ListPart { id, ..old.part });
+            }
+        }
+        announce(session, client, &parts).await;
+        Ok(parts.iter().map(|part| part.id.to_string()).collect())
+    }
+}

@@ -1,0 +1,54 @@
+//! Fetches the steps of a flow, and the runs of a schedule.
+
+use flockwork_model::file::check_path;
+use flockwork_model::job::JobState;
+
+use super::{Fetch, Layout, copy, sources_of};
+use crate::client::Request;
+use crate::client::answers::{Job, JobsPage};
+use crate::jobs::flow_steps::{flow_of, newest_steps};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
+
+impl Fetch<'_> {
+    /// Gives each step a directory. Returns whether there were files.
+    pub(super) async fn steps(self, job: &Job) -> Result<bool, Failure> {
+        let mut has_copied = false;
+        for (name, step) in newest_steps(self.client, &flow_of(self.client, &job.id).await?).await? {
+            // Another user may have chosen the name.
+            let is_plain = check_path("name", &name).is_ok() && !name.starts_with('.') && !name.contains('/');
+            let directory = self.args.to.join(if is_plain { &name } else { &step.id });
+            if step.removed {
+                note(&format!("warning: the files of step {name} were removed"));
+                continue;
+            }
+            if step.state != JobState::Succeeded && !step.spec["files_out"].is_null() {
+                note(&format!("warning: step {name} has the state {}", step.state.as_str()));
+            }
+            let sources = match step.tasks {
+                Some(_) => sources_of(self.client, &step, self.args.version).await?,
+                None => Vec::from_iter(super::Source::of_task(&step, self.args.version)),
+            };
+            has_copied |= copy(self, &step, &sources, &directory).await?.is_some();
+        }
+        Ok(has_copied)
+    }
+
+    /// Copies the newest run that has succeeded, and without `--newest` also the others. Returns whether there were files.
+    pub(super) async fn runs(self, schedule: &Job) -> Result<bool, Failure> {
+        let copy_job =
+            async |job| copy(self, job, &sources_of(self.client, job, self.args.version).await?, &self.args.to).await;
+        let layout = if self.args.newest { None } else { copy_job(schedule).await? };
+        if !self.args.newest && (layout != Some(Layout::Numbered) || self.args.version != super::Version::default()) {
+            return Ok(layout.is_some());
+        }
+        let list = Request::get("/v1/jobs").query("array", &schedule.id).query("state", "succeeded").query("limit", 1);
+        let Some(run) = self.client.read::<JobsPage<Job>>(&list).await?.jobs.pop().filter(|run| !run.removed) else {
+            let message = format!("{} has no files of a run that has succeeded", schedule.short_id());
+            return layout.map(|_| true).ok_or_else(|| Failure::new(Kind::NotFound, message));
+        };
+        let others = if self.args.newest { "" } else { "; --newest leaves out the directories of all runs" };
+        note(&format!("the newest run that has succeeded is {}{others}", run.short_id()));
+        Ok(copy_job(&run).await?.or(layout).is_some())
+    }
+}

@@ -1,0 +1,348 @@
+//! `flockwork ps` lists jobs, tasks or steps.
+
+use super::flow_steps::flows_of;
+use crate::client::answers::{Job, JobsPage, ListedJob, with_other_nodes};
+use crate::client::jobs::read_job;
+use crate::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
+use crate::client::{Client, Request, unexpected_answer};
+use crate::job_names::Intent;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::list::{Entry, List, state_hash, watch};
+use crate::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
+use crate::session::Session;
+use clap::{Args, ValueEnum};
+use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::collections::HashSet;
+use std::time::Duration;
+
+/// The number of jobs on a page with only the fields of a table.
+const ROWS_PAGE_SIZE: usize = 5_000;
+
+/// A list reserves space for up to so many jobs, so that it is not copied while it grows. Unused space takes no memory.
+const MAX_RESERVED_ENTRIES: usize = 1 << 18;
+
+/// The jobs behind a cut table are counted up to this number.
+const MAX_COUNTED_JOBS: usize = 1_000;
+
+/// `flockwork ps`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PsArgs {
+    /// List the tasks of this array, or the steps of this flow: its id, the beginning of it, or `last`
+    #[arg(value_name = "ARRAY")]
+    array: Option<String>,
+    /// Take ARRAY as a step, and list all steps of its flow
+    #[arg(long, requires = "array")]
+    flow: bool,
+    /// List only jobs in this state
+    #[arg(long, value_enum)]
+    state: Option<StateName>,
+    /// List only jobs whose name matches: * is any text, ? is one character
+    #[arg(long, value_name = "PATTERN")]
+    name: Option<String>,
+    /// Take --name as the exact name: * and ? are no wildcards
+    #[arg(long, requires = "name")]
+    exact: bool,
+    /// List the tasks of all arrays and the runs of all schedules, instead of the jobs
+    #[arg(long, conflicts_with = "array")]
+    tasks: bool,
+    /// List only jobs whose last attempt is on this node (ID or name); with --state running also the tasks of arrays
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// List only jobs in this queue
+    #[arg(long, value_name = "QUEUE")]
+    queue: Option<String>,
+    /// List only the jobs that were submitted with your token's name, or like you without a token
+    #[arg(long)]
+    mine: bool,
+    /// List at most this many jobs, newest first
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 50, conflicts_with = "all")]
+    limit: usize,
+    /// List all jobs
+    #[arg(short, long)]
+    all: bool,
+    /// Print only the ids, like -o id
+    #[arg(short, long)]
+    quiet: bool,
+    /// Print the list again after each change, until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+}
+
+/// A job state, as a value of `--state`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum StateName {
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+impl StateName {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Running => "running",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
+    let client = session.client()?;
+    let mut arrays = session.find_all(&client, args.array.as_slice(), Intent::Read).await?;
+    if args.flow {
+        arrays = flows_of(&client, &arrays).await?;
+    }
+    let form = if args.quiet { OutputForm::Id } else { session.printer.form };
+    if args.watch {
+        let client = client.persistent();
+        return watch(&client, form, async || Ok(list(&client, args, &arrays, form).await?.0)).await;
+    }
+    let printer = Printer::new(form);
+    // One more entry shows whether a table is cut.
+    let limit = args.limit.saturating_add(usize::from(printer.is_for_people() && args.limit > 0));
+    let (mut jobs, missing) = list(&client, &PsArgs { limit, ..args.clone() }, &arrays, form).await?;
+    let is_cut = !args.all && jobs.entries.len() > args.limit;
+    let shown = is_cut.then(|| {
+        jobs.entries.truncate(args.limit);
+        jobs.entries.iter().map(|entry| entry.id.clone()).collect()
+    });
+    jobs.print(printer)?;
+    if let Some(shown) = shown {
+        note_cut(&client, args, &arrays, &shown).await?;
+    }
+    note_missing_jobs(&missing);
+    Ok(exit::SUCCESS)
+}
+
+/// Says that the table is cut, and counts the unfinished jobs that it lacks.
+async fn note_cut(client: &Client, args: &PsArgs, arrays: &[String], shown: &HashSet<String>) -> Result<(), Failure> {
+    let mut counts = Vec::new();
+    for state in
+        [StateName::Running, StateName::Pending].into_iter().filter(|it| args.state.is_none_or(|state| state == *it))
+    {
+        let args = PsArgs { state: Some(state), limit: shown.len() + MAX_COUNTED_JOBS, ..args.clone() };
+        let entries = list(client, &args, arrays, OutputForm::Id).await?.0.entries;
+        let count = entries.iter().filter(|entry| !shown.contains(&entry.id)).count();
+        let bound = if entries.len() < args.limit { "" } else { "at least " };
+        counts.extend((count > 0).then(|| format!("{bound}{count} {}", state.as_str())));
+    }
+    let among = if counts.is_empty() { String::new() } else { format!(", among them {}", counts.join(" and ")) };
+    note(&format!("there are more jobs{among}; --all lists them"));
+    Ok(())
+}
+
+/// Reads the jobs that `ps` shows. Also returns the nodes for whose jobs no node answered.
+async fn list(
+    client: &Client,
+    args: &PsArgs,
+    arrays: &[String],
+    form: OutputForm,
+) -> Result<(List, Vec<String>), Failure> {
+    let wanted = if args.all { usize::MAX } else { args.limit };
+    let (entries, mut missing) = match args.tasks {
+        true => read_all_tasks(client, args, wanted, form).await?,
+        false if arrays.len() > 1 => read_tasks(client, args, arrays, wanted, form).await?,
+        false => read_entries(client, args, arrays.first().map(String::as_str), wanted, form).await?,
+    };
+    missing.sort();
+    missing.dedup();
+    Ok((table_of(entries, form), missing))
+}
+
+fn table_of(entries: Vec<Entry>, form: OutputForm) -> List {
+    let mut header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME"];
+    header.extend((form == OutputForm::Wide).then_some("PERSON"));
+    header.push("JOB");
+    if entries.iter().any(|entry| entry.row.split('\t').count() > header.len()) {
+        header.push("INPUT");
+    }
+    List { header, texts: &["NODE", "PERSON", "JOB", "INPUT"], entries }
+}
+
+/// Reads up to `wanted` tasks that match the options, from one array or schedule after the other, the newest first.
+async fn read_all_tasks(
+    client: &Client,
+    args: &PsArgs,
+    wanted: usize,
+    form: OutputForm,
+) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+    let mut arrays = Vec::new();
+    let jobs = Request::get("/v1/jobs").query("fields", "row");
+    let missing = for_each_job(client, jobs, |job: ListedJob| arrays.extend(job.tasks.map(|_| job.id))).await?;
+    let (entries, without_answer) = read_tasks(client, args, &arrays, wanted, form).await?;
+    Ok((entries, [missing, without_answer].concat()))
+}
+
+async fn read_tasks(
+    client: &Client,
+    args: &PsArgs,
+    arrays: &[String],
+    wanted: usize,
+    form: OutputForm,
+) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+    let (mut entries, mut missing) = (Vec::new(), Vec::new());
+    for array in arrays {
+        if entries.len() >= wanted {
+            break;
+        }
+        match read_entries(client, args, Some(array), wanted - entries.len(), form).await {
+            Ok((tasks, without_answer)) => {
+                entries.extend(tasks);
+                missing.extend(without_answer);
+            }
+            // The array has expired meanwhile.
+            Err(failure) if failure.kind == Kind::NotFound => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok((entries, missing))
+}
+
+/// Reads up to `wanted` jobs that match the options, or such tasks of `array`.
+async fn read_entries(
+    client: &Client,
+    args: &PsArgs,
+    array: Option<&str>,
+    wanted: usize,
+    form: OutputForm,
+) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+    let printer = Printer::new(form);
+    // The short form of many jobs is read several times as fast.
+    let is_short = matches!(form, OutputForm::Table | OutputForm::Wide | OutputForm::Id);
+    let has_rows = args.watch || printer.is_for_people();
+    let page_size = if is_short { ROWS_PAGE_SIZE } else { PAGE_SIZE as usize };
+    let request = |cursor: Option<&str>, count: usize| {
+        let mut request = Request::get("/v1/jobs").query("limit", count.min(page_size));
+        for (name, value) in [
+            ("state", args.state.map(StateName::as_str)),
+            ("name", args.name.as_deref()),
+            ("exact", args.exact.then_some("true")),
+            ("node", args.node.as_deref()),
+            ("array", array),
+            ("queue", args.queue.as_deref()),
+            ("mine", args.mine.then_some("true")),
+            ("fields", is_short.then_some("row")),
+            ("cursor", cursor),
+        ] {
+            if let Some(value) = value {
+                request = request.query(name, value);
+            }
+        }
+        request
+    };
+    let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
+    let mut body = client.read_body(&request(None, wanted)).await?;
+    loop {
+        // The node writes the next page while this one is read.
+        let early_cursor = leading_cursor(&body).filter(|_| wanted - entries.len() >= 2 * page_size);
+        let following = async {
+            let Some(cursor) = early_cursor else { return Ok(None) };
+            client.read_body(&request(Some(&cursor), wanted)).await.map(Some)
+        };
+        let reading = tokio::task::spawn_blocking(move || entries_of(printer, &body, is_short, has_rows));
+        let (page, following) = tokio::join!(reading, following);
+        let page = page.map_err(|error| Failure::internal(error.to_string()))??;
+        entries.extend(page.jobs);
+        missing.extend(page.missing);
+        let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
+        body = match following? {
+            Some(body) => body,
+            None => client.read_body(&request(Some(&cursor), wanted - entries.len())).await?,
+        };
+    }
+    Ok((entries, missing))
+}
+
+/// Prints a row for each array of a group.
+pub(super) async fn show_arrays(session: &Session, client: &Client, arrays: &[String]) -> Outcome {
+    let mut entries = Vec::new();
+    for id in arrays {
+        entries.push(entry_of(session.printer, now(), read_job(client, id).await?.into(), Value::Null));
+    }
+    table_of(entries, session.printer.form).print(session.printer)?;
+    Ok(exit::SUCCESS)
+}
+
+/// Returns the cursor of the next page, if a page begins with it.
+fn leading_cursor(body: &[u8]) -> Option<String> {
+    let value = body.strip_prefix(br#"{"next_cursor":"#)?;
+    String::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok()
+}
+
+/// Reads a page, and converts its jobs to entries of the list.
+fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> Result<JobsPage<Entry>, Failure> {
+    let now = now();
+    if is_short && has_rows {
+        return read_page(body, |job| Ok(entry_of(printer, now, job, Value::Null)));
+    }
+    let entry = |raw: Value| {
+        if has_rows {
+            return Ok(entry_of(printer, now, ListedJob::from(Job::deserialize(&raw)?), raw));
+        }
+        let id = raw["id"].as_str().unwrap_or_default().to_owned();
+        Ok(Entry { id, raw, row: String::new(), state: 0 })
+    };
+    read_page(body, entry)
+}
+
+fn read_page<T: DeserializeOwned>(
+    body: &[u8],
+    entry: impl Fn(T) -> Result<Entry, Failure>,
+) -> Result<JobsPage<Entry>, Failure> {
+    // Checking the whole text once is faster than checking each string in it.
+    let page = str::from_utf8(body).map_err(serde::de::Error::custom).and_then(serde_json::from_str);
+    let JobsPage { jobs, next_cursor, missing } = page.map_err(unexpected_answer)?;
+    Ok(JobsPage { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, missing })
+}
+
+/// Returns a job as an entry of the list. `raw` is the answer that describes it.
+fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Entry {
+    let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
+    let place = match (&job.tasks, &job.node, job.next_run) {
+        (Some(tasks), _, _) if job.paused && job.started_at.is_some() => {
+            format!("{}/{} {what}, paused", tasks.ended(), tasks.total())
+        }
+        _ if job.paused => "paused".to_owned(),
+        _ if job.reused_from.is_some() => "(reused)".to_owned(),
+        (_, _, Some(next)) => format!("next in {}", span(next.since(now))),
+        (Some(tasks), _, _) if tasks.failed > 0 => {
+            format!("{}/{} {what}, {} failed", tasks.ended(), tasks.total(), tasks.failed)
+        }
+        (Some(tasks), _, _) => format!("{}/{} {what}", tasks.ended(), tasks.total()),
+        (None, Some(node), _) => {
+            let nodes = with_other_nodes(&printable(&node.name), job.nodes.unwrap_or(1));
+            match job.silent_node.map(|silent| silent.lost_in_seconds) {
+                Some(Some(left)) => format!("{nodes} (lost in {})", span(Duration::from_secs(left))),
+                Some(None) => format!("{nodes} (down)"),
+                None => nodes,
+            }
+        }
+        (None, None, _) => String::new(),
+    };
+    let ran_until = job.ended_at.or_else(|| (job.state == JobState::Running).then_some(now));
+    let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
+    let state =
+        state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run, job.silent_node.is_some()));
+    let shown =
+        |text: &str| if printer.form == OutputForm::Wide { printable(text).into_owned() } else { shortened(text, 48) };
+    let mut row = vec![
+        job.short_id(),
+        printer.paint(job.state.as_str(), Tone::of_job(job.state)),
+        place,
+        job.attempt.map(|number| number.to_string()).unwrap_or_default(),
+        job.submitted_at.map(|at| span(now.since(at))).unwrap_or_default(),
+        span_between(job.started_at, ran_until),
+    ];
+    row.extend((printer.form == OutputForm::Wide).then(|| shown(job.submitted_by.as_deref().unwrap_or("-"))));
+    row.push(shown(&job.group.as_ref().map_or_else(|| job.title.clone(), |group| format!("{group}: {}", job.title))));
+    row.extend(job.input.as_deref().map(shown));
+    Entry { id: job.id, raw, row: row.join("\t"), state }
+}

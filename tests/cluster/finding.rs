@@ -1,0 +1,93 @@
+//! Tests how users find their work: groups, names, cut tables, and the files of flows and schedules.
+
+use crate::cluster::Cluster;
+use crate::files::Desk;
+use crate::{eventually, seconds};
+
+#[tokio::test]
+async fn long_table_is_one_thing_also_after_retries() {
+    let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
+    let script = r#"long=$(head -c 100000 /dev/zero | tr '\0' A)
+        { echo id,text; for i in $(seq 24); do echo $i,$long; done; } > t.csv; touch bad2 bad23
+        flockwork submit --table t.csv --parallel 4 --name big --own-dir --out 'r{id}' -- \
+            sh -c "test ! -e $PWD/bad{id} && touch r{id}" 2> said | wc -l
+        group=$(grep -Eo 'g[0-9a-f]{12}' said | head -1)
+        flockwork run -- true
+        flockwork wait $group >&2 || flockwork ps -q --state failed $group | wc -l
+        flockwork job $group | grep -c $group
+        flockwork job $group.23 -o json | grep -c '"number": 23'
+        rm bad2; flockwork retry --wait $group > new || wc -l < new
+        flockwork inspect $(tail -1 new) | grep -c $(head -1 new):any
+        rm bad23; flockwork retry --wait last | wc -l
+        for name in last big $group; do
+            echo $(flockwork results $name | grep -c succeeded) $(flockwork fetch $name --to $name | wc -l)
+        done
+        flockwork run --files-from all=big -- ls all | wc -l"#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "3\n2\n3\n1\n2\n1\n1\n24 24\n24 24\n24 24\n24\n");
+}
+
+#[tokio::test]
+async fn name_is_the_newest_own_job_unless_it_is_an_id_or_in_doubt() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"job() { name=$1; shift; flockwork submit --name "$name" --wait "$@"; }
+        old=$(job train -- echo old | cut -c1-8)
+        { job train -- echo new; job $old -- echo name; job 2024 -- echo year; job 'lr*0.1' -- echo point
+          job fit --array 1-2 -- echo 'task {}'
+          FLOCKWORK_TOKEN=$(flockwork token create ana -o id) flockwork submit --name train --hold -- true
+          flockwork submit --name twin --hold -- true; flockwork submit --name twin --hold -- true; } >&2
+        flockwork logs train $old 2024 'lr*0.1' fit.2
+        flockwork logs 'tr*' || echo $?
+        flockwork cancel twin || echo $?
+        flockwork ps --state pending -q | wc -l
+        flockwork ps -n 1 2>&1 | tail -1"#;
+    let cut = "flockwork: there are more jobs, among them 2 pending; --all lists them";
+    assert_eq!(
+        Desk::at(&cluster).shell(script).await.success(),
+        format!("new\nold\nyear\npoint\ntask 2\n2\n4\n3\n{cut}\n")
+    );
+}
+
+#[tokio::test]
+async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"printf '%s\n' '[steps.a]' 'run = "echo 1 > f"' 'out = ["f"]' '[steps.quiet]' 'run = "true"' \
+            '[steps.b]' 'after = ["a"]' "run = 'cp $PWD/fixed f'" 'out = ["f"]' > flow.toml
+        first=$(flockwork submit -f flow.toml --wait -o id | head -1)
+        echo 2 > fixed; flockwork retry --flow --wait last >&2
+        flockwork fetch --flow last --to x; flockwork fetch --flow $first --to y >&2; cat y/*/f"#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "x/a/f\nx/b/f\n1\n2\n");
+}
+
+#[tokio::test]
+async fn schedule_gives_its_newest_success() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"flockwork submit --cron '0 0 29 2 *' --name report --own-dir --out f -- sh -c "cp $PWD/n f; grep -v 3 f" >&2
+        flockwork fetch report --newest || echo $?
+        for n in 1 2 3; do echo $n > n; flockwork wait $(flockwork trigger report -o id) >&2 || true; done
+        flockwork fetch report --newest --to x; flockwork fetch report --to y >&2; cat x/f y/f y/*/f"#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "3\nx/f\n2\n2\n1\n2\n3\n");
+}
+
+#[tokio::test]
+async fn only_unrepaired_tasks_need_attention() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = r#"id=$(flockwork submit --array 1-3 --name 'fit {}' --wait -- test -e "$PWD/ok{}") || touch ok1
+        flockwork retry --wait $id || touch ok2
+        flockwork retry --wait $id.2"#;
+    desk.shell(script).await.success();
+    eventually("one task needs attention", seconds(30), async || {
+        let status = desk.shell("flockwork status").await.success();
+        let problems: Vec<&str> = status.lines().filter(|line| line.starts_with('-')).collect();
+        (problems == ["-  `fit 3` failed: exit code 1"] && status.contains("by tasks")).then_some(()).ok_or(status)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn environments_are_no_lost_files() {
+    let cluster = Cluster::of(1).await;
+    let script = "flockwork run --own-dir -- sh -c 'mkdir -p v/lib; touch v/pyvenv.cfg v/lib/a model; exit 1' || flockwork job last";
+    let job = Desk::at(&cluster).shell(script).await.success();
+    assert!(job.contains("exit code 1") && job.contains("1 file that it left"), "{job}");
+}
