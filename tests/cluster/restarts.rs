@@ -153,7 +153,8 @@ async fn exclusive_job_is_named_and_returned_only_with_now() {
     signal(waiting.pid(), Signal::INT);
     assert_eq!(waiting.finish().await.code, Some(130));
     cluster.flockwork(&[0], &["run", "--", "true"]).await.success();
-    cluster.flockwork(&[0], &["restart", "--all", "--now"]).await.success();
+    let stopping = cluster.flockwork(&[0], &["restart", "--all", "--now"]).await;
+    assert!(stopping.code == Some(0) && stopping.err.contains(&format!("has stopped {}", &id[..12])), "{stopping:?}");
     let job = cluster.job_where(0, &id, |job| job["attempts"][1]["phase"] == "running").await;
     assert_eq!(job["attempts"][0]["phase"], "returned");
 }
@@ -229,7 +230,7 @@ async fn failing_binary_costs_no_job_and_is_not_installed() {
         |rest| format!("#!/bin/sh\ncase $* in *--check-restart*) ;; *) {rest} ;; esac; exec '{PROGRAM}' \"$@\"");
     for (binary, message) in [
         ("no program".to_owned(), "no node was restarted"),
-        ("#!/bin/sh\nexit 0".to_owned(), "has failed its check"),
+        ("#!/bin/sh\nexit 0".to_owned(), "is not flockwork"),
         (after_check("set -- --no-such-option"), "runs its old binary again"),
         (after_check("set -- \"$@\" --inherit-env A=b"), "runs its old binary again"),
     ] {

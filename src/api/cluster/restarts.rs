@@ -36,8 +36,14 @@ pub(crate) async fn restart(
     }
     let snapshot = app.handle().snapshot();
     let (member, _slot) = (find_node(&snapshot, &text)?, app.long_slot()?);
-    if let Some(binary) = &order.binary {
-        info!(by = Requester::current().name(), node = member.info.name, sha256 = binary.sha256, "order with a binary");
+    if let Some(binary) = order.binary.as_ref().filter(|_| order.generation.is_none()) {
+        let requester = Requester::current();
+        info!(
+            by = Some(requester.name()).filter(|name| !name.is_empty()).unwrap_or("the OS user of the node"),
+            node = member.info.name,
+            sha256 = binary.sha256,
+            "order with a binary"
+        );
     }
     Ok(Json(app.handle().tunnels()?.order_restart(&member.info, order).await?))
 }

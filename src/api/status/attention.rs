@@ -165,15 +165,20 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
         }
         entries.push(about(AttentionKind::NodeDown, Some(NodeRef::new(*first, names)), text, &command));
     }
-    for (node, skew_ms) in &snapshot.clock_skews_ms {
-        if skew_ms.unsigned_abs() > MAX_CLOCK_DIFFERENCE_MS {
-            let by = span(Duration::from_millis(skew_ms.unsigned_abs()));
-            let direction = if *skew_ms > 0 { "ahead of" } else { "behind" };
-            let text =
-                format!("The clock of {} is {by} {direction} that of {}", names.of(*node), snapshot.node_info.name);
-            let node = Some(NodeRef::new(*node, names));
-            entries.push(about(AttentionKind::ClockDiffers, node, text, "flockwork debug"));
-        }
+    let wrong = snapshot.clock_skews_ms.iter().filter(|(_, skew_ms)| skew_ms.unsigned_abs() > MAX_CLOCK_DIFFERENCE_MS);
+    let mut clocks: Vec<_> = wrong.map(|(node, skew_ms)| (*node, *skew_ms, snapshot.node)).collect();
+    if let [(other, skew_ms, own), _, ..] = clocks[..]
+        && clocks.iter().filter(|it| it.1.abs_diff(skew_ms) <= MAX_CLOCK_DIFFERENCE_MS).count()
+            == snapshot.clock_skews_ms.len()
+    {
+        // All others agree.
+        clocks = vec![(own, -skew_ms, other)];
+    }
+    for (node, skew_ms, other) in clocks {
+        let by = span(Duration::from_millis(skew_ms.unsigned_abs()));
+        let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
+        let text = format!("The clock of {} is {by} {direction} that of {}", names.of(node), names.of(other));
+        entries.push(about(AttentionKind::ClockDiffers, Some(NodeRef::new(node, names)), text, "flockwork debug"));
     }
     if let Some(first) = snapshot.quarantined.first() {
         let count = snapshot.quarantined.len();

@@ -9,14 +9,21 @@ use clap::Args;
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::nodes::{Node, among, members};
+use crate::client::answers::ListedJob;
+use crate::client::jobs::for_each_job;
+use crate::client::jobs::read_job;
 use crate::client::{Client, Request, RetrySafety};
+use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::output::render::shortened;
 use crate::output::render::{OutputForm, add_bar, note, printable, short_id};
 use crate::session::Session;
 use crate::submit::input_files::progress_bar;
 use flockwork_io::binary;
+use flockwork_model::attempt::Phase;
 use flockwork_model::restart::{NewBinary, ORDER_LEASE, RestartOrder, RestartState};
 
 /// The shortest and the longest pause between two orders.
@@ -24,6 +31,9 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Durati
 
 /// How long a node may take to fetch and check a binary.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(30);
+
+/// How long the command waits until each suspected node is alive or down.
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(30);
 
 const MAX_PARALLEL_CHECKS: usize = 4;
 
@@ -101,12 +111,40 @@ async fn run(session: &Session, names: &[String], now: bool, binary: Option<(&Pa
 
 /// Returns the named nodes, or all that have not left. The idlest comes first, because a failure costs least there.
 async fn choose(client: &Client, names: &[String]) -> Result<Vec<Node>, Failure> {
-    let all = members(client).await?;
+    let all = with_spinner("waiting for suspected nodes", settled_members(client)).await?;
     let named = names.iter().map(|name| Ok(among(&all, name)?.id.clone())).collect::<Result<Vec<_>, Failure>>()?;
     let is_chosen = |node: &Node| if names.is_empty() { node.state != "left" } else { named.contains(&node.id) };
     let mut chosen: Vec<Node> = all.into_iter().filter(is_chosen).collect();
     chosen.sort_by_key(|node| (node.slots.used, node.name.clone()));
     Ok(chosen)
+}
+
+async fn settled_members(client: &Client) -> Result<Vec<Node>, Failure> {
+    let deadline = Instant::now() + SUSPICION_TIMEOUT;
+    loop {
+        let all = members(client).await?;
+        if all.iter().all(|node| node.state != "suspect") || Instant::now() >= deadline {
+            return Ok(all);
+        }
+        tokio::time::sleep(POLL_INTERVALS.0 * 5).await;
+    }
+}
+
+/// Returns the jobs that run on a node.
+async fn running_on(client: &Client, node: &Node) -> Result<Vec<ListedJob>, Failure> {
+    let (mut jobs, list) = (Vec::new(), Request::get("/v1/jobs").query("node", &node.id).query("state", "running"));
+    for_each_job(client, list.query("fields", "row"), |job| jobs.push(job)).await?;
+    Ok(jobs)
+}
+
+/// Names those of the jobs whose attempt was returned since the list was read.
+async fn note_stopped(client: &Client, node: &Node, jobs: &[ListedJob]) {
+    for listed in jobs {
+        let Ok(job) = read_job(client, &listed.id).await else { continue };
+        if job.attempts.iter().any(|it| Some(it.number) == listed.attempt && it.phase == Phase::Returned) {
+            note(&format!("{} has stopped {} ({})", node.name, job.short_id(), shortened(&listed.title, 40)));
+        }
+    }
 }
 
 async fn restart_all(
@@ -131,12 +169,15 @@ async fn restart_all(
     bar.set_position(0);
     for (node, checked) in nodes.iter().zip(checks.into_iter().flatten()) {
         bar.set_message(format!("restarting {}", printable(&node.name)));
+        let running = if order.now { running_on(client, node).await? } else { Vec::new() };
         let (result, state) = if checked.has_binary {
-            ("unchanged", checked)
+            // After an interrupted upgrade, the binary may still be on trial.
+            ("unchanged", if checked.is_ready { checked } else { restart_one(client, node, order).await? })
         } else {
             let order = RestartOrder { generation: Some(checked.generation), ..order.clone() };
             (if order.binary.is_some() { "upgraded" } else { "restarted" }, restart_one(client, node, &order).await?)
         };
+        note_stopped(client, node, &running).await;
         bar.inc(1);
         let jobs = if result == "unchanged" { 0 } else { state.carried_jobs };
         let row = json!({"node": node.id, "name": node.name, "result": result, "version": state.version, "carried_jobs": jobs});

@@ -49,8 +49,13 @@ pub(crate) fn answer(printer: Printer, plan: &NodePlan, facts: &str) -> Outcome 
     for (name, new) in plan.fixed_settings() {
         if let Some(old) = facts.fixed.get(&name).filter(|old| **old != new) {
             let [old, new] = [old, &new].map(|it| if it.is_null() { "its default".to_owned() } else { it.to_string() });
+            let hint = if ["replicas", "partitions"].contains(&&*name) {
+                "all nodes of a cluster must agree on it"
+            } else {
+                STOP_HINT
+            };
             return Err(
-                Failure::usage(format!("{name}: a restart cannot change it from {old} to {new}")).with_hint(STOP_HINT)
+                Failure::usage(format!("{name}: a restart cannot change it from {old} to {new}")).with_hint(hint)
             );
         }
     }
@@ -78,6 +83,7 @@ pub(super) async fn run(program: &Path, plan: &NodePlan, has_gpu_jobs: bool) -> 
             refusal("the binary is older than 0.4.0").with_hint(STOP_HINT)
         }
         Some(Failure { message, hint, .. }) => RequestError { hint, ..refusal(message) },
+        None if output.status.success() => refusal("the binary is not flockwork"),
         None => refusal(
             format!(
                 "the binary has failed its check ({}) {}",

@@ -156,6 +156,8 @@ impl<'a> Restarter<'a> {
 
     async fn check(&self, order: &RestartOrder, has_binary: bool) -> Result<Purpose, RequestError> {
         let Running { plan, handle, .. } = &self.running;
+        let new_file =
+            order.binary.as_ref().map(|new| binary::version_path(installed(), &new.sha256)).filter(|it| !it.exists());
         let purpose = match &order.binary {
             Some(_) if has_binary && order.generation.is_none() => return Ok(Purpose::Restart),
             Some(_) if plan.insecure.value => {
@@ -165,7 +167,9 @@ impl<'a> Restarter<'a> {
             Some(new) => Purpose::Upgrade(check::fetch(&ClusterFiles::new(handle.clone()), new, installed()).await?),
             None => Purpose::Restart,
         };
-        self.check_program(&purpose).await.map(|()| purpose)
+        // A refused file must not displace a kept version.
+        let remove = |_: &_| drop(new_file.map(std::fs::remove_file));
+        self.check_program(&purpose).await.inspect_err(remove).map(|()| purpose)
     }
 
     async fn check_program(&self, purpose: &Purpose) -> Result<(), RequestError> {

@@ -336,7 +336,9 @@ impl Shared {
             return true;
         }
         let (from, Received { frame, storage, memory, .. }) = (peer.node, received);
-        if let Some((message, inbox)) = storage.zip(self.storage_inbox.get()) {
+        if let Some(message) = storage {
+            // While this node starts, the message is lost like any other.
+            let Some(inbox) = self.storage_inbox.get() else { return true };
             return inbox.send((from, message)).await.is_ok();
         }
         let frame = match frame {
