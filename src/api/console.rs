@@ -1,4 +1,4 @@
-//! Serves the web console: an HTML document, a style sheet and JavaScript modules, which are part of the binary.
+//! Serves the web console: an HTML document, style sheets and JavaScript modules, which are part of the binary.
 //!
 //! - The console uses the same routes as other clients, and only on the node that served it. The
 //!   `Content-Security-Policy` header enforces this. It also prevents other sites from showing the console in a frame.
@@ -15,11 +15,12 @@ use super::http::input::NoQuery;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 17] = [
-    ("/console/console.css", "text/css; charset=utf-8", include_str!("console/console.css")),
+const FILES: [(&str, &str, &str); 32] = [
+    ("/console/console.css", CSS, include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
     ("/console/format.js", JAVASCRIPT, include_str!("console/format.js")),
@@ -28,13 +29,28 @@ const FILES: [(&str, &str, &str); 17] = [
     ("/console/attention.js", JAVASCRIPT, include_str!("console/attention.js")),
     ("/console/use.js", JAVASCRIPT, include_str!("console/use.js")),
     ("/console/viewer.js", JAVASCRIPT, include_str!("console/viewer.js")),
+    ("/console/files.js", JAVASCRIPT, include_str!("console/files.js")),
+    ("/console/lists.js", JAVASCRIPT, include_str!("console/lists.js")),
     ("/console/keys.js", JAVASCRIPT, include_str!("console/keys.js")),
+    ("/console/sweep/array.js", JAVASCRIPT, include_str!("console/sweep/array.js")),
+    ("/console/sweep/cells.js", JAVASCRIPT, include_str!("console/sweep/cells.js")),
+    ("/console/sweep/loading.js", JAVASCRIPT, include_str!("console/sweep/loading.js")),
+    ("/console/sweep/outcome.js", JAVASCRIPT, include_str!("console/sweep/outcome.js")),
+    ("/console/sweep/plot.js", JAVASCRIPT, include_str!("console/sweep/plot.js")),
+    ("/console/sweep/scales.js", JAVASCRIPT, include_str!("console/sweep/scales.js")),
+    ("/console/sweep/scatter.js", JAVASCRIPT, include_str!("console/sweep/scatter.js")),
+    ("/console/sweep/sheet.js", JAVASCRIPT, include_str!("console/sweep/sheet.js")),
+    ("/console/sweep/sweep.js", JAVASCRIPT, include_str!("console/sweep/sweep.js")),
+    ("/console/sweep/table.js", JAVASCRIPT, include_str!("console/sweep/table.js")),
     ("/console/views/now.js", JAVASCRIPT, include_str!("console/views/now.js")),
     ("/console/views/jobs.js", JAVASCRIPT, include_str!("console/views/jobs.js")),
     ("/console/views/job.js", JAVASCRIPT, include_str!("console/views/job.js")),
     ("/console/views/nodes.js", JAVASCRIPT, include_str!("console/views/nodes.js")),
     ("/console/views/ring.js", JAVASCRIPT, include_str!("console/views/ring.js")),
     ("/console/views/merges.js", JAVASCRIPT, include_str!("console/views/merges.js")),
+    ("/console/views/sweep.js", JAVASCRIPT, include_str!("console/views/sweep.js")),
+    ("/console/vendor/uplot.css", CSS, include_str!("console/vendor/uplot.css")),
+    ("/console/vendor/uplot.js", JAVASCRIPT, include_str!("console/vendor/uplot.js")),
     ("/console/vendor/preact-htm.js", JAVASCRIPT, include_str!("console/vendor/preact-htm.js")),
 ];
 

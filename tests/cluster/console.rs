@@ -5,8 +5,11 @@
 //! - This command makes the picture of the README, from the cluster of the first test:
 //!   `FLOCKWORK_CONSOLE_PICTURE=docs/charts/console.webp cargo test --test cluster console_says`
 
+use std::path::Path;
+
 use reqwest::Method;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::browser::Browser;
 use crate::cluster::{Cluster, send_request, text};
@@ -304,5 +307,98 @@ async fn console_has_buttons_only_for_what_the_token_may_do() {
         assert_eq!(controls_of("/#/nodes", "this page").await.contains("Drain"), has_all, "{role}");
         assert_eq!(controls_of(&format!("/#/jobs/{other}"), "Details").await.contains("Cancel"), has_all, "{role}");
     }
+    for (user, title) in [("submit", "own"), ("(no+token)", "other")] {
+        browser.open(&format!("{origin}/#/jobs?user={user}")).await;
+        browser.wait_for(&format!("{} === '{title}'", texts_of(".jobs .title a"))).await;
+    }
     browser.check_messages();
+}
+
+/// Returns an expression for the texts of the matching elements, with commas between them.
+fn texts_of(selector: &str) -> String {
+    format!("[...document.querySelectorAll('{selector}')].map((it) => it.innerText).join()")
+}
+
+/// Waits for an element, and clicks with the mouse at its middle.
+async fn click(browser: &mut Browser, selector: &str) {
+    let element = format!("document.querySelector('{selector}')");
+    browser.wait_for(&element).await;
+    let middle = "(it) => { it.scrollIntoView({block: 'center'}); const box = it.getBoundingClientRect(); \
+                  return [box.x + box.width / 2, box.y + box.height / 2]; }";
+    let place = browser.evaluate(&format!("({middle})({element})")).await;
+    for kind in ["mousePressed", "mouseReleased"] {
+        let event = json!({"type": kind, "x": place[0], "y": place[1], "button": "left", "clickCount": 1});
+        browser.call("Input.dispatchMouseEvent", event).await;
+    }
+}
+
+/// Waits for a download, and returns its text. Chromium may reserve the name with an empty file.
+async fn downloaded(path: &Path) -> String {
+    eventually("the browser has saved the file", seconds(60), async || {
+        std::fs::read_to_string(path).ok().filter(|saved| !saved.is_empty()).ok_or_else(|| path.display().to_string())
+    })
+    .await
+}
+
+/// A task with the learning rate `$1`. The best one fails until the file `$2` exists. Its picture is 3 pixels wide.
+const TRAIN: &str = r#"
+case $1 in 0.001) loss=10.50 ;; 0.01) test -e "$2" || exit 3; loss=2e-2 ;; 0.1) loss=9 ;; *) loss=NaN ;; esac
+echo '{"test": {"loss": '$loss'}, "lr": '$1', "7": [1, 2], "note": "=<b>\"x\"</b>"}' > result.json
+echo iVBORw0KGgoAAAANSUhEUgAAAAMAAAABCAAAAAA+i0toAAAADElEQVR4nGNgYGAAAAAEAAH2FzhVAAAAAElFTkSuQmCC | base64 -d > "lr-$1.png"
+echo '<script>localStorage.ran = 1</script>' > report.html
+"#;
+
+#[tokio::test]
+async fn sweep_page_merges_a_retry_and_leads_to_the_picture_of_the_best_task() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let desk = TempDir::new().unwrap();
+    let repaired = desk.path().join("repaired");
+    let lines = [("0.001", "8"), ("0.01", "8"), ("0.1", "32"), ("1", "32")]
+        .map(|(lr, batch)| format!(r#"{{"lr":"{lr}","batch":"{batch}"}}"#));
+    let sweep = json!({
+        "name": "train {#column:lr}",
+        "command": ["sh", "-c", TRAIN, "train", "{#column:lr}", repaired],
+        "array": {"lines": lines},
+        "files_out": ["result.json", "*.png", "report.html"],
+    });
+    let sweep = cluster.submit(0, sweep).await;
+    browser.call("Page.setDownloadBehavior", json!({"behavior": "allow", "downloadPath": desk.path()})).await;
+    browser.set_window(1400, 900, "light").await;
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{sweep}"))).await;
+    browser.wait_for_text("train {lr}").await;
+    browser.wait_for_text("exit code 3").await;
+
+    // The open page finds the retry.
+    cluster.ended(0, &sweep).await;
+    std::fs::write(&repaired, "").unwrap();
+    cluster.flockwork(&[0], &["retry", sweep.as_str()]).await.success();
+    browser.wait_for_text("4 of 4 tasks succeeded; 1 retried").await;
+    browser.wait_for("document.querySelector('.scatter')?.ariaLabel === 'test.loss against lr, 3 tasks'").await;
+    browser.wait_for("document.querySelector('[data-unread]').dataset.unread === '0'").await;
+    assert_eq!(browser.evaluate(&texts_of("[data-state=failed], .sheet b")).await, "");
+    assert_eq!(browser.evaluate("document.body.innerText.includes('#column')").await, false);
+    assert_eq!(browser.evaluate("document.querySelector('[name=xscale]').checked").await, true);
+
+    click(&mut browser, "#save:enabled").await;
+    let saved = downloaded(&desk.path().join(format!("results-{}.csv", &sweep[..8]))).await;
+    assert_eq!(saved, cluster.flockwork(&[0], &["results", sweep.as_str()]).await.success());
+
+    click(&mut browser, "th [name$=loss]").await;
+    browser.wait_for(&format!("{} === '2,3,1,4'", texts_of(".sheet a"))).await;
+    click(&mut browser, ".halo.first").await;
+    browser.wait_for("document.querySelector('.files img')?.naturalWidth === 3").await;
+    assert_eq!(browser.evaluate("document.querySelector('.files img').alt").await, "lr-0.01.png");
+
+    // An HTML file is text in its preview, and a download if the browser opens its address.
+    click(&mut browser, ".files [aria-label$=html]").await;
+    browser.wait_for_text("<script>localStorage.ran = 1</script>").await;
+    browser.check_messages();
+    let url = browser.evaluate("document.querySelector('.files [download$=html]').href").await;
+    browser.call("Page.navigate", json!({"url": url})).await;
+    assert!(downloaded(&desk.path().join("report.html")).await.starts_with("<script>"));
+    assert_eq!(browser.evaluate("localStorage.getItem('ran')").await, Value::Null);
+
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{sweep}?where=batch=8+test.loss%3E1"))).await;
+    browser.wait_for(&format!("{} === '1'", texts_of(".sheet a"))).await;
 }

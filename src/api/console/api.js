@@ -23,26 +23,41 @@ export class ApiError extends Error {
  * @param {{ method?: string, body?: object }} [options]
  */
 export async function ask(path, options = {}) {
-  return JSON.parse(await askForText(path, options));
+  return JSON.parse(await send(path, options));
 }
 
-async function askForText(path, { method = "GET", body = undefined } = {}) {
+/** Returns the path from which a file of a job is read. @param {string} id @param {string} file */
+export const filePath = (id, file) => `/v1/jobs/${id}/files/${encodeURIComponent(file)}`;
+
+/** Returns the first `limit` bytes of a response. @param {string} path @param {number} limit @returns {Promise<Uint8Array>} */
+export const askForBytes = (path, limit) => send(path, {}, async (answer) => {
+  const [reader, bytes] = [answer.body.getReader(), new Uint8Array(limit)];
+  let length = 0;
+  for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    bytes.set(part.value.subarray(0, limit - length), length);
+    length += part.value.length;
+    if (length > limit) await reader.cancel();
+  }
+  return bytes.subarray(0, length);
+});
+
+async function send(path, { method = "GET", body = undefined } = {}, read = (answer) => answer.text()) {
   const headers = { accept: "application/json", ...(body ? { "content-type": "application/json" } : {}) };
-  let answer, text;
+  let answer, content;
   try {
-    answer = await fetch(path, { method, headers, body: body && JSON.stringify(body) });
-    text = await answer.text();
+    answer = await fetch(path, { method, headers, cache: "no-store", body: body && JSON.stringify(body) });
+    content = await (answer.ok ? read(answer) : answer.text());
   } catch {
     connection.lose();
     throw new ApiError("The node does not answer.");
   }
   connection.restore();
-  if (answer.ok) return text;
+  if (answer.ok) return content;
   // The node has restarted with a new name for its console. It redirects the reloaded page there.
   if (answer.status === 421) location.reload();
   let error = { message: `${answer.status} ${answer.statusText}`, hint: null };
   try {
-    error = JSON.parse(text).error ?? error;
+    error = JSON.parse(content).error ?? error;
   } catch {
     // The answer is not from flockwork, for instance from a proxy in between. Its status is all that is known.
   }
@@ -80,10 +95,10 @@ export function useConnectionLost() {
 // All addresses that the visible view shows.
 const readers = new Set();
 
-/** Reads one address again and again, and passes each new answer on. */
+/** Calls `load` for JSON text again and again, and passes each new answer on. */
 class Reader {
-  constructor(path, interval, update) {
-    Object.assign(this, { path, interval, update, text: null, timer: null, isReading: false, isWanted: false, readAt: 0 });
+  constructor(load, interval, update) {
+    Object.assign(this, { load, interval, update, text: null, timer: null, isReading: false, isWanted: false, readAt: 0 });
     readers.add(this);
     this.readSoon();
   }
@@ -104,7 +119,7 @@ class Reader {
     this.readAt = Date.now();
     let outcome = null;
     try {
-      const text = await askForText(typeof this.path === "function" ? this.path() : this.path);
+      const text = await this.load();
       if (text !== this.text) outcome = { data: JSON.parse(text), error: null };
       this.text = text;
     } catch (error) {
@@ -137,9 +152,31 @@ export const refresh = () => readers.forEach((reader) => reader.readSoon());
  * @returns {{ data: any, error: ApiError | null }}
  */
 export function useData(path, interval = 10_000, key = String(path)) {
+  return useReader(() => send(typeof path === "function" ? path() : path), interval, key);
+}
+
+/**
+ * Like `useData`, for data that take several requests. After a slow round, the next one waits as long as that round took.
+ * @param {() => Promise<any>} load
+ * @param {number} interval
+ * @param {string} key
+ * @returns {{ data: any, error: ApiError | null }}
+ */
+export function useRepeated(load, interval, key) {
+  let pause = null;
+  return useReader(async () => {
+    await pause;
+    const begun = Date.now();
+    const data = await load();
+    pause = new Promise((resolve) => setTimeout(resolve, Date.now() - begun));
+    return JSON.stringify(data ?? null);
+  }, interval, key);
+}
+
+function useReader(load, interval, key) {
   const [state, setState] = useState({ data: null, error: null });
   useEffect(() => {
-    const reader = new Reader(path, interval, (outcome) => setState((old) => ({ ...old, ...outcome })));
+    const reader = new Reader(load, interval, (outcome) => setState((old) => ({ ...old, ...outcome })));
     return () => reader.stop();
   }, [key, interval]);
   return state;

@@ -67,6 +67,9 @@ export const shortId = (id) => id.slice(0, 8);
 /** Returns a short name for a job that all commands accept. A task has the id of its array and its number. */
 export const nameOf = ({ id, array, number }) => (array ? `${shortId(array)}.${number}` : shortId(id));
 
+/** Writes the placeholders for columns as the user typed them: `{lr}`. @param {string} text */
+export const asTyped = (text) => text.replaceAll("{#column:", "{");
+
 /** Compares names so that node-2 comes before node-10. */
 export const byName = new Intl.Collator("en", { numeric: true }).compare;
 

@@ -1,15 +1,16 @@
 // The view of one job. It says why the job failed, or why it waits.
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData } from "../api.js";
-import { clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
+import { Files } from "../files.js";
+import { asTyped, clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
 import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, TaskBar, useTicks, useWidth } from "../parts.js";
 import { UseOfAttempt } from "../use.js";
 import { mayChangeJobOf } from "../viewer.js";
 import { Tasks } from "./jobs.js";
+import { isSweep, SweepView } from "./sweep.js";
 
 const MAX_LOG_CHARACTERS = 200_000;
 const MAX_SPEC_CHARACTERS = 20_000;
-const MAX_FILES = 100;
 const ENDED = ["succeeded", "failed", "cancelled"];
 
 /** The attempts as bars, from the submit to the end of the job. The outline before the first bar is the time it waited. */
@@ -47,7 +48,7 @@ function Explanation({ id }) {
   const explanation = useData(`/v1/jobs/${id}/explain`, 5_000);
   return html`<${Panel} title="Why it waits"><${Loaded} from=${explanation}>${({ nodes, ahead }) => html`
     ${ahead > 0 && html`<p>${counted(ahead, "job")} ${ahead === 1 ? "is" : "are"} before it in the queue.</p>`}
-    <ul class="fits">${nodes.map((node) => html`<li key=${node.node}><b>${node.name}</b> ${node.fits ? "can run it when it has free resources" : node.obstacle}</li>`)}</ul>`}<//><//>`;
+    <ul class="fits">${nodes.map((node) => html`<li key=${node.node}><b>${node.name}</b> ${node.fits ? "can run it when it has free resources" : asTyped(node.obstacle)}</li>`)}</ul>`}<//><//>`;
 }
 
 /** Reads the output of the job while it grows, and keeps its end. */
@@ -96,16 +97,6 @@ function Log({ id, name }) {
     ${isCut && html`<p class="quiet">Only the end is shown. All of it: <${Command} text=${`flockwork logs ${name}`} /></p>`}
     <pre ref=${box} onScroll=${note} tabindex="0" role="region" aria-label="Output of the job">${lines ? lines.join("\n") : text || (isOver ? "The job has written nothing." : "Nothing yet.")}</pre>
     <${Problem} error=${error} /><//>`;
-}
-
-/** The files that the job has left, as links. */
-function Files({ job }) {
-  const { data } = useData(`/v1/jobs/${job.id}/files`, 60_000);
-  if (!data?.files.length) return null;
-  const all = html`<${Command} text=${`flockwork fetch ${nameOf(job)}`} />`;
-  return html`<${Panel} title="Files" aside=${all}><ul class="fits">${data.files.slice(0, MAX_FILES).map((file) => html`<li key=${file.path}>
-      <a href=${`/v1/jobs/${job.id}/files/${encodeURIComponent(file.path)}`} download=${file.path.split("/").pop()}>${file.path}</a> <span class="quiet">${size(file.size)}</span></li>`)}</ul>
-    ${data.files.length > MAX_FILES && html`<p class="quiet">and ${counted(data.files.length - MAX_FILES, "more file")}</p>`}<//>`;
 }
 
 /** Shows a result as text, if it is text. */
@@ -159,7 +150,7 @@ function QueueLine({ queue }) {
 /** The spec as JSON. Its text is made only while it is visible. */
 function SpecText({ job }) {
   const [isOpen, setOpen] = useState(false);
-  const text = isOpen ? JSON.stringify(job.spec, null, 2) : "";
+  const text = isOpen ? asTyped(JSON.stringify(job.spec, null, 2)) : "";
   return html`<details onToggle=${(event) => setOpen(event.target.open)}><summary>The whole spec</summary>
     <pre tabindex="0" role="region" aria-label="Spec">${text.slice(0, MAX_SPEC_CHARACTERS)}</pre>
     ${text.length > MAX_SPEC_CHARACTERS && html`<p class="quiet">All of it: <${Command} text=${`flockwork job ${nameOf(job)} -o json`} /></p>`}</details>`;
@@ -169,20 +160,22 @@ export function Job({ id, filters }) {
   const job = useData(`/v1/jobs/${id}`);
   return html`<${Loaded} from=${job}>${(data) => {
     const { spec, tasks, array } = data;
-    const command = (spec.command ?? []).map(shellWord).join(" ");
-    const title = data.name ?? spec.handler ?? (spec.command ?? []).join(" ");
+    const command = (spec.command ?? []).map(asTyped).map(shellWord).join(" ");
+    const title = asTyped(data.name ?? spec.handler ?? (spec.command ?? []).join(" ")).slice(0, 200) || data.id;
+    const explanation = data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} id=${data.id} />`;
     return html`
       <p class="path"><a href="#/jobs">Jobs</a> / ${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>
-      <div class="title"><h1>${title.slice(0, 200) || data.id}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} />`}</div>
-      <p class="reason" data-state=${data.state}><${Badge} state=${data.state} /> ${data.reason}</p>
-      ${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${data.progress} />`}
-      ${data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} id=${data.id} />`}
-      ${tasks && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}
+      ${isSweep(data) ? html`<${SweepView} job=${data} title=${title} filters=${filters}>${explanation}<//>` : html`
+        <div class="title"><h1>${title}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} />`}</div>
+        <p class="reason" data-state=${data.state}><${Badge} state=${data.state} /> ${data.reason}</p>
+        ${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${data.progress} />`}
+        ${explanation}
+        ${tasks && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}`}
+      ${spec.files_out && data.attempts.length > 0 && !data.removed && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
       ${data.attempts.length > 0 && html`<${Panel} title="Attempts"><${Attempts} job=${data} /><//>
         ${data.attempts.filter((attempt) => attempt.phase === "running" && !spec.handler).map((attempt) =>
           html`<${UseOfAttempt} key=${`${attempt.number}${attempt.node}`} job=${data} attempt=${attempt} />`)}
         <${Log} id=${data.id} name=${nameOf(data)} />`}
-      ${spec.files_out && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
       <${Panel} title="Details"><dl class="details">
         ${command && html`<dt>command</dt><dd><${Command} text=${command} /></dd>`}
         ${data.next_runs && html`<dt>next runs</dt><dd>${data.next_runs.map(moment).join(", ")}</dd>`}

@@ -1,7 +1,8 @@
 // The view of all jobs. The address has the filters, so that people can share them.
 import { html, useEffect, useState } from "../vendor/preact-htm.js";
-import { ask, refresh, useData } from "../api.js";
+import { ask, refresh, useData, useRepeated } from "../api.js";
 import { ago, counted, moment, nameOf, nodeNow, span } from "../format.js";
+import { pagesOf } from "../lists.js";
 import { Badge, Confirm, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
 import { mayChangeJobOf } from "../viewer.js";
 
@@ -9,11 +10,16 @@ const PAGE = 100;
 const STATES = ["pending", "running", "succeeded", "failed", "cancelled"];
 const ENDED = ["succeeded", "failed", "cancelled"];
 const SEARCH_DELAY_MS = 300;
+/** Stands for the user of jobs that were submitted without a token. */
+const NO_TOKEN = "(no token)";
+/** The search for the jobs of a user reads at most this many pages for one page of its own. */
+const MAX_SEARCHED_PAGES = 20;
 
 /** Returns the address of a list with some filters changed. An empty value removes a filter. */
-function addressWith(filters, changes, base = "#/jobs") {
+export function addressWith(filters, changes, base = "#/jobs") {
   const next = new URLSearchParams(filters);
   next.delete("cursor");
+  next.delete("page");
   for (const [name, value] of Object.entries(changes)) {
     if (value) next.set(name, value);
     else next.delete(name);
@@ -65,7 +71,7 @@ function Search({ filters }) {
     <input type="search" value=${text} placeholder="name or id" aria-label="Search by name or id; * stands for any text" onInput=${(event) => setText(event.target.value)} /></form>`;
 }
 
-function StateChoice({ filters, base }) {
+export function StateChoice({ filters, base }) {
   const state = filters.get("state");
   return html`<span class="choice" role="group" aria-label="State">
     <a href=${addressWith(filters, { state: null }, base)} aria-current=${!state}>all</a>
@@ -92,7 +98,37 @@ export function Tasks({ array, title, filters }) {
       <${Pages} filters=${filters} next=${next} base=${base} first="first tasks" more="next tasks" />`}<//><//>`;
 }
 
-function Filters({ filters }) {
+const userOf = (job) => job.submitted_by ?? NO_TOKEN;
+
+/** Reads a page of the list. The API has no parameter for a user, so this function searches its pages. @param {URLSearchParams} filters */
+async function readJobs(filters) {
+  const { user, cursor, ...others } = Object.fromEntries(filters);
+  const jobs = [];
+  const missing = new Set();
+  let pages = 0;
+  for await (const page of pagesOf({ fields: "short", limit: user ? 5 * PAGE : PAGE, ...others }, cursor)) {
+    jobs.push(...page.jobs.filter((job) => !user || userOf(job) === user));
+    page.missing.forEach((node) => missing.add(node));
+    pages += 1;
+    if (!user || !page.next_cursor || jobs.length >= PAGE || pages === MAX_SEARCHED_PAGES) return { jobs, next: page.next_cursor, missing: [...missing] };
+  }
+}
+
+/** Takes any name, and suggests the users of the listed jobs. */
+function UserChoice({ filters, jobs }) {
+  const user = filters.get("user") ?? "";
+  const [text, setText] = useState(user);
+  useEffect(() => setText(user), [user]);
+  useEffect(() => {
+    if (text === user) return undefined;
+    const timer = setTimeout(() => location.replace(addressWith(filters, { user: text })), SEARCH_DELAY_MS);
+    return () => clearTimeout(timer);
+  }, [text]);
+  return html`<input type="search" list="users" size="14" value=${text} placeholder="by any user" aria-label="User" onInput=${(event) => setText(event.target.value)} />
+    <datalist id="users">${[...new Set(jobs.map(userOf))].sort().map((name) => html`<option key=${name} value=${name} />`)}</datalist>`;
+}
+
+function Filters({ filters, jobs }) {
   const nodes = useData("/v1/nodes");
   const node = filters.get("node") ?? "";
   const names = [...new Set([...(nodes.data?.nodes ?? []).map((member) => member.name), ...(node ? [node] : [])])];
@@ -101,6 +137,7 @@ function Filters({ filters }) {
     <${StateChoice} filters=${filters} />
     <select aria-label="Node" value=${node} onChange=${(event) => { location.hash = addressWith(filters, { node: event.target.value }); }}>
       <option value="">on any node</option>${names.map((name) => html`<option key=${name} value=${name} selected=${name === node}>on ${name}</option>`)}</select>
+    <${UserChoice} filters=${filters} jobs=${jobs} />
   </div>`;
 }
 
@@ -139,8 +176,8 @@ function ArraysWithTasks({ state }) {
 }
 
 export function Jobs({ filters }) {
-  const address = addressOf(filters);
-  const list = useData(address);
+  const address = String(filters);
+  const list = useRepeated(() => readJobs(filters), 10_000, address);
   const state = filters.get("state");
   const [selected, setSelected] = useState(new Set());
   useTicks(5_000);
@@ -152,13 +189,13 @@ export function Jobs({ filters }) {
   });
   return html`
     <h1>Jobs</h1>
-    <${Filters} filters=${filters} />
+    <${Filters} filters=${filters} jobs=${list.data?.jobs ?? []} />
     ${filters.size === 1 && STATES.includes(state) && state !== "running" && html`<${ArraysWithTasks} state=${state} />`}
-    <${Loaded} from=${list}>${({ jobs, next_cursor: next, partial, missing }) => html`
-      ${partial && html`<p class="notice">Some jobs may be missing: ${missing.join(", ")} did not answer.</p>`}
+    <${Loaded} from=${list}>${({ jobs, next, missing }) => html`
+      ${missing.length > 0 && html`<p class="notice">Some jobs may be missing: ${missing.join(", ")} did not answer.</p>`}
       ${selected.size > 0 && html`<${Actions} jobs=${jobs} selected=${selected} onDone=${() => setSelected(new Set())} />`}
       ${jobs.length ? html`<section class="panel"><${JobRows} jobs=${jobs} selected=${selected} onSelect=${select} /></section>`
-        : html`<p class="quiet">No job matches. <a href="#/jobs">Show all jobs</a></p>`}
+        : html`<p class="quiet">No job ${next && "on this page "}matches. <a href="#/jobs">Show all jobs</a></p>`}
       <${Pages} filters=${filters} next=${next} first="newest jobs" more="older jobs" />`}
     <//>`;
 }

@@ -3,7 +3,7 @@ import { html, useState } from "../vendor/preact-htm.js";
 import { useData } from "../api.js";
 import { Attention } from "../attention.js";
 import { clock, count, counted, nodeNow } from "../format.js";
-import { Badge, Command, JobLink, Loaded, Panel, Problem } from "../parts.js";
+import { Badge, Command, Loaded, Panel, Problem } from "../parts.js";
 import { Timeline } from "../timeline.js";
 import { JobRows } from "./jobs.js";
 
@@ -29,9 +29,10 @@ function Counts({ jobs, tasks }) {
     ["ran twice", jobs.ran_twice, jobs.ran_twice ? "warn" : "", "#/merges"],
   ];
   const shown = chips.filter(([name, number]) => number > 0 || !["cancelled", "ran twice"].includes(name));
-  return html`<ul class="chips" aria-label="Jobs">
+  return html`<ul class="chips" aria-label="Tasks and single jobs">
     ${shown.map(([name, number, tone, address, detail]) => html`
       <li key=${name}><a href=${address} data-tone=${tone || undefined}><b>${count(number)}</b> ${name}${detail && html`<small>${detail}</small>`}</a></li>`)}
+    <li class="quiet">each task of an array counts</li>
     ${!jobs.complete && html`<li class="quiet">${jobs.counting ? "still counting…" : "there may be more"}</li>`}
   </ul>`;
 }

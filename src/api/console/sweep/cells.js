@@ -1,0 +1,72 @@
+// Turns the input and the result of a task into cells, by the rules of `src/cli/jobs/results/sheet.rs`.
+//
+// Fields keep their order and numbers keep their digits. `JSON.parse` keeps neither, so it only checks the text.
+
+/** @typedef {Map<string, string>} Cells The key is the path of a field, as a JSON array. */
+
+/** Deeper objects stay JSON in their cells. */
+const MAX_DEPTH = 8;
+const STRING_OR_PUNCTUATION = /"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\]:,]/g;
+const STRING_OR_NON_FINITE = /"[^"\\]*(?:\\[^][^"\\]*)*"?|NaN|-?Infinity/g;
+
+/** @param {string} text */
+function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+/** Returns valid JSON or null. Python writes `NaN` and `Infinity` without quotes, and they become text. @param {string} text */
+export function readJson(text) {
+  const quoted = text.replace(/^\ufeff+/, "").replace(STRING_OR_NON_FINITE, (token) => (token.startsWith('"') ? token : JSON.stringify(token)));
+  return isJson(quoted) ? quoted.trim() : null;
+}
+
+/** Returns the names of an object's fields, each with its JSON. @param {string} json @returns {[string, string][]} */
+function fieldsOf(json) {
+  const fields = [];
+  let [depth, start, name] = [0, 1, null];
+  for (const { 0: token, index } of json.matchAll(STRING_OR_PUNCTUATION)) {
+    if (depth === 1 && ":,}".includes(token)) {
+      const text = json.slice(start, index).trim();
+      if (token === ":") name = JSON.parse(text);
+      else if (text) fields.push([name, text]);
+      start = index + 1;
+    }
+    if ("{[".includes(token)) depth += 1;
+    if ("}]".includes(token)) depth -= 1;
+  }
+  return fields;
+}
+
+/** @param {string} name the column for a value that is no object @param {string} json @returns {Cells} */
+function cellsOf(name, json) {
+  const cells = new Map();
+  const put = (path, value) => {
+    const fields = value.startsWith("{") && path.length < MAX_DEPTH ? fieldsOf(value) : [];
+    for (const [inner, text] of fields) put([...path, inner], text);
+    if (fields.length || !path.length) return;
+    const text = value.startsWith('"') ? JSON.parse(value) : value.split("\n").map((line) => line.trim()).join("");
+    cells.set(JSON.stringify(path), value === "null" ? "" : text);
+  };
+  put(json.startsWith("{") ? [] : [name], json);
+  return cells;
+}
+
+/** @param {string} [line] absent if the array has only numbers @returns {Cells} */
+export function inputCells(line) {
+  if (line === undefined) return new Map();
+  return cellsOf("input", line.trimStart().startsWith("{") && isJson(line) ? line.trim() : JSON.stringify(line));
+}
+
+/** @param {string} text @returns {Cells} */
+export const resultCells = (text) => cellsOf("result", readJson(text) ?? JSON.stringify(text.trimEnd()));
+
+/** Returns the finite number in a cell, also with a decimal comma, or else NaN. @param {string} text */
+export function numberIn(text) {
+  const number = /^[+-]?(\d+([.,]\d*)?|[.,]\d+)(e[+-]?\d+)?$/i.test(text) ? Number(text.replace(",", ".")) : NaN;
+  return Number.isFinite(number) ? number : NaN;
+}
