@@ -3,6 +3,7 @@
 //! Between two binaries a node has no `Peer`. Its port refuses nothing, and the events of its pods wait.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::world::{SimEvent, World};
@@ -16,6 +17,8 @@ pub struct Restarts {
     /// The process that has taken over the pods of another one.
     heirs: BTreeMap<u64, u64>,
     pub carried_pods: usize,
+    /// The nodes that follow an order with `--now`.
+    returning: BTreeSet<usize>,
     /// True when the faults of a run are over.
     pub(crate) are_over: bool,
 }
@@ -31,6 +34,10 @@ pub struct Order {
 }
 
 impl Restarts {
+    pub fn returns_jobs(&self, node: usize) -> bool {
+        self.returning.contains(&node)
+    }
+
     pub fn is_in_gap(&self, node: usize) -> bool {
         self.gaps.contains_key(&node)
     }
@@ -61,6 +68,7 @@ impl World {
 
     pub(crate) fn continue_restart(&mut self, order: Order) {
         let (Order { node, process, .. }, now) = (order, self.local_now(order.node));
+        self.restarts.returning.remove(&node);
         if self.restarts.gaps.get(&node).is_some_and(|(_, earlier)| *earlier == process) {
             return self.start(node);
         }
@@ -71,6 +79,7 @@ impl World {
         }
         let settling = (!up.paused).then(|| up.peer.settle(now, order.returns_jobs));
         if settling.is_some() {
+            self.restarts.returning.extend(order.returns_jobs.then_some(node));
             self.pump(node);
         }
         let settled = self.now.saturating_sub(Duration::from_millis(20));

@@ -3,7 +3,7 @@
 //! - An attempt is *protected* if its node has reached a majority since before the attempt began. The world decides
 //!   this by its network and its processes, not by the view of any node.
 //! - *Wasted work* is the time of attempts that were stopped although their node lived. Stops that users asked for do
-//!   not count: a cancel, a time limit, a preemption, or the shutdown of the node.
+//!   not count: a cancel, a time limit, a preemption, `restart --now`, or the shutdown of the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use flockwork_model::attempt::Attempt;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::member::MemberState;
+use flockwork_model::spec::OnPartition;
 
 use crate::network::short;
 use crate::world::World;
@@ -75,7 +76,9 @@ impl World {
         let held = self.peer(node).and_then(|peer| peer.records().get(job));
         let (Some(started), Some(record)) = (started, held.map(|held| held.record())) else { return };
         let is_leaving = self.process(node).is_some_and(|process| process.leave_until.is_some());
-        let is_asked_for = is_leaving || self.running_work.returning.contains(&node);
+        let cannot_be_carried = record.spec().nodes.is_some() || record.spec().on_partition == OnPartition::Pause;
+        let is_returned = cannot_be_carried && self.restarts.returns_jobs(node);
+        let is_asked_for = is_leaving || is_returned || self.running_work.returning.contains(&node);
         if record.stop.is_some()
             || is_asked_for
             || !self.running_work.stopped.insert(run)

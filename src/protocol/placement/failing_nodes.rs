@@ -18,6 +18,9 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(3_600);
 /// An attempt counts as sound after this time, plus twice the time of the longest failure.
 const TRIAL_TIME: Duration = Duration::from_secs(10);
+/// Attempts that begin within this time count as equally old.
+const START_SPREAD: Duration = Duration::from_secs(2);
+
 /// How often groups are forgotten that have had no attempt since the last time. Those with a failing node stay for `MAX_PAUSE`.
 const FORGET_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -130,8 +133,12 @@ impl FailingNodes {
 
     /// Whether the group runs or has succeeded on another node, without a failure since.
     pub(super) fn works_beside(&self, group: Group, node: NodeId) -> bool {
-        let mut all = self.groups.get(&group).into_iter().flatten();
-        all.any(|(other, it)| *other != node && it.failures == 0 && (it.has_succeeded || it.running > 0))
+        self.sound_beside(group, node).next().is_some()
+    }
+
+    fn sound_beside(&self, group: Group, node: NodeId) -> impl Iterator<Item = &History> {
+        let others = self.groups.get(&group).into_iter().flatten().filter(move |(other, _)| **other != node);
+        others.map(|(_, it)| it).filter(|it| it.failures == 0 && (it.has_succeeded || it.running > 0))
     }
 
     pub(super) fn is_doubtful(&self, group: Group, node: NodeId) -> bool {
@@ -142,8 +149,12 @@ impl FailingNodes {
     pub(super) fn is_bad(&self, now: Moment, group: Group, node: NodeId) -> bool {
         let has_recovered =
             |it: &History| it.trial_since.is_some_and(|since| now.since(since) > it.longest_failure * 2 + TRIAL_TIME);
-        self.history(group, node).is_some_and(|it| it.failures >= MAX_FAILURES && !has_recovered(it))
-            && self.works_beside(group, node)
+        let Some(bad) = self.history(group, node).filter(|it| it.failures >= MAX_FAILURES && !has_recovered(it)) else {
+            return false;
+        };
+        // An attempt that is younger than the failed ones may still fail like them.
+        let is_old = |since| now.since(since) + START_SPREAD >= bad.longest_failure;
+        self.sound_beside(group, node).any(|it| it.has_succeeded || it.trial_since.is_none_or(is_old))
     }
 
     /// Whether the node gets no job of the group now.
@@ -190,6 +201,17 @@ mod tests {
         assert!(paused_after(&nodes, 3) && !paused_after(&nodes, 4) && !nodes.is_paused(NOW, Group(2), BAD));
         nodes.handle_claim(NOW + FIRST_PAUSE * 4, GROUP, ObjectId(1), BAD);
         assert!(paused_after(&nodes, 5) && !paused_after(&nodes, 15));
+    }
+
+    #[test]
+    fn young_attempt_on_a_new_node_pauses_no_other() {
+        let (mut nodes, later) = (FailingNodes::default(), NOW + MAX_PAUSE);
+        for job in (1..=3).map(ObjectId) {
+            nodes.handle_claim(NOW, GROUP, job, BAD);
+            nodes.handle_end(later, job, Some(true));
+        }
+        nodes.handle_claim(later, GROUP, ObjectId(9), NodeId(2));
+        assert!(!nodes.is_bad(later + MAX_PAUSE / 2, GROUP, BAD) && nodes.is_bad(later + MAX_PAUSE, GROUP, BAD));
     }
 
     #[test]
