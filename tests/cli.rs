@@ -207,8 +207,7 @@ fn invalid_arguments_are_usage_errors() {
         &["run", "--stdin", "/surely/absent", "--", "true"],
         &["submit", "--file", "x", "--", "true"],
         &["submit", "-a", "x"],
-        &["job", "xyz"],
-        &["job", "12"],
+        &["job"],
         &["ps", "--addr", "https://127.0.0.1:1"],
         &["ps", "--config", "/surely/absent"],
         &["node", "--listen", "0.0.0.0:0"],
@@ -683,10 +682,13 @@ fn last_names_the_newest_submitted_job() {
 }
 
 #[test]
-fn drain_is_sent_to_the_address_of_the_node() {
+fn drain_that_is_not_passed_on_goes_to_the_address_of_the_node() {
     let itself = FakeNode::new(|_, _, _| json_reply(200, &json!({})));
     let addr = itself.addr();
-    let other = FakeNode::new(move |_, _, _| {
+    let other = FakeNode::new(move |line, _, _| {
+        if line.ends_with("/drain") {
+            return refusal(409, "only the node itself can do that");
+        }
         json_reply(200, &json!({"nodes": [{"id": "0000000a", "name": "n1", "addresses": {"http": addr.clone()}}]}))
     });
     let home = Home::new();

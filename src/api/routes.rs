@@ -16,7 +16,7 @@ use super::http::{input, openapi};
 use super::jobs::{
     backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, tunnels, updates,
 };
-use super::status::{merges, summary, timeline, top};
+use super::status::{merges, results, summary, timeline, top};
 use crate::cluster::disks;
 use crate::jobs::removal;
 
@@ -107,6 +107,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(backup::import))
         .routes(routes!(files::read))
         .routes(routes!(files::result))
+        .routes(routes!(results::results))
         .routes(routes!(files::checkpoint))
         .routes(routes!(files::read_stored))
         .routes(routes!(services::read))

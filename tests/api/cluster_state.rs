@@ -22,16 +22,15 @@ async fn node_list_has_state_resources_and_addresses() {
 }
 
 #[tokio::test]
-async fn node_drains_itself_and_returns_the_address_of_another_node() {
+async fn node_drains_itself_and_passes_on_the_drain_of_another_node() {
     let world = world().await;
     let drain = world.url("/v1/nodes/node-a/drain");
     let (status, node) = send(world.client.post(&drain)).await;
     assert_eq!((status, &node["state"]), (200, &json!("draining")));
     let (status, node) = send(world.client.delete(&drain)).await;
     assert_eq!((status, &node["state"]), (200, &json!("alive")));
-    let (status, refused) = send(world.client.post(world.url("/v1/nodes/b0b0b0b0/drain"))).await;
-    assert_eq!(status, 409);
-    assert_eq!(refused["error"]["hint"], "POST http://127.0.0.1:7402/v1/nodes/b0b0b0b0/drain");
+    let (status, node) = send(world.client.post(world.url("/v1/nodes/b0b0b0b0/drain"))).await;
+    assert_eq!((status, &node["id"], &node["state"]), (200, &json!("b0b0b0b0"), &json!("draining")));
 }
 
 #[tokio::test]
@@ -105,7 +104,8 @@ async fn job_can_be_located_and_explained() {
 
     let why = world.get(&format!("/v1/jobs/{id}/explain")).await.1;
     assert_eq!((&why["reason"], &why["ahead"]), (&json!("waits for free resources"), &json!(3)));
-    let obstacle = json!({"node": "a0a0a0a0", "name": "node-a", "fits": false, "obstacle": "no free slot"});
+    let obstacle =
+        json!({"node": "a0a0a0a0", "name": "node-a", "fits": false, "free": false, "obstacle": "no free slot"});
     assert_eq!((&why["nodes"][0], &why["nodes"][1]["fits"]), (&obstacle, &json!(true)));
 }
 
@@ -241,6 +241,7 @@ async fn openapi_document_has_every_route() {
         "get /v1/nodes/{id}/drain",
         "get /v1/nodes/{id}/impact",
         "get /v1/queues",
+        "get /v1/results",
         "get /v1/secrets",
         "get /v1/services",
         "get /v1/services/{name}",

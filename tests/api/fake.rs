@@ -23,6 +23,7 @@ use flockwork::model::member::{
 use flockwork::model::output_order::OutputOrder;
 use flockwork::model::queue::QueueStatus;
 use flockwork::model::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef, TailOrder};
+use flockwork::model::request::DrainProgress;
 use flockwork::model::request::{
     ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, ListCursor, NodeImpact, Receipt, Request,
     RequestError, Response, SubmitOutcome, Submitted,
@@ -414,11 +415,13 @@ impl State {
                 oldest_waiting: Some(Timestamp(1_700_000_000_000)),
                 excess: None,
             }])),
-            Request::Submit { .. }
-            | Request::Watch { .. }
-            | Request::Events { .. }
-            | Request::EqualJobs { .. }
-            | Request::Drain(_) => {
+            Request::Drain(_) => Ok(Response::Drain(DrainProgress {
+                status: Status::Draining,
+                running: 0,
+                to_hand_off: 0,
+                partitions: 0,
+            })),
+            Request::Submit { .. } | Request::Watch { .. } | Request::Events { .. } | Request::EqualJobs { .. } => {
                 unreachable!("the API sends no such request, or `answer_commands` handles it")
             }
         }

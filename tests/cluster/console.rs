@@ -402,3 +402,23 @@ async fn sweep_page_merges_a_retry_and_leads_to_the_picture_of_the_best_task() {
     browser.open(&cluster.node(0).url(&format!("/#/jobs/{sweep}?where=batch=8+test.loss%3E1"))).await;
     browser.wait_for(&format!("{} === '1'", texts_of(".sheet a"))).await;
 }
+
+#[tokio::test]
+async fn failure_needs_attention_until_a_retry_repairs_it() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let desk = TempDir::new().unwrap();
+    let array =
+        json!({"command": ["test", "-e", desk.path().join("{}")], "name": "part {}", "array": {"range": "1-2"}});
+    let array = cluster.submit(0, array).await;
+    cluster.ended(0, &array).await;
+    browser.open(&cluster.node(0).url("/")).await;
+    browser.wait_for_text("2 tasks of part {} failed").await;
+    for (number, left) in [("1", "part 2 failed: exit code 1"), ("2", "")] {
+        std::fs::write(desk.path().join(number), "").unwrap();
+        let retry = cluster.flockwork(&[0], &["retry", array.as_str()]).await.success();
+        cluster.ended(0, retry.trim()).await;
+        browser.wait_for(&format!("{} === '{left}'", texts_of("[data-kind=failed] > span"))).await;
+    }
+    browser.check_messages();
+}

@@ -25,7 +25,7 @@ const CHECKPOINT_PATH: &str = "checkpoint";
 
 /// Which files of a job a request means.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Selection {
+pub(crate) enum Selection {
     Left,
     Attempt(u32),
     Running,
@@ -34,8 +34,8 @@ pub(super) enum Selection {
 
 /// The files of a [`Selection`].
 #[derive(Debug, Default)]
-pub(super) struct Selected {
-    pub(super) contents: Arc<Contents>,
+pub(crate) struct Selected {
+    pub(crate) contents: Arc<Contents>,
     /// The paths at which a later attempt has replaced a file.
     pub(super) replaced: Arc<BTreeSet<String>>,
     pub(super) notes: Vec<String>,
@@ -60,7 +60,7 @@ impl Selection {
         }
     }
 
-    pub(super) async fn files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
+    pub(crate) async fn files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
         super::removal::refuse_removed(job)?;
         let (layers, notes) = match self {
             Self::Left => (job.file_layers(), gaps_of_job(job)),

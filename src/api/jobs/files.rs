@@ -7,6 +7,8 @@ use axum::body::{Body, HttpBody};
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use tokio::time::timeout;
@@ -290,10 +292,28 @@ pub(crate) fn check_type(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// The result of the attempt that counts, if it is too large for the record of its job.
-pub(super) async fn large_result(app: &App, job: &Job) -> Result<Option<FileRef>, ApiError> {
+pub(crate) async fn large_result(app: &App, job: &Job) -> Result<Option<FileRef>, ApiError> {
     let directory = job.representative_attempt().and_then(|attempt| attempt.files);
     let Some(directory) = directory.filter(|_| !job.is_removed()) else { return Ok(None) };
     app.answer(app.files().result_in(directory)).await
+}
+
+/// Reads a stored file from the offset `first` on.
+pub(crate) async fn content_of(
+    app: &App,
+    file: FileRef,
+    place: Option<PackPlace>,
+    first: u64,
+) -> Result<BoxStream<'static, Result<Bytes, RequestError>>, ApiError> {
+    Ok(match place {
+        Some(place) => app
+            .answer(app.files().read(place.pack, 0))
+            .await?
+            .take(1)
+            .map(move |pack| Ok(place.cut(&pack?, file)?.slice(first as usize..)))
+            .boxed(),
+        None => app.answer(app.files().read(file, first)).await?.boxed(),
+    })
 }
 
 async fn send(app: &App, file: FileRef, headers: &HeaderMap) -> Result<Response, ApiError> {
@@ -310,15 +330,7 @@ async fn send_from(
     let offset = offset_of(headers, file.size)?;
     let turn = slot.download_turn(file.size).await;
     let first = offset.unwrap_or(0);
-    let content = match place {
-        Some(place) => app
-            .answer(app.files().read(place.pack, 0))
-            .await?
-            .take(1)
-            .map(move |pack| Ok(place.cut(&pack?, file)?.slice(first as usize..)))
-            .boxed(),
-        None => app.answer(app.files().read(file, first)).await?.boxed(),
-    };
+    let content = content_of(app, file, place, first).await?;
     let content = content.map_err(|error: RequestError| io::Error::other(error.to_string())).inspect(move |_| {
         // The slot and the turn are free again when the answer has been sent.
         let _ = (&slot, &turn);

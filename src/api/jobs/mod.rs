@@ -4,7 +4,7 @@ pub(super) mod backup;
 pub(super) mod bulk;
 mod event_summary;
 pub(super) mod events;
-mod file_selection;
+pub(super) mod file_selection;
 pub(super) mod files;
 pub(super) mod flows;
 pub(super) mod keeping;

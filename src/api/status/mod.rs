@@ -5,6 +5,7 @@ mod attention_kind;
 mod headline;
 pub(super) mod job_index;
 pub(super) mod merges;
+pub(super) mod results;
 pub(super) mod summary;
 pub(super) mod timeline;
 pub(super) mod top;

@@ -5,13 +5,14 @@
 import { useEffect, useMemo, useRef, useState } from "../vendor/preact-htm.js";
 import { useRepeated } from "../api.js";
 import { hasEnded } from "../lists.js";
-import { readOutcome } from "./outcome.js";
+import { readOutcomes } from "./outcome.js";
 import { Sweep } from "./sweep.js";
 
 /** @typedef {import("./array.js").Task} Task */
 
 /** A browser has six connections to a host. The event stream and the lists need the others. */
-const MAX_PARALLEL_READS = 4;
+const MAX_PARALLEL_READS = 2;
+const TASKS_PER_READ = 200;
 const MIN_RENDER_INTERVAL_MS = 200;
 const RENDER_INTERVAL_MS_PER_TASK = 0.04;
 const ERROR_DELAY_MS = 2_000;
@@ -23,6 +24,7 @@ class OutcomeQueue {
   /** @type {Task[]} */
   visible = [];
   #waiting = [];
+  #requests = 0;
   #reading = new Set();
   #errors = new WeakMap();
 
@@ -45,23 +47,29 @@ class OutcomeQueue {
   /** Starts further reads. */
   fill() {
     const isDue = (task) => lacksOutcome(task) && !this.#reading.has(task);
-    while (this.#reading.size < MAX_PARALLEL_READS && !document.hidden) {
-      const task = this.visible.find((row) => isDue(row) && !this.#errors.has(row))
-        ?? this.#waiting.splice(Math.floor(Math.random() * this.#waiting.length), 1)[0];
-      if (!task) return;
-      if (isDue(task)) this.#read(task);
+    while (this.#requests < MAX_PARALLEL_READS && !document.hidden) {
+      const batch = new Set(this.visible.filter((row) => isDue(row) && !this.#errors.has(row)).slice(0, TASKS_PER_READ));
+      while (batch.size < TASKS_PER_READ && this.#waiting.length) {
+        const [task] = this.#waiting.splice(Math.floor(Math.random() * this.#waiting.length), 1);
+        if (isDue(task)) batch.add(task);
+      }
+      if (!batch.size) return;
+      this.#read([...batch]);
     }
   }
 
-  async #read(task) {
-    this.#reading.add(task);
-    try {
-      task.outcome = await readOutcome(task.job);
-    } catch (error) {
-      this.#errors.set(task, error);
-      await new Promise((resolve) => setTimeout(resolve, ERROR_DELAY_MS));
-    }
-    this.#reading.delete(task);
+  /** @param {Task[]} tasks */
+  async #read(tasks) {
+    this.#requests += 1;
+    tasks.forEach((task) => this.#reading.add(task));
+    const outcomes = await readOutcomes(tasks.map(({ job }) => job)).catch((error) => tasks.map(() => error));
+    outcomes.forEach((outcome, at) => {
+      if (outcome instanceof Error) this.#errors.set(tasks[at], outcome);
+      else tasks[at].outcome = outcome;
+    });
+    if (outcomes.some((outcome) => outcome instanceof Error)) await new Promise((resolve) => setTimeout(resolve, ERROR_DELAY_MS));
+    tasks.forEach((task) => this.#reading.delete(task));
+    this.#requests -= 1;
     this.onChange();
     this.fill();
   }

@@ -71,7 +71,7 @@ export class Sweep {
     if (!this.first) await this.#findFirst();
     onProgress();
     for (const part of [...this.arrays.values(), ...this.retries.values()]) await part.update(onProgress);
-    if (this.first.spec.group) await this.#addGroup(onProgress);
+    if (this.first.group) await this.#addGroup(onProgress);
     await this.#addRetries(now, onProgress);
     this.isMerged = true;
     onProgress();
@@ -90,7 +90,7 @@ export class Sweep {
   }
 
   async #addGroup(onProgress) {
-    const members = (await listAll({ group: this.first.spec.group })).reverse();
+    const members = (await listAll({ group: this.first.group })).reverse();
     const ids = new Set(members.map(({ id }) => id));
     let omitted = 0;
     for (const { id } of members.filter((job) => !this.arrays.has(job.id) && !ids.has(job.retry_of))) {

@@ -61,7 +61,7 @@ function Summary({ job, sweep, tasks }) {
   return html`
     <p class="reason" data-state=${state}><${Badge} state=${state} /> ${asTyped(reason)}</p>
     ${counts && html`<${TaskBar} tasks=${counts} />`}
-    ${sweep.first.spec.group && html`<p class="lead">This page shows the group <code>${shortId(sweep.first.spec.group)}</code> as one sweep. It has ${counted(sweep.arrays.size + sweep.omittedArrays, "array")}.</p>`}
+    ${sweep.first.group && html`<p class="lead">This page shows the group <code>${sweep.first.group}</code> as one sweep. It has ${counted(sweep.arrays.size + sweep.omittedArrays, "array")}.</p>`}
     ${sweep.omittedArrays > 0 && html`<p class="notice">To save memory, the page leaves out ${counted(sweep.omittedArrays, "array")}. <button type="button" class="link" onClick=${readAll}>Read all</button></p>`}
     ${sweep.first.retry_of && html`<p class="notice">This array retries some tasks of <code>${shortId(sweep.first.retry_of)}</code>, whose other tasks have expired.</p>`}`;
 }
@@ -114,7 +114,7 @@ export function SweepView({ job, title, filters, children }) {
   const [wantsCsv, setWantsCsv] = useState(false);
   useEffect(() => {
     if (!wantsCsv || !isWhole || !tasks.length || unread > 0) return;
-    save(`results-${shortId(sweep.first.spec.group ?? sweep.first.id)}.csv`, csvOf(tasks, columns));
+    save(`results-${sweep.first.group ?? shortId(sweep.first.id)}.csv`, csvOf(tasks, columns));
     setWantsCsv(false);
   }, [wantsCsv, tasks]);
   const tools = html`

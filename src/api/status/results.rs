@@ -1,0 +1,149 @@
+//! Reads the results of many tasks with one request, for the page of a sweep. The rules are those of `flockwork results`.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use bytes::Bytes;
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::JobIdPrefix;
+use flockwork_model::job::JobState;
+use flockwork_model::request::JobSnapshot;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+
+use crate::app::App;
+use crate::http::errors::ApiError;
+use crate::http::input::Query;
+use crate::http::json::Json;
+use crate::jobs::file_selection::Selection;
+use crate::jobs::files::{content_of, large_result};
+use crate::jobs::reason;
+
+const MAX_JOBS: usize = 200;
+const MAX_CONCURRENT_READS: usize = 16;
+
+/// A larger result is no row of a table.
+const MAX_RESULT_BYTES: u64 = 1 << 20;
+
+/// A response ends with the result that exceeds this size.
+const MAX_RESPONSE_BYTES: usize = 2 << 20;
+
+/// The results of jobs.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct ResultsView {
+    /// One entry for each job, in the order of the request. After 2 MiB, the further jobs are left out.
+    results: Vec<ResultView>,
+}
+
+/// The result of a job.
+#[derive(Debug, Default, Serialize, utoipa::ToSchema)]
+pub(crate) struct ResultView {
+    /// The result, or else the job's only JSON file.
+    text: Option<String>,
+    /// True if `text` is from a file.
+    from_file: bool,
+    /// Why `text` is null.
+    gap: Option<Gap>,
+    /// Run time of the attempt that counts, if it has ended.
+    seconds: Option<f64>,
+    /// Why the job is in its state.
+    reason: String,
+    /// Why the result cannot be read now.
+    error: Option<String>,
+}
+
+/// Why a job has no result as text.
+#[derive(Debug, Clone, Copy, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Gap {
+    NoResult,
+    Expired,
+    Removed,
+    SeveralFiles,
+    TooLarge,
+    NoText,
+}
+
+/// Read the results of many jobs
+///
+/// A job without a result gives its JSON file, if it has left exactly one. Only texts of up to 1 MiB count.
+#[utoipa::path(get, path = "/v1/results", tag = "jobs", operation_id = "get_results",
+    security(("token" = ["read"])),
+    params(("jobs" = String, Query, description = "Up to 200 IDs, separated by commas")),
+    responses((status = 200, body = ResultsView)))]
+pub(crate) async fn results(State(app): State<App>, mut query: Query) -> Result<Json<ResultsView>, ApiError> {
+    let jobs = query.take("jobs", |text| {
+        text.split(',')
+            .map(|id| id.parse::<JobIdPrefix>().map_err(|error| error.to_string()))
+            .collect::<Result<Vec<_>, _>>()
+    })?;
+    query.finish()?;
+    let jobs = jobs
+        .filter(|jobs| jobs.len() <= MAX_JOBS)
+        .ok_or_else(|| ApiError::invalid("jobs", format!("must have 1 to {MAX_JOBS} IDs")))?;
+    let slot = app.long_slot()?;
+    let _turn = slot.download_turn(MAX_RESULT_BYTES * MAX_CONCURRENT_READS as u64).await;
+    let mut reading = stream::iter(jobs).map(|job| read(&app, job)).buffered(MAX_CONCURRENT_READS);
+    let (mut results, mut bytes) = (Vec::new(), 0);
+    while bytes < MAX_RESPONSE_BYTES
+        && let Some(result) = reading.next().await
+    {
+        let result = result.unwrap_or_else(|error| match error.status {
+            StatusCode::NOT_FOUND => ResultView::without(Gap::Expired),
+            _ => ResultView { error: Some(error.view.message), ..ResultView::default() },
+        });
+        bytes += result.text.as_ref().map_or(0, String::len);
+        results.push(result);
+    }
+    Ok(Json(ResultsView { results }))
+}
+
+impl ResultView {
+    fn without(gap: Gap) -> Self {
+        Self { gap: Some(gap), ..Self::default() }
+    }
+
+    fn of(bytes: Vec<u8>, from_file: bool) -> Self {
+        String::from_utf8(bytes).map_or(Self::without(Gap::NoText), |text| Self {
+            text: Some(text),
+            from_file,
+            ..Self::default()
+        })
+    }
+}
+
+async fn read(app: &App, job: JobIdPrefix) -> Result<ResultView, ApiError> {
+    let (answer, snapshot) = (app.job(job).await?, app.handle().snapshot());
+    let attempt = answer.record.representative_attempt().filter(|attempt| !attempt.is_live());
+    let seconds = attempt.and_then(|it| Some(it.outcome.at.since(it.started_at?).as_secs_f64()));
+    let reason = reason::of(&answer.record, None, &snapshot, answer.as_of);
+    Ok(ResultView { seconds, reason, ..find(app, &answer).await? })
+}
+
+async fn find(app: &App, answer: &JobSnapshot) -> Result<ResultView, ApiError> {
+    let job = &answer.record;
+    if let Some((attempt, result)) = job.result()
+        && (job.state(), attempt.phase()) != (JobState::Succeeded, Phase::Failed)
+    {
+        let blob = app.answer(app.handle().read_blob(result.blob(), answer.holders())).await?;
+        return Ok(ResultView::of(blob.bytes().to_vec(), false));
+    }
+    let large = large_result(app, job).await?;
+    let (file, place) = match large {
+        Some(file) => (file, None),
+        None if job.spec().files_out.is_empty() => return Ok(ResultView::without(Gap::NoResult)),
+        None if job.is_removed() => return Ok(ResultView::without(Gap::Removed)),
+        None => {
+            let contents = Selection::Left.files_of(app, job).await?.contents;
+            let mut files = contents.named_files().filter(|(path, _)| path.to_lowercase().ends_with(".json"));
+            match (files.next(), files.next()) {
+                (Some((_, file)), None) => (*file, contents.places.get(&file.id).copied()),
+                (first, _) => return Ok(ResultView::without(first.map_or(Gap::NoResult, |_| Gap::SeveralFiles))),
+            }
+        }
+    };
+    if file.size > MAX_RESULT_BYTES {
+        return Ok(ResultView::without(Gap::TooLarge));
+    }
+    let parts: Vec<Bytes> = app.answer(content_of(app, file, place, 0).await?.try_collect()).await?;
+    Ok(ResultView::of(parts.concat(), large.is_none()))
+}
