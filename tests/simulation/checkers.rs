@@ -56,6 +56,24 @@ fn exceeds_parallel(peer: &Peer, job: ObjectId) -> bool {
     records.get(array).and_then(|held| held.record().parallel()).is_some_and(|most| ahead >= most as usize)
 }
 
+/// Whether the last three attempts of the task's array on `node` have failed, while one has succeeded elsewhere.
+fn array_fails_only_on(peer: &Peer, task: ObjectId, node: NodeId) -> bool {
+    let (mut here, mut works_elsewhere) = (Vec::new(), false);
+    for (_, held) in
+        peer.records().iter().filter(|(other, _)| other.without_task_number() == task.without_task_number())
+    {
+        for attempt in
+            held.record().attempts.values().filter(|it| [Phase::Failed, Phase::Succeeded].contains(&it.phase()))
+        {
+            let (is_here, has_failed) = (attempt.claim.executor.node == node, attempt.phase() == Phase::Failed);
+            here.extend(is_here.then_some((attempt.outcome.at, has_failed)));
+            works_elsewhere |= !is_here && !has_failed;
+        }
+    }
+    here.sort();
+    works_elsewhere && here.last_chunk::<3>().is_some_and(|last| last.iter().all(|(_, has_failed)| *has_failed))
+}
+
 fn owes_hooks(peer: &Peer) -> bool {
     peer.records().iter().any(|(_, held)| held.summary.owes_hooks())
 }
@@ -180,7 +198,8 @@ impl World {
                     view.get(&info.node).is_some_and(|member| shape.fits(member)) && !avoided.contains(&info.node);
                 let is_free = info.capacity.minus(&info.load.used).fits(&shape.need);
                 let is_due = matches!(reason.waiting_for, WaitingFor::Resources | WaitingFor::Queue);
-                (is_due && fits && is_free).then_some(())
+                let is_paused = || peers().any(|holder| array_fails_only_on(holder, *job, info.node));
+                (is_due && fits && is_free && !is_paused()).then_some(())
             };
             // An exclusive job also waits for attempts that may still run elsewhere, and a job in a queue for its place.
             let has_to_wait = record.spec().on_partition == OnPartition::Pause

@@ -97,6 +97,10 @@ impl Peer {
             return false;
         };
         let attempt = record.attempts.get(&key.claim);
+        // After a restart, all members are suspected until they have answered.
+        if attempt.is_some_and(|it| it.claim.executor != self.me) && self.absences.down().is_empty() {
+            return false;
+        }
         attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))
             || self.is_from_before_cut(key.job)
     }

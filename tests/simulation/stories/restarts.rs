@@ -48,6 +48,15 @@ fn carried_pod_can_be_cancelled_and_dies_with_its_draining_node() {
 }
 
 #[test]
+fn failure_between_the_two_binaries_counts() {
+    let mut world = cluster_of(Options::new(1, 3));
+    let jobs = world.fill(&[1], &work(10_000, 1));
+    restart(&mut world, 1, 15);
+    let world = world.assert_recovers();
+    assert!(jobs.iter().all(|job| (world.pods(*job), world.state(*job)) == (1, Some(JobState::Failed))));
+}
+
+#[test]
 fn either_of_two_nodes_waits_for_an_exclusive_job() {
     for node in 0..2 {
         let mut world = cluster_of(Options::new(1, 2));
