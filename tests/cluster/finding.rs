@@ -50,8 +50,8 @@ async fn name_is_the_newest_own_job_unless_it_is_an_id_or_in_doubt() {
 #[tokio::test]
 async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
     let cluster = Cluster::of(1).await;
-    let script = r#"printf '%s\n' '[steps.a]' 'run = "echo 1 > f"' 'out = ["f"]' '[steps.quiet]' 'run = "true"' \
-            '[steps.b]' 'after = ["a"]' "run = 'cp $PWD/fixed f'" 'out = ["f"]' > flow.toml
+    let script = r#"printf '%s\n' '[steps.a]' 'run = "echo 1 > f"' 'files_out = ["f"]' '[steps.quiet]' 'run = "true"' \
+            '[steps.b]' 'after = ["a"]' "run = 'cp $PWD/fixed f'" 'files_out = ["f"]' > flow.toml
         first=$(flockwork submit -f flow.toml --wait -o id | head -1)
         echo 2 > fixed; flockwork retry --flow --wait last >&2
         flockwork fetch --flow last --to x; flockwork fetch --flow $first --to y >&2; cat y/*/f"#;
@@ -63,7 +63,11 @@ async fn schedule_gives_its_newest_success() {
     let cluster = Cluster::of(1).await;
     let script = r#"flockwork submit --cron '0 0 29 2 *' --name report --own-dir --out f -- sh -c "cp $PWD/n f; grep -v 3 f" >&2
         flockwork fetch report --newest || echo $?
-        for n in 1 2 3; do echo $n > n; flockwork wait $(flockwork trigger report -o id) >&2 || true; done
+        for n in 1 2 3; do
+            echo $n > n; before=${run:-}  # Triggers within one second share a run.
+            until run=$(flockwork trigger report -o id); [ $run != "$before" ]; do sleep 0.2; done
+            flockwork wait $run >&2 || true
+        done
         flockwork fetch report --newest --to x; flockwork fetch report --to y >&2; cat x/f y/f y/*/f"#;
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "3\nx/f\n2\n2\n1\n2\n3\n");
 }

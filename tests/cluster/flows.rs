@@ -107,7 +107,7 @@ async fn id_of_a_flow_lists_awaits_and_retries_all_its_steps() {
     assert_eq!(run(&["ps", "-q", "--flow", &steps[0], "--state", "failed"]).await.success().trim(), steps[1]);
     assert_eq!(run(&["logs", "--tag", &id]).await.success(), "a\ta\nalone\talone\nb\t1\tb1\nb\t2\tb2\n");
     assert_eq!(cluster.list(0, 10, "").await.len(), 3, "lists have only the steps");
-    assert!(run(&["fetch", &id]).await.err.contains("only its steps have files"));
+    assert!(run(&["fetch", &id]).await.err.contains("has left no such files"));
 
     std::fs::write(flow.dir.path().join("fixed"), "").unwrap();
     let retried = run(&["retry", &id]).await.success();

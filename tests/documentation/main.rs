@@ -321,6 +321,7 @@ fn program_understands_every_command() {
     let state = home.path().join("state/flockwork");
     fs::create_dir_all(&state).unwrap();
     fs::write(state.join("last"), ID).unwrap();
+    fs::create_dir(home.path().join("notebooks")).unwrap();
     for name in FILES {
         fs::write(home.path().join(name), "{\"command\":[\"true\"]}\n").unwrap();
     }

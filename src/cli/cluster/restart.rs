@@ -112,7 +112,17 @@ async fn run(session: &Session, names: &[String], now: bool, binary: Option<(&Pa
 /// Returns the named nodes, or all that have not left. The idlest comes first, because a failure costs least there.
 async fn choose(client: &Client, names: &[String]) -> Result<Vec<Node>, Failure> {
     let all = with_spinner("waiting for suspected nodes", settled_members(client)).await?;
-    let named = names.iter().map(|name| Ok(among(&all, name)?.id.clone())).collect::<Result<Vec<_>, Failure>>()?;
+    let hint = |failure: Failure| {
+        if failure.kind == Kind::NotFound {
+            failure.with_hint("`flockwork nodes` lists the nodes; `flockwork retry ID` submits an ended job again")
+        } else {
+            failure
+        }
+    };
+    let named = names
+        .iter()
+        .map(|name| Ok(among(&all, name).map_err(hint)?.id.clone()))
+        .collect::<Result<Vec<_>, Failure>>()?;
     let is_chosen = |node: &Node| if names.is_empty() { node.state != "left" } else { named.contains(&node.id) };
     let mut chosen: Vec<Node> = all.into_iter().filter(is_chosen).collect();
     chosen.sort_by_key(|node| (node.slots.used, node.name.clone()));

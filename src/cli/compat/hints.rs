@@ -18,7 +18,6 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["apply", "create"], "`flockwork submit -f FILE` submits the jobs in a file"),
     (&["cordon"], "`flockwork drain NODE --no-wait` keeps new jobs from a node"),
     (&["uncordon"], "`flockwork undrain NODE` lets a node take jobs again"),
-    (&["restart"], "`flockwork retry ID` submits an ended job again"),
     (&["start"], "`flockwork run -- CMD` runs a job, and `flockwork up -d` starts a local cluster"),
     (&["agent", "server", "serve"], "`flockwork node` runs a node"),
     (&["srun"], "`flockwork run -- CMD` submits a command and follows its output"),

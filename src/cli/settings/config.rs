@@ -242,7 +242,11 @@ fn read_file(path: &Path) -> Result<(SettingsFile, BTreeSet<String>), Failure> {
     let wrong = |why: String| Failure::usage(format!("cannot use the settings file {}: {why}", path.display()));
     let file = std::fs::File::open(path).map_err(|error| wrong(error.to_string()))?;
     let text = text::read_from(&path.to_string_lossy(), file, text::SMALL)?.text()?;
-    let invalid = |error: toml::de::Error| wrong(one_line(&error.to_string()));
+    let invalid = |error: toml::de::Error| {
+        let before = error.span().and_then(|span| text.get(..span.start)?.rsplit('\n').next()?.split_once('='));
+        let field = before.map(|(name, _)| format!("{}: ", name.trim())).unwrap_or_default();
+        wrong(field + &one_line(&error.to_string()))
+    };
     let settings = toml::from_str(&text).map_err(invalid)?;
     let table: toml::Table = toml::from_str(&text).map_err(invalid)?;
     let node = table.get("node").and_then(toml::Value::as_table);
