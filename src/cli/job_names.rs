@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::submit::long_lists::planned_arrays;
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
@@ -161,12 +162,20 @@ async fn find_group(client: &Client, id: &str) -> Result<Option<Named>, Failure>
     if !is_group_id(id) {
         return Ok(None);
     }
-    let mut parts = Vec::new();
-    let listing =
-        for_each_job(client, Request::get("/v1/jobs").query("group", id), |array: Job| parts.extend(part_of(&array)));
+    let (mut parts, mut planned) = (Vec::new(), 0);
+    let listing = for_each_job(client, Request::get("/v1/jobs").query("group", id), |array: Job| {
+        planned = planned_arrays(&array).unwrap_or_default();
+        parts.extend(part_of(&array));
+    });
     let missing =
         with_spinner("finding the arrays", listing).await.map_err(|failure| failure.if_node_lacks(&["group"]))?;
     check_complete(&missing)?;
+    if parts.len() < planned {
+        note(&format!(
+            "warning: {id} has only {} of its {planned} arrays: the others were not submitted, or have expired",
+            parts.len()
+        ));
+    }
     parts.sort_by_key(|part| part.first_task);
     Ok((!parts.is_empty()).then_some(Named::Group(parts)))
 }
@@ -187,6 +196,17 @@ async fn find_name(client: &Client, name: &str, intent: Intent) -> Result<Option
         newest.get_or_insert(id);
     });
     let missing = with_spinner("finding the job", listing).await?;
+    if newest.is_none() {
+        // A flow has its name only in those of its steps.
+        let prefix = format!("{name}/");
+        let steps = Request::get("/v1/jobs").query("name", format!("{prefix}*")).query("mine", true);
+        for_each_job(client, steps, |step: Job| {
+            let flow = step.flow.filter(|_| step.name.is_some_and(|name| name.starts_with(&prefix)));
+            unfinished.extend(flow.clone().filter(|_| !step.state.is_terminal()));
+            newest = newest.take().or(flow);
+        })
+        .await?;
+    }
     if intent == Intent::Change {
         check_complete(&missing)?;
         let shown = unfinished.iter().map(|id| if is_group_id(id) { id.clone() } else { short_id(id) });

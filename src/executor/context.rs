@@ -342,7 +342,7 @@ fn find_pod_cgroups(own: OwnGroups, origin: &NodeRunMarker) -> Option<PodCgroups
         Ok(groups) => {
             debug!(groups = ?groups.bases(), "limits of jobs are enforced by control groups");
             groups.missing().inspect(|missing| {
-                info!("{missing} is reserved for jobs, but not enforced: this node lacks that controller")
+                info!("{missing} is reserved for jobs, but not enforced: this node lacks that controller");
             });
             Some(groups)
         }

@@ -23,7 +23,6 @@ use flockwork::model::member::{
 use flockwork::model::output_order::OutputOrder;
 use flockwork::model::queue::QueueStatus;
 use flockwork::model::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef, TailOrder};
-use flockwork::model::request::DrainProgress;
 use flockwork::model::request::{
     ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, ListCursor, NodeImpact, Receipt, Request,
     RequestError, Response, SubmitOutcome, Submitted,
@@ -38,6 +37,7 @@ use flockwork::protocol::histogram::Histogram;
 use flockwork::protocol::job_statistics::JobStatistics;
 use flockwork::protocol::membership::{MemberReport, MembershipReport, SuspicionReport, Verdict};
 use flockwork::protocol::snapshot::{Convergence, JobCounts, MissingCopies, Moving, Snapshot};
+use flockwork_model::member::DrainProgress;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

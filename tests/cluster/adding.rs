@@ -282,7 +282,8 @@ async fn installed_and_added_hosts_outlast_a_reboot_and_an_upgrade_from_a_laptop
     let before = hosts.nodes().await;
     for host in 0..3 {
         hosts.reboot(host).await;
-        restarted(&hosts, before.iter().find(|node| node["labels"]["host"] == host.to_string()).unwrap()).await;
+        restarted(&hosts, before.iter().find(|node| node["labels"]["host"] == host.to_string().as_str()).unwrap())
+            .await;
     }
     let variables = run_on(&hosts, "2", "echo $PATH $HTTPS_PROXY").await;
     assert!(variables.contains("/opt/tools") && variables.ends_with(" proxy.example\n"), "{variables}");

@@ -27,6 +27,16 @@ async fn long_table_is_one_thing_also_after_retries() {
 }
 
 #[tokio::test]
+async fn partly_refused_list_says_what_it_lacks() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"{ yes $(printf %055000d 0) | head -20; printf %0100000d 0; } > list
+        export FLOCKWORK_TOKEN=$(flockwork token create ana -o id)
+        flockwork submit -a list --hold --name late -- true || flockwork ps late"#;
+    let notes = Desk::at(&cluster).shell(script).await.err;
+    assert!(notes.contains("on are missing") && notes.contains("only 1 of its 2 arrays"), "{notes}");
+}
+
+#[tokio::test]
 async fn name_is_the_newest_own_job_unless_it_is_an_id_or_in_doubt() {
     let cluster = Cluster::of(1).await;
     let script = r#"job() { name=$1; shift; flockwork submit --name "$name" --wait "$@"; }
@@ -50,12 +60,14 @@ async fn name_is_the_newest_own_job_unless_it_is_an_id_or_in_doubt() {
 #[tokio::test]
 async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
     let cluster = Cluster::of(1).await;
-    let script = r#"printf '%s\n' '[steps.a]' 'run = "echo 1 > f"' 'files_out = ["f"]' '[steps.quiet]' 'run = "true"' \
+    let script = r#"printf '%s\n' 'name = "pipe"' '[steps.a]' 'run = "echo 1 > f"' 'files_out = ["f"]' '[steps.quiet]' 'run = "true"' \
             '[steps.b]' 'after = ["a"]' "run = 'cp $PWD/fixed f'" 'files_out = ["f"]' > flow.toml
         first=$(flockwork submit -f flow.toml --wait -o id | head -1)
         echo 2 > fixed; flockwork retry --flow --wait last >&2
-        flockwork fetch --flow last --to x; flockwork fetch --flow $first --to y >&2; cat y/*/f"#;
-    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "x/a/f\nx/b/f\n1\n2\n");
+        flockwork fetch pipe --to x; flockwork fetch --flow $first --to y >&2; cat y/*/f
+        flockwork submit --cron '0 0 29 2 *' -f flow.toml >&2; flockwork wait $(flockwork trigger pipe -o id) >&2
+        flockwork fetch pipe --to z"#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "x/a/f\nx/b/f\n1\n2\nz/a/f\nz/b/f\n");
 }
 
 #[tokio::test]

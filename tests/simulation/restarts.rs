@@ -106,7 +106,9 @@ impl World {
         while let Some(heir) = self.restarts.heirs.get(process) {
             *process = *heir;
         }
-        if !self.restarts.is_in_gap(*node) && !(is_report && first != *process && self.status(*node).is_starting()) {
+        let must_wait =
+            self.restarts.is_in_gap(*node) || is_report && first != *process && self.status(*node).is_starting();
+        if !must_wait {
             return Some(event);
         }
         *process = first;

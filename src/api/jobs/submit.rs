@@ -177,7 +177,7 @@ pub(super) fn with_new_dependencies(
                 let sources = draft.spec.files_from.values_mut().filter(|source| **source == old.job);
                 sources.for_each(|source| *source = *job);
                 draft.spec.update_later(|later| {
-                    later.source_groups.iter_mut().flatten().filter(|it| **it == old.job).for_each(|it| *it = *job)
+                    later.source_groups.iter_mut().flatten().filter(|it| **it == old.job).for_each(|it| *it = *job);
                 });
             }
             Some(None) => return Err(ApiError::conflict(format!("job {}, for which it waits, was refused", old.job))),

@@ -198,7 +198,7 @@ async fn restart_all(
         };
         match session.printer.form {
             OutputForm::Table | OutputForm::Wide => {
-                session.printer.message(&printable(&format!("{}: {result} ({}){kept}", node.name, state.version)))?
+                session.printer.message(&printable(&format!("{}: {result} ({}){kept}", node.name, state.version)))?;
             }
             OutputForm::Jsonl => session.printer.json(&row)?,
             OutputForm::Id => session.printer.line(&node.id)?,

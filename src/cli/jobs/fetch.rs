@@ -63,7 +63,7 @@ pub(crate) struct FetchArgs {
     #[arg(long)]
     flow: bool,
     /// Of a schedule, copy only the newest run that has succeeded
-    #[arg(long, conflicts_with = "flow")]
+    #[arg(long)]
     newest: bool,
     #[command(flatten)]
     version: Version,
@@ -153,10 +153,10 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
     }
     let fetch = Fetch { session, client: &client, args };
-    let has_copied = if args.flow || !job.steps.is_empty() {
-        fetch.steps(&job).await?
-    } else if job.spec["schedule"].is_object() {
+    let has_copied = if job.spec["schedule"].is_object() {
         fetch.runs(&job).await?
+    } else if args.flow || !job.steps.is_empty() {
+        fetch.steps(&job).await?
     } else {
         let mut sources = sources_of(&client, &job, args.version).await?;
         for id in &ids[1..] {

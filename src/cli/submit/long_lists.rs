@@ -22,9 +22,15 @@ use crate::settings::state::ListPart;
 /// A longer list gets a warning.
 const MAX_USUAL_JOBS: usize = 1_000_000;
 
-/// Returns a base for the keys of a new group. With a task's number, it is as long as the key of any other job.
-pub(crate) fn random_base() -> String {
-    format!("{GROUP_KEY_PREFIX}{:022x}", rand::random::<u128>() >> 40)
+/// Returns a base for the keys of a new group. With a task's number, it is no longer than the key of any other job.
+pub(crate) fn random_base(arrays: usize) -> String {
+    format!("{GROUP_KEY_PREFIX}{:016x}-{arrays}", rand::random::<u64>())
+}
+
+/// Returns how many arrays the group of this one should have, unless the user has chosen its key.
+pub(crate) fn planned_arrays(array: &Job) -> Option<usize> {
+    let (random, rest) = array.spec["key"].as_str()?.strip_prefix(GROUP_KEY_PREFIX)?.split_once('-')?;
+    rest.split('/').next()?.parse().ok().filter(|_| random.len() == 16)
 }
 
 /// Lets `last` stand for these arrays, and prints the id of their group.
@@ -33,7 +39,7 @@ pub(crate) async fn announce(session: &Session, client: &Client, parts: &[ListPa
     if let Some(last) = parts.last()
         && let Ok(Job { group: Some(group), .. }) = read_job(client, &last.id.to_string()).await
     {
-        note(&format!("{group} stands for the whole list: `flockwork wait {group}`"));
+        note(&format!("{group} stands for these arrays: `flockwork wait {group}`"));
     }
 }
 
@@ -65,7 +71,7 @@ pub(super) async fn submit(
 ) -> Result<Vec<SubmittedJob>, Failure> {
     let (count, mut outcomes, mut parts) = (arrays.len(), Vec::new(), Vec::<ListPart>::new());
     warn_of_size(&arrays);
-    let base = random_base();
+    let base = random_base(count);
     for array in arrays {
         let mut spec = spec_of(&array)?;
         spec.after
@@ -75,7 +81,7 @@ pub(super) async fn submit(
         spec.key.get_or_insert_with(|| format!("{base}/{first_task}"));
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, false, outcomes);
         let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], &show).await;
-        for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count))? {
+        for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count, first_task))? {
             let id = accepted(&outcome.answer)?.parse::<ObjectId>();
             let id = id.map_err(|error| Failure::internal(error.to_string()))?;
             parts.push(ListPart { id, first_task });
@@ -101,9 +107,10 @@ fn warn_of_size(arrays: &[Value]) {
     }
 }
 
-fn with_progress(failure: Failure, submitted: usize, count: usize) -> Failure {
+fn with_progress(failure: Failure, submitted: usize, count: usize, first_task: u32) -> Failure {
     if submitted == 0 {
         return failure;
     }
+    note(&format!("warning: the tasks from {first_task} on are missing; the others run until `flockwork cancel last`"));
     Failure { message: format!("after {submitted} of {count} arrays were submitted: {}", failure.message), ..failure }
 }

@@ -151,7 +151,7 @@ impl Executor {
             carried.pods.into_iter().zip(files).for_each(|(pod, files)| pod.adopt(&core, files, &cached));
             for helper in helpers {
                 let reap = move || {
-                    _ = rustix::io::retry_on_intr(|| rustix::process::waitpid(Some(helper), WaitOptions::empty()))
+                    _ = rustix::io::retry_on_intr(|| rustix::process::waitpid(Some(helper), WaitOptions::empty()));
                 };
                 if carried.guard == Some(helper.as_raw_nonzero().get().cast_unsigned()) {
                     // The old guard would take the end of its pipe for the death of the node.

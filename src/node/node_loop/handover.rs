@@ -18,7 +18,7 @@ impl NodeLoop {
     ) -> Result<Option<Handover>, Stopped> {
         match command {
             RestartCommand::Settle(returns_jobs, answer) => {
-                send_reply(answer, self.peer.settle(self.services.clock.now(), returns_jobs))
+                send_reply(answer, self.peer.settle(self.services.clock.now(), returns_jobs));
             }
             RestartCommand::Cancel => self.peer.cancel_restart(),
             RestartCommand::HandOver(pods, answer) => {

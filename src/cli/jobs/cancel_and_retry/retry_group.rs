@@ -60,7 +60,7 @@ impl GroupRetry {
         client: &Client,
         mut body: Value,
     ) -> Result<Vec<String>, Failure> {
-        let (key, mut parts) = (random_base(), Vec::<ListPart>::new());
+        let (key, mut parts) = (random_base(self.0.len()), Vec::<ListPart>::new());
         for old in &self.0 {
             body["jobs"] = json!([old.part.id]);
             if let Some((followed, before)) = old.follows.zip(parts.last()) {

@@ -38,8 +38,10 @@ impl Fetch<'_> {
     pub(super) async fn runs(self, schedule: &Job) -> Result<bool, Failure> {
         let copy_job =
             async |job| copy(self, job, &sources_of(self.client, job, self.args.version).await?, &self.args.to).await;
-        let layout = if self.args.newest { None } else { copy_job(schedule).await? };
-        if !self.args.newest && (layout != Some(Layout::Numbered) || self.args.version != super::Version::default()) {
+        let is_flow = self.args.flow || !schedule.spec["steps"].is_null();
+        let only_newest = self.args.newest || is_flow;
+        let layout = if only_newest { None } else { copy_job(schedule).await? };
+        if !only_newest && (layout != Some(Layout::Numbered) || self.args.version != super::Version::default()) {
             return Ok(layout.is_some());
         }
         let list = Request::get("/v1/jobs").query("array", &schedule.id).query("state", "succeeded").query("limit", 1);
@@ -47,8 +49,8 @@ impl Fetch<'_> {
             let message = format!("{} has no files of a run that has succeeded", schedule.short_id());
             return layout.map(|_| true).ok_or_else(|| Failure::new(Kind::NotFound, message));
         };
-        let others = if self.args.newest { "" } else { "; --newest leaves out the directories of all runs" };
+        let others = if only_newest { "" } else { "; --newest leaves out the directories of all runs" };
         note(&format!("the newest run that has succeeded is {}{others}", run.short_id()));
-        Ok(copy_job(&run).await?.or(layout).is_some())
+        if is_flow { self.steps(&run).await } else { Ok(copy_job(&run).await?.or(layout).is_some()) }
     }
 }
