@@ -31,6 +31,8 @@ pub(crate) struct ClusterClock {
     doubt: Option<(Moment, BTreeSet<NodeId>)>,
     patience: Duration,
     is_new_until: Moment,
+    /// Whether this is a new node, to which no member has told its time yet.
+    is_stranger: bool,
     save_at: Moment,
     last_update: Now,
 }
@@ -52,6 +54,7 @@ impl ClusterClock {
             doubt: (distance(trusted, now.wall) > TOLERANCE).then(|| (now.moment - doubted_for, members)),
             patience,
             is_new_until: if joins && saved.is_none() { now.moment + JOIN_TIME } else { now.moment },
+            is_stranger: joins && saved.is_none(),
             save_at: now.moment,
             last_update: now,
         }
@@ -72,6 +75,7 @@ impl ClusterClock {
 
     /// Handles the hour up to which a member deletes.
     pub(crate) fn handle_horizon(&mut self, now: Now, from: NodeId, hour: u32) {
+        self.is_stranger = false;
         let (theirs, own) = (Timestamp::from_secs(u64::from(hour) * 3_600), advanced(self.trusted, now));
         if theirs > own && self.doubt.as_ref().is_some_and(|(_, members)| members.contains(&from)) {
             self.trusted = Now { wall: theirs.min(self.medians(now)[1]).max(own), ..now };
@@ -95,6 +99,10 @@ impl ClusterClock {
             self.save_at = now.moment + SAVE_INTERVAL;
         }
         is_due
+    }
+
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.is_stranger
     }
 
     pub(crate) fn to_save(&self) -> SavedClock {

@@ -44,15 +44,22 @@ impl Peer {
     /// Handles by how many milliseconds the clocks of other members are ahead of this node's.
     pub fn handle_clock_skews(&mut self, now: Now, skews: impl IntoIterator<Item = i64>) {
         let is_first = self.clock.handle_skews(now, skews) && now.moment.since(self.started) < Duration::from_mins(1);
-        let lead = now.wall.since(self.clock.corrected(now).wall);
-        if !is_first || lead.is_zero() {
+        let agreed = self.clock.corrected(now).wall;
+        if !is_first || agreed == now.wall {
             return;
         }
-        // The wrong clock has made the stored jobs look older, and their time limits would end them.
+        // The ages of the stored jobs, from which delays and time limits count, came from the wrong clock.
         for job in self.records.open().iter().copied().collect::<Vec<_>>() {
-            if let Some(since) = self.records.get(job).map(|held| held.known_since).filter(|at| *at < self.started) {
-                self.records.set_known_since(job, (since + lead).min(self.started));
-            }
+            let Some(held) = self.records.get(job) else { continue };
+            let since = if agreed < now.wall {
+                (held.known_since + now.wall.since(agreed)).min(self.started.max(held.known_since))
+            } else if held.summary.is_task() {
+                continue;
+            } else {
+                held.known_since.min(now.moment - agreed.since(held.record().submission.submitted_at))
+            };
+            self.records.set_known_since(job, since);
+            self.jobs_to_reconcile.insert(job);
         }
     }
 
@@ -88,7 +95,9 @@ impl Peer {
     pub(super) fn answer_old_disk(&mut self, now: Now, from: NodeId, round: u64, mut jobs: Vec<ObjectId>) {
         let is_old = |job| self.old_disk.as_ref().is_some_and(|own| own.unknown().contains(&job));
         jobs.retain(|job| self.records.get(*job).is_some() && !is_old(*job));
-        self.tell(now, from, StorageMessage::Known(round, self.horizon(now), jobs));
+        // A new node has deleted nothing, whatever its clock says.
+        let horizon = if self.clock.is_stranger() { 0 } else { self.horizon(now) };
+        self.tell(now, from, StorageMessage::Known(round, horizon, jobs));
     }
 
     /// Continues the search for jobs that only this node's old disk has. Returns whether it has just ended.

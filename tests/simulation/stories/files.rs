@@ -193,13 +193,15 @@ fn removal_waits_for_the_other_side_of_a_network_partition() {
 }
 
 #[test]
-fn machines_that_run_for_minutes_a_day_free_expired_files() {
-    let mut world = cluster_that_keeps_files_for(24 * HOUR);
+fn machines_that_run_for_minutes_an_hour_free_expired_files() {
+    let mut world = cluster_that_keeps_files_for(HOUR);
     let (needed, unused) = (store(&mut world, "needed"), store(&mut world, "unused"));
     world.submit(0, Spec { files_in: [("data".to_owned(), needed[0])].into(), hold: true, ..work(100, 0) });
-    (0..3).for_each(|node| world.power_off(node));
-    world.run_for(48 * HOUR);
-    (0..3).for_each(|node| world.start(node));
-    world.run_for(300 * SECOND);
+    for _ in 0..5 {
+        (0..3).for_each(|node| world.power_off(node));
+        world.run_for(3_300 * SECOND);
+        (0..3).for_each(|node| world.start(node));
+        world.run_for(300 * SECOND);
+    }
     assert!(exist(&world, &needed) && !unused.iter().any(|file| exist(&world, &[*file])));
 }

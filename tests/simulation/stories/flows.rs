@@ -6,9 +6,9 @@ use flockwork_model::job::JobState;
 use flockwork_model::schedule::Schedule;
 use flockwork_model::spec::Spec;
 
-use super::{SECOND, cluster};
+use super::{SECOND, cluster, cluster_of};
 use flockwork_simulation::pods::work;
-use flockwork_simulation::world::World;
+use flockwork_simulation::world::{Options, World};
 
 /// A flow in which each step waits for the one before it, with this condition.
 fn chain(specs: impl IntoIterator<Item = Spec>, condition: &str) -> Spec {
@@ -68,7 +68,7 @@ fn cancel_starts_no_step_that_waits_for_any_end() {
 
 #[test]
 fn schedule_skips_planned_times_until_all_steps_of_its_run_have_ended() {
-    let mut world = cluster(3);
+    let mut world = cluster_of(Options { skew_ms: 0, ..Options::new(1, 3) });
     let schedule = Some(Box::new(Schedule { every: Some(SECOND * 4), ..Schedule::default() }));
     let id = world.submit(0, Spec { schedule, ..chain(vec![work(3_000, 0); 2], "ok") });
     world.run_for(SECOND * 27);

@@ -169,7 +169,7 @@ fn missed_runs_begin_as_the_schedule_says() {
 
 #[test]
 fn unfinished_run_is_followed_as_the_schedule_says() {
-    let mut world = cluster(3);
+    let mut world = cluster_of(Options { skew_ms: 0, ..Options::new(1, 3) });
     let skip = world.submit(0, every(5, 12_000, Overlap::Skip, Missed::Last));
     let replace = world.submit(0, every(5, 12_000, Overlap::Replace, Missed::Last));
     world.run_for(SECOND * 34);

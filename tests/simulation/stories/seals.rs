@@ -143,15 +143,13 @@ fn ended_jobs_do_not_run_again_when_a_forgotten_node_returns() {
     });
     world.run_for(minute);
     assert!(world.local_now(0).wall.hour() == hour && jobs.iter().all(|job| world.pods(*job) == 1));
-    // After six hours, all records have expired.
-    for node in 0..4 {
-        world.power_off(node);
+    // After six hours, all records have expired. An outage of more than an hour would not count.
+    for _ in 0..8 {
+        (0..4).for_each(|node| world.power_off(node));
+        world.run_for(minute * 45);
+        (0..4).for_each(|node| world.start(node));
+        world.run_for(minute);
     }
-    world.run_for(minute * 60 * 6);
-    for node in 0..4 {
-        world.start(node);
-    }
-    world.run_for(minute);
     assert!(jobs.iter().all(|job| world.merged(*job).is_none()));
     world.assert_recovers();
 }
