@@ -30,7 +30,7 @@ async fn node_drains_itself_and_passes_on_the_drain_of_another_node() {
     let (status, node) = send(world.client.delete(&drain)).await;
     assert_eq!((status, &node["state"]), (200, &json!("alive")));
     let (status, node) = send(world.client.post(world.url("/v1/nodes/b0b0b0b0/drain"))).await;
-    assert_eq!((status, &node["id"], &node["state"]), (200, &json!("b0b0b0b0"), &json!("draining")));
+    assert_eq!((status, &node["id"], &node["status"]), (200, &json!("b0b0b0b0"), &json!("draining")));
 }
 
 #[tokio::test]
