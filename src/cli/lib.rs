@@ -433,6 +433,16 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
             let sources = sources()?;
             let (mut session, _) = session(&sources)?;
             session.begin_json_array(matches);
+            // The work and the exit code of these commands matter more than their output.
+            session.printer.outlasts_reader = matches!(
+                command,
+                ClusterCommand::Submit(_)
+                    | ClusterCommand::Retry(_)
+                    | ClusterCommand::Wait(_)
+                    | ClusterCommand::Cancel(_)
+                    | ClusterCommand::Update(_)
+                    | ClusterCommand::Rm(_)
+            );
             let is_node = matches!(command, ClusterCommand::Node(_));
             if is_node {
                 invites::hide_from_arguments()?;

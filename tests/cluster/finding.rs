@@ -71,6 +71,13 @@ async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
 }
 
 #[tokio::test]
+async fn submit_waits_and_fails_although_nobody_reads_its_ids() {
+    let cluster = Cluster::of(1).await;
+    let script = "mkfifo p; exec 3<>p 4>p 3<&-; flockwork submit --wait -- sh -c 'exit 7' >&4 || echo $?";
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "7\n");
+}
+
+#[tokio::test]
 async fn schedule_gives_its_newest_success() {
     let cluster = Cluster::of(1).await;
     let script = r#"flockwork submit --cron '0 0 29 2 *' --name report --own-dir --out f -- sh -c "cp $PWD/n f; grep -v 3 f" >&2

@@ -38,6 +38,8 @@ pub enum OutputForm {
 /// Writes results to standard output in the requested format.
 #[derive(Debug, Clone, Copy)]
 pub struct Printer {
+    /// Whether the command goes on when nobody reads its output any more, as after `| head`.
+    pub(crate) outlasts_reader: bool,
     /// The requested format.
     pub form: OutputForm,
     colour: bool,
@@ -108,13 +110,13 @@ impl Printer {
     /// Creates a printer that uses colours only if standard output is a terminal and the user wants them.
     pub(crate) fn new(form: OutputForm) -> Self {
         let columns = Term::stdout().size_checked().map(|(_, columns)| usize::from(columns).max(1));
-        Self { form, colour: wants_colour(io::stdout().is_terminal()), columns }
+        Self { form, colour: wants_colour(io::stdout().is_terminal()), columns, outlasts_reader: false }
     }
 
     /// Creates a printer without colours.
     #[cfg(test)]
     pub(crate) fn plain(form: OutputForm) -> Self {
-        Self { form, colour: false, columns: None }
+        Self { form, colour: false, columns: None, outlasts_reader: false }
     }
 
     /// Returns the same printer for lines that the caller indents by `columns`.
@@ -142,6 +144,9 @@ impl Printer {
             out.write_all(printable_json(text).as_bytes())?;
             out.write_all(b"\n")?;
             out.flush()
+        })
+        .or_else(|error| {
+            if self.outlasts_reader && error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) }
         })
     }
 
