@@ -100,8 +100,9 @@ def test_random_patterns_select_what_the_program_selects(client: Client, tmp_pat
 
 @pytest.mark.parametrize("name", ["CREDENTIALS", "USUALLY_LOCAL", "MARKERS"])
 def test_lists_of_names_are_those_of_the_program(name: str) -> None:
-    source = (Path(__file__).parents[2] / "src/cli/submit/input_files/ignore_rules.rs").read_text()
-    value = re.findall(rf"const {name}: [^=]*= (.*?);\n", source, re.DOTALL)[0]
+    path = "src/model/file.rs" if name == "MARKERS" else "src/cli/submit/input_files/ignore_rules.rs"
+    source = (Path(__file__).parents[2] / path).read_text()
+    value = re.findall(rf"const [A-Z_]*{name}: [^=]*= (.*?);\n", source, re.DOTALL)[0]
     assert " ".join(re.findall('"(.*?)"', value, re.DOTALL)).replace("\\", "").split() == getattr(ignore_rules, name)
 
 
