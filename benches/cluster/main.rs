@@ -45,9 +45,9 @@ use table::{Table, machine};
 
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Run only the measurements whose name contains this word
-    #[arg(long)]
-    only: Option<String>,
+    /// Run only the measurements whose name contains one of these words
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
     /// Number of rounds for each measurement
     #[arg(long, default_value_t = 5)]
     rounds: usize,
@@ -70,7 +70,7 @@ struct Arguments {
 
 impl Arguments {
     fn wants(&self, name: &str) -> bool {
-        self.only.as_ref().is_none_or(|word| name.contains(word.as_str()))
+        self.only.is_empty() || self.only.iter().any(|word| name.contains(word.as_str()))
     }
 }
 
@@ -78,11 +78,10 @@ type Measurement = fn(&Arguments, &mut Table) -> anyhow::Result<()>;
 type Growth = fn(&Arguments) -> anyhow::Result<Chart>;
 
 /// All measurements, by name.
-const MEASUREMENTS: [(&str, Measurement); 17] = [
+const MEASUREMENTS: [(&str, Measurement); 16] = [
     ("throughput", |arguments, table| throughput::processes(arguments.rounds, table)),
     ("arrays", |arguments, table| workloads::arrays(arguments.rounds, table)),
     ("slots", |arguments, table| slots::busy(arguments.rounds, table)),
-    ("crowd", |_, table| slots::on_many_nodes(table)),
     ("million", |arguments, table| workloads::large_array(arguments.jobs, table)),
     ("lists", |arguments, table| workloads::lists(arguments.rounds, table)),
     ("handlers", |arguments, table| handlers::throughput(arguments.rounds, table)),

@@ -29,15 +29,6 @@ pub fn busy(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures one array of `sleep 5` on 200 nodes with two slots each.
-pub fn on_many_nodes(table: &mut Table) -> anyhow::Result<()> {
-    let (count, waves) = (200, 24);
-    let seconds = seconds_of_array(&Nodes::start(count, "--slots 2")?, count * 2 * waves, "5")?;
-    let share = format!("{:.0}%", 100.0 * (waves * 5) as f64 / seconds);
-    table.add_row(&format!("{count} nodes with 2 slots, sleep 5, an array"), share, "ideal time over real time");
-    Ok(())
-}
-
 fn seconds_of_array(nodes: &Nodes, tasks: usize, sleep: &str) -> anyhow::Result<f64> {
     let (begun, mut submit) = (Instant::now(), flockwork(nodes));
     submit.args(["submit", "--wait", "--array", &format!("1-{tasks}"), "--env", "TASK={}"]);

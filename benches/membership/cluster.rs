@@ -35,10 +35,10 @@ pub(crate) trait System {
     fn change_back(&self, place: usize) -> bool;
     /// The signal that asks for an orderly shutdown.
     fn leave_signal(&self) -> Signal;
-    /// Returns the bytes that process `place` has sent, or `None` if the system does not count them.
-    fn sent_bytes(&self, place: usize) -> Option<f64>;
-    /// Runs tasks that need all slots for `span`. Returns `span` over the real time, or `None` if the system runs no jobs.
-    fn run_array(&self, _span: Duration) -> Option<f64> {
+
+    /// Runs tasks that need all slots for `span`. Returns their number and their ideal seconds, or `None` if the
+    /// system runs no jobs.
+    fn run_array(&self, _span: Duration) -> Option<(usize, f64)> {
         None
     }
 }
@@ -79,18 +79,6 @@ struct DetectionTimes {
     median: Instant,
     last: Instant,
     last_by: usize,
-}
-
-/// The CPU time, memory and traffic of a process in an idle cluster.
-pub(crate) struct Idle {
-    pub cpu_ms_per_s: f64,
-    pub rss_mb: f64,
-    /// The part of `rss_mb` that belongs to this process alone. The rest are pages of the program's file, which all
-    /// share.
-    pub own_mb: f64,
-    pub traffic: String,
-    /// All traffic on the loopback interface, so also that of other programs.
-    pub loopback_bytes_per_s: f64,
 }
 
 /// The results of the measurement on an overloaded machine.
@@ -337,31 +325,8 @@ impl<'a> Cluster<'a> {
         self.false_downs
     }
 
-    /// Measures the idle cluster for `span`.
-    pub(crate) fn idle(&mut self, span: Duration) -> Idle {
-        let sent = |cluster: &Self| -> Option<f64> {
-            cluster.processes.keys().map(|place| cluster.system.sent_bytes(*place)).sum()
-        };
-        let cpu = |cluster: &Self| -> Duration { cluster.processes.values().map(|child| cpu_time(child.id())).sum() };
-        let (asked_at, sent_before) = (Instant::now(), sent(self));
-        let (cpu_before, loopback_before) = (cpu(self), loopback_bytes());
-        self.settle(span);
-        let (cpu_after, loopback_after, took) = (cpu(self), loopback_bytes(), span.as_secs_f64());
-        let (between_questions, sent_after) = (asked_at.elapsed().as_secs_f64(), sent(self));
-        let nodes = self.processes.len() as f64;
-        let median_mb = |field| {
-            let mut memory: Vec<u64> = self.processes.values().map(|child| memory_kb(child.id(), field)).collect();
-            memory.sort_unstable();
-            memory[memory.len() / 2] as f64 / 1_024.0
-        };
-        let traffic = sent_before.zip(sent_after).map(|(before, after)| (after - before) / between_questions / nodes);
-        Idle {
-            cpu_ms_per_s: (cpu_after - cpu_before).as_secs_f64() * 1_000.0 / took / nodes,
-            rss_mb: median_mb("VmRSS:"),
-            own_mb: median_mb("RssAnon:"),
-            traffic: traffic.map_or_else(|| "unknown".to_owned(), |bytes| format!("{bytes:.0} B/s sent")),
-            loopback_bytes_per_s: (loopback_after - loopback_before) / took / nodes,
-        }
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.processes.values().map(Child::id).collect()
     }
 
     /// Measures false detections while twice as many busy processes as there are CPUs run on the machine.
@@ -390,28 +355,4 @@ impl Drop for Cluster<'_> {
             let _ = child.wait();
         }
     }
-}
-
-/// Returns the CPU time that a process has used.
-fn cpu_time(pid: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
-    let after_name = stat.rsplit_once(')').expect("the name is in parentheses").1;
-    let fields: Vec<&str> = after_name.split_whitespace().collect();
-    // Numbers 14 and 15 of proc(5), in ticks of a hundredth of a second.
-    let ticks: u64 = fields[11..13].iter().filter_map(|field| field.parse::<u64>().ok()).sum();
-    Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second())
-}
-
-/// Returns a value in kB from `/proc/PID/status`, such as `VmRSS:`.
-fn memory_kb(pid: u32, field: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let figure = status.lines().find_map(|line| line.strip_prefix(field));
-    figure.and_then(|figure| figure.split_whitespace().next()?.parse().ok()).unwrap_or(0)
-}
-
-/// Returns the bytes that the loopback interface has carried.
-fn loopback_bytes() -> f64 {
-    let interfaces = std::fs::read_to_string("/proc/net/dev").expect("Linux has this file");
-    let figures = interfaces.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
-    figures.and_then(|figures| figures.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
 }

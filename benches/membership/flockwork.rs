@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -107,17 +107,9 @@ impl System for Flockwork {
         Signal::TERM
     }
 
-    fn sent_bytes(&self, place: usize) -> Option<f64> {
-        let metrics = self.ask(place, "GET /metrics").ok()?;
-        let value = |name: &str| -> Option<f64> {
-            metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
-        };
-        Some(value("flockwork_datagram_bytes_sent_total")? + value("flockwork_link_bytes_sent_total")?)
-    }
-
-    fn run_array(&self, span: Duration) -> Option<f64> {
+    fn run_array(&self, span: Duration) -> Option<(usize, f64)> {
         let waves = span.as_secs().div_ceil(TASK_SECONDS);
-        let (tasks, began) = (waves as usize * self.addrs.len() * SLOTS, Instant::now());
+        let tasks = waves as usize * self.addrs.len() * SLOTS;
         let submit = Command::new(env!("CARGO_BIN_EXE_flockwork"))
             .env("FLOCKWORK_ADDR", self.addrs[0].1.to_string())
             .args(["submit", "--wait", "--array", &format!("1-{tasks}"), "--env", "TASK={}"])
@@ -126,6 +118,6 @@ impl System for Flockwork {
             .stdout(Stdio::null())
             .status();
         assert!(submit.is_ok_and(|status| status.success()), "the array has failed");
-        Some((waves * TASK_SECONDS) as f64 / began.elapsed().as_secs_f64())
+        Some((tasks, (waves * TASK_SECONDS) as f64))
     }
 }

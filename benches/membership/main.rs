@@ -1,4 +1,4 @@
-//! Measures how fast the nodes of a real cluster detect changes of their members, and what an idle node costs.
+//! Measures how fast the nodes of a real cluster detect changes of their members, and what an idle node and a task cost.
 //!
 //! The benchmark starts nodes of the release build on loopback. It freezes a node (SIGSTOP), kills one (SIGKILL), lets
 //! one leave, and changes the status of one. It measures the time until the last of the other nodes has logged the
@@ -7,7 +7,7 @@
 //! If HashiCorp's Serf is installed, the benchmark measures the same number of its agents in the same way.
 //!
 //! ```text
-//! cargo bench --bench membership -- [--nodes 24] [--rounds 20] [--only WORD] [--idle 60] \
+//! cargo bench --bench membership -- [--nodes 50,100,200] [--rounds 3] [--only WORD] [--idle 30] \
 //!     [--array MINUTES] [--overload MINUTES] [--without-serf]
 //! ```
 #![allow(
@@ -22,6 +22,7 @@ mod cluster;
 mod flockwork;
 mod serf;
 mod table;
+mod usage;
 
 use std::time::Duration;
 
@@ -29,23 +30,24 @@ use clap::Parser;
 
 use cluster::{Cluster, System};
 use table::{Column, machine};
+use usage::{Usage, memory_kb};
 
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Number of nodes
-    #[arg(long, default_value_t = 24)]
-    nodes: usize,
+    /// Numbers of nodes; each gets a table
+    #[arg(long, value_delimiter = ',', default_value = "50,100,200")]
+    nodes: Vec<usize>,
     /// Number of times that each fault is measured
-    #[arg(long, default_value_t = 20)]
+    #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Number of times that each fault is measured with Serf, which takes longer to detect faults
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 1)]
     serf_rounds: usize,
     /// Time for which the idle cluster is measured, in seconds
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = 30)]
     idle: u64,
     /// Time in minutes for which an array of `sleep 5` uses all slots
-    #[arg(long, default_value_t = 0.0)]
+    #[arg(long, default_value_t = 0.5)]
     array: f64,
     /// Time at the end, in minutes, during which other processes need twice the CPU time that the machine has
     #[arg(long, default_value_t = 0.0)]
@@ -67,16 +69,20 @@ struct Arguments {
 fn main() {
     let arguments = Arguments::parse();
     println!("{}", machine());
+    arguments.nodes.iter().for_each(|nodes| compare(*nodes, &arguments));
+}
+
+fn compare(nodes: usize, arguments: &Arguments) {
     // Serf comes first, because the guards of hundreds of killed nodes keep the machine busy for minutes.
     let mut columns = Vec::new();
     if !arguments.without_serf {
-        match serf::Serf::find(arguments.nodes) {
-            Some(serf) => columns.push(measure(&serf, &arguments, arguments.serf_rounds)),
+        match serf::Serf::find(nodes) {
+            Some(serf) => columns.push(measure(&serf, nodes, arguments, arguments.serf_rounds)),
             None => println!("serf: not installed"),
         }
     }
-    columns.insert(0, measure(&flockwork::Flockwork::new(arguments.nodes), &arguments, arguments.rounds));
-    println!("\n{}", table::markdown_table(arguments.nodes, &columns));
+    columns.insert(0, measure(&flockwork::Flockwork::new(nodes), nodes, arguments, arguments.rounds));
+    println!("\n{}", table::markdown_table(nodes, &columns));
     println!("{}", machine());
 }
 
@@ -84,29 +90,33 @@ fn main() {
 type Fault = fn(&mut Cluster<'_>, usize) -> Option<Duration>;
 
 /// Runs all measurements of one system.
-fn measure(system: &dyn System, arguments: &Arguments, rounds: usize) -> Column {
+fn measure(system: &dyn System, nodes: usize, arguments: &Arguments, rounds: usize) -> Column {
     let mut column = Column::new(system.name());
-    let mut cluster = Cluster::new(system, arguments.nodes);
+    let mut cluster = Cluster::new(system, nodes);
     column.add_times("all see all, from the last start", vec![cluster.join()]);
-    // A node opens a connection when it first probes a member. These handshakes belong to the start.
-    cluster.settle(Duration::from_secs(8) + Duration::from_millis(400) * arguments.nodes as u32);
-    let idle = cluster.idle(Duration::from_secs(arguments.idle));
-    column.add_row("idle: CPU a node, ms/s", format!("{:.2}", idle.cpu_ms_per_s));
-    let (rss, own) = (idle.rss_mb, idle.own_mb);
-    column.add_row("idle: memory a node (median RSS, of which its own)", format!("{rss:.1} MB, {own:.1} MB"));
-    column.add_row("idle: traffic a node", idle.traffic);
-    column.add_row("idle: loopback traffic a node, with headers", format!("{:.0} B/s", idle.loopback_bytes_per_s));
+    // The first handshakes and comparisons belong to the start.
+    cluster.settle(Duration::from_secs(30) + Duration::from_millis(100) * nodes as u32);
+    let pids = cluster.pids();
+    let (idle, _) = Usage::during(&pids, || cluster.settle(Duration::from_secs(arguments.idle)));
+    column.add_row("idle: one second of a node", idle.to_string());
+    let mean_mb = |field| pids.iter().map(|pid| memory_kb(*pid, field)).sum::<u64>() as f64 / 1_024.0 / nodes as f64;
+    let memory = format!("{:.1} MB, {:.1} MB", mean_mb("VmRSS:"), mean_mb("RssAnon:"));
+    column.add_row("idle: memory of a node (RSS, of which its own)", memory);
     column.add_row("false downs until then", cluster.false_downs().to_string());
     if arguments.array > 0.0 {
-        let downs = cluster.false_downs();
-        if let Some(busy) = system.run_array(Duration::from_secs_f64(arguments.array * 60.0)) {
+        let (downs, mut array) = (cluster.false_downs(), None);
+        let (busy, seconds) =
+            Usage::during(&pids, || array = system.run_array(Duration::from_secs_f64(arguments.array * 60.0)));
+        if let Some((tasks, ideal)) = array {
+            let of_task = busy.above(idle, tasks as f64 / seconds / nodes as f64);
+            column.add_row("array: one task, on all nodes together, above idle", of_task.to_string());
             cluster.settle(Duration::from_secs(5));
-            column.add_row("array: ideal time over real time", format!("{:.0}%", busy * 100.0));
+            column.add_row("array: ideal time over real time", format!("{:.0}%", 100.0 * ideal / seconds));
             column.add_row("array: false downs", (cluster.false_downs() - downs).to_string());
         }
     }
     if !arguments.no_faults {
-        let victims: Vec<usize> = (0..rounds).map(|round| 1 + round * 7 % (arguments.nodes - 1)).collect();
+        let victims: Vec<usize> = (0..rounds).map(|round| 1 + round * 7 % (nodes - 1)).collect();
         let faults: [(&str, Fault); 4] = [
             ("frozen (SIGSTOP)", |cluster, victim| cluster.freeze(victim)),
             ("killed (kill -9)", |cluster, victim| cluster.kill(victim)),

@@ -88,8 +88,4 @@ impl System for Serf {
     fn leave_signal(&self) -> Signal {
         Signal::INT
     }
-
-    fn sent_bytes(&self, _place: usize) -> Option<f64> {
-        None
-    }
 }
