@@ -69,7 +69,7 @@ const MAX_INPUTS_PER_ROUND: usize = 512;
 /// How long the loop may run round after round. The runtime reads sockets only when its thread is free, so a busy loop could
 /// otherwise keep probes and requests from arriving.
 const YIELD_INTERVAL: Duration = Duration::from_millis(20);
-/// The time between two measurements of the machine's load.
+/// The time between two measurements of the machine's load. In a large cluster it is longer, because all nodes hear of a change.
 const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum age of the published snapshot.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
@@ -207,7 +207,7 @@ impl NodeLoop {
         let mut done = Vec::new();
         let mut notices = Vec::new();
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
-        let mut yielded_at = Instant::now();
+        let (mut yielded_at, mut next_load_at) = (Instant::now(), Instant::now());
         let mut info_changes = InfoChanges::new();
         self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
         let stopped = loop {
@@ -268,8 +268,11 @@ impl NodeLoop {
                 () = inputs.leave.cancelled(), if self.leave_deadline.is_none() => self.begin_leaving(),
                 () = tokio::time::sleep_until(wake.into()) => {}
                 _ = machine.tick() => {
-                    let load = self.services.machine.sample();
-                    self.peer.handle_machine_load(load.cpu_permille, load.memory_available_bytes);
+                    if next_load_at <= Instant::now() + MACHINE_LOAD_INTERVAL / 2 {
+                        next_load_at = Instant::now() + self.peer.membership().scale().pace(MACHINE_LOAD_INTERVAL);
+                        let load = self.services.machine.sample();
+                        self.peer.handle_machine_load(load.cpu_permille, load.memory_available_bytes);
+                    }
                     self.peer.withhold_gpus(*inputs.withheld_gpus.borrow());
                     self.peer.handle_driver(PodDriver::Container, self.services.executor.has_containers());
                     if self.services.transport.has_had_submitters() {

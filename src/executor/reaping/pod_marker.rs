@@ -19,6 +19,8 @@ use flockwork_model::id::{Actor, AttemptKey, Dot, Generation, NodeId};
 
 /// Name of the environment variable.
 const VARIABLE: &str = "FLOCKWORK_POD";
+/// How many environments are read before the marked processes among them are killed.
+const PROCESSES_AT_ONCE: usize = 64;
 
 /// Identifies one start of one node's executor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,9 +103,14 @@ pub(super) fn kill_marked_among(
     // The node itself can have a marker, if a job of its previous run restarted it.
     let myself = rustix::process::getpid();
     let (mut found, mut environments) = (Vec::new(), EnvironmentReader::default());
-    for (pid, _) in processes {
-        if pid != myself && mark_of(pid, &mut environments).is_some_and(|mark| doomed(&mark)) {
-            found.extend(kill_if(pid, &mut environments, &doomed));
+    let mut others = processes.map(|(pid, _)| pid).filter(|pid| *pid != myself).peekable();
+    let mut some = Vec::new();
+    while others.peek().is_some() || !some.is_empty() {
+        some.extend(others.by_ref().take(PROCESSES_AT_ONCE - some.len()));
+        for (pid, environment) in environments.read_some(&mut some) {
+            if mark_in(&environment).is_some_and(|mark| doomed(&mark)) {
+                found.extend(kill_if(pid, &mut environments, &doomed));
+            }
         }
     }
     found
@@ -134,7 +141,10 @@ pub(crate) fn has_marker(pid: Pid, marker: &PodMarker) -> bool {
 }
 
 pub(super) fn mark_of(pid: Pid, environments: &mut EnvironmentReader) -> Option<PodMarker> {
-    let environment = environments.read(pid)?;
+    mark_in(&environments.read(pid)?)
+}
+
+fn mark_in(environment: &[u8]) -> Option<PodMarker> {
     environment
         .split(|byte| *byte == 0)
         .filter_map(|variable| variable.strip_prefix(VARIABLE.as_bytes())?.strip_prefix(b"="))

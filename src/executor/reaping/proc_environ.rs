@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::num::NonZeroI32;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -71,24 +72,47 @@ pub(crate) struct EnvironmentReader {
 
 #[derive(Debug)]
 struct ReadingThread {
-    processes: Sender<Pid>,
-    environments: Receiver<Option<Vec<u8>>>,
+    processes: Sender<Vec<Pid>>,
+    answers: Receiver<Answer>,
+    /// The process that the thread has begun to read last.
+    latest: Arc<Mutex<Option<Pid>>>,
     thread: JoinHandle<()>,
+}
+
+/// The environments of the first processes of a list. A slow read ends the answer.
+#[derive(Debug, Default)]
+struct Answer {
+    environments: Vec<Option<Vec<u8>>>,
+    /// What the last read counts for, if it was slow.
+    slow: Option<Duration>,
+}
+
+impl Answer {
+    fn read(processes: Vec<Pid>, latest: &Mutex<Option<Pid>>) -> Self {
+        let (mut answer, first_begun) = (Self::default(), Instant::now());
+        for process in processes {
+            *latest.lock() = Some(process);
+            let (begun, environment) = (Instant::now(), read_environment(process).ok());
+            let (time, bytes) = (begun.elapsed(), environment.as_ref().map_or(0, Vec::len));
+            answer.environments.push(environment);
+            answer.slow =
+                (time >= SLOW_READ || bytes > LARGE_ENVIRONMENT_BYTES).then(|| time + TIME_PER_BYTE * bytes as u32);
+            if answer.slow.is_some() || first_begun.elapsed() >= SLOW_READ {
+                break;
+            }
+        }
+        answer
+    }
 }
 
 impl ReadingThread {
     fn start() -> Option<Self> {
-        let (processes, asked) = channel::<Pid>();
-        let (answer, environments) = channel();
-        let read_all = move || {
-            for process in asked {
-                if answer.send(read_environment(process).ok()).is_err() {
-                    return;
-                }
-            }
-        };
+        let ((processes, asked), (answer, answers)) = (channel(), channel());
+        let latest = Arc::<Mutex<_>>::default();
+        let noted = Arc::clone(&latest);
+        let read_all = move || drop(asked.iter().try_for_each(|list| answer.send(Answer::read(list, &noted))));
         let thread = std::thread::Builder::new().name("environment".to_owned()).spawn(read_all).ok()?;
-        Some(Self { processes, environments, thread })
+        Some(Self { processes, answers, latest, thread })
     }
 }
 
@@ -96,27 +120,37 @@ impl EnvironmentReader {
     /// Returns the environment of a process: `NAME=VALUE`, each with a zero byte behind it. Returns `None` if it cannot be
     /// read, or not in time. Blocks.
     pub(crate) fn read(&mut self, process: Pid) -> Option<Vec<u8>> {
-        if !may_have_environment(process) || self.skips(process) {
-            return None;
+        self.read_some(&mut vec![process]).pop().map(|(_, environment)| environment)
+    }
+
+    /// Like [`read`](Self::read), with one change of threads for many processes. Removes at least one from the list.
+    pub(crate) fn read_some(&mut self, processes: &mut Vec<Pid>) -> Vec<(Pid, Vec<u8>)> {
+        processes.retain(|process| may_have_environment(*process) && !self.skips(*process));
+        let Some(&first) = processes.first() else { return Vec::new() };
+        let asked = |reading: &ReadingThread| reading.processes.send(processes.clone()).is_ok();
+        let Some(reading) = self.thread.take().or_else(ReadingThread::start).filter(asked) else {
+            processes.remove(0);
+            return Vec::new();
+        };
+        let answer = reading.answers.recv_timeout(READ_TIMEOUT);
+        let latest = reading.latest.lock().take().unwrap_or(first);
+        let slow = answer.as_ref().map_or(Some(READ_TIMEOUT), |answer| answer.slow);
+        let skipped = slow.and_then(|_| Skipped::because_of(latest));
+        if let Some((skipped, time)) = skipped.zip(slow) {
+            *self.slow.entry(skipped).or_default() += time;
         }
-        let reading = self.thread.take().or_else(ReadingThread::start)?;
-        reading.processes.send(process).ok()?;
-        let begun = Instant::now();
-        let answer = reading.environments.recv_timeout(READ_TIMEOUT);
-        let bytes = answer.iter().flatten().map(Vec::len).sum::<usize>();
-        if (begun.elapsed() >= SLOW_READ || bytes > LARGE_ENVIRONMENT_BYTES)
-            && let Some(skipped) = Skipped::because_of(process)
-        {
-            *self.slow.entry(skipped).or_default() += begun.elapsed() + TIME_PER_BYTE * bytes as u32;
-        }
-        if let Ok(environment) = answer {
-            self.thread = Some(reading);
-            return environment;
-        }
-        let skipped = Skipped::because_of(process)?;
-        warn!(%process, "cannot read the environment of a process, to find out whether it belongs to a job");
-        left_behind().insert(skipped, reading.thread);
-        None
+        let Ok(Answer { environments, .. }) = answer else {
+            warn!(process = %latest, "cannot read the environment of a process, to find out whether it belongs to a job");
+            left_behind().extend(skipped.zip(Some(reading.thread)));
+            processes.retain(|process| *process != latest);
+            return Vec::new();
+        };
+        self.thread = Some(reading);
+        processes
+            .drain(..environments.len())
+            .zip(environments)
+            .filter_map(|(process, read)| Some((process, read?)))
+            .collect()
     }
 
     /// Whether earlier reads took too long, in this search or before.
@@ -133,7 +167,8 @@ impl EnvironmentReader {
 
 fn read_environment(process: Pid) -> io::Result<Vec<u8>> {
     let file = fs::File::open(format!("/proc/{}/environ", process.as_raw_nonzero()))?;
-    let mut environment = Vec::new();
+    // Without a capacity, the usual environment takes many reads.
+    let mut environment = Vec::with_capacity(8 << 10);
     file.take(MAX_ENVIRONMENT_BYTES).read_to_end(&mut environment)?;
     Ok(environment)
 }

@@ -19,7 +19,8 @@ use crate::pod::Pod;
 use flockwork_io::procfs::{self, Stat, Status};
 use flockwork_model::attempt::Usage;
 
-/// The time until the first sample. The time between two samples then grows by an eighth, up to [`MAX_SAMPLE_INTERVAL`].
+/// The time until the first sample. The time between two samples then doubles until it is a second. From there it grows by an
+/// eighth, up to [`MAX_SAMPLE_INTERVAL`].
 const FIRST_SAMPLE: Duration = Duration::from_millis(50);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of processes and threads after which a sample ends.
@@ -44,7 +45,7 @@ impl MemorySamples {
                 pod.activity.record(cpu_ms, tree.memory_bytes);
                 recorded_at = Instant::now();
             }
-            interval = (interval + interval / 8).min(MAX_SAMPLE_INTERVAL);
+            interval = (interval * 2).min(Duration::from_secs(1)).max(interval + interval / 8).min(MAX_SAMPLE_INTERVAL);
         }
     }
 

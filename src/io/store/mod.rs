@@ -196,6 +196,10 @@ const MAX_BLOB_BYTES: usize = flockwork_model::blob::MAX_CHECKPOINT_BYTES as usi
 /// How long the store waits without a commit before it shortens the log and frees disk space.
 const IDLE_DELAY: Duration = Duration::from_secs(1);
 
+/// The shortest time between two such clean-ups. Each needs two syncs, and a node with few slots is idle after every task.
+const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(15);
+/// A commit that deletes so many records and blobs ends that time, as does a full disk.
+const MANY_DELETIONS: usize = 32;
 /// A slower commit is logged, because every submit waits for it.
 const SLOW_COMMIT: Duration = Duration::from_secs(1);
 
@@ -446,11 +450,12 @@ pub fn parts_of(blob: BlobRef) -> u32 {
 
 /// Runs on the store's thread until the store is closed.
 fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(CommitDone)) {
+    let mut clean_up_from = Instant::now();
     loop {
         let next = if database.is_clean() {
             tasks.recv().map_err(RecvTimeoutError::from)
         } else {
-            tasks.recv_timeout(IDLE_DELAY)
+            tasks.recv_timeout(clean_up_from.saturating_duration_since(Instant::now()).max(IDLE_DELAY))
         };
         match next {
             Ok(StoreTask::ReadBlob { id, part, answer, permit }) => {
@@ -469,10 +474,18 @@ fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(
                 if took > SLOW_COMMIT {
                     warn!(number = commit.number, records = commit.put.len(), ?took, "a commit was slow");
                 }
+                if result.is_err() || commit.delete.len() + commit.drop_blobs.len() >= MANY_DELETIONS {
+                    clean_up_from = begun;
+                }
                 done(CommitDone { number: commit.number, result });
                 database.after_commit();
             }
-            Err(RecvTimeoutError::Timeout) => database.clean_up(),
+            Err(RecvTimeoutError::Timeout) => {
+                database.clean_up();
+                if database.is_clean() {
+                    clean_up_from = Instant::now() + CLEAN_UP_INTERVAL;
+                }
+            }
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }

@@ -49,8 +49,9 @@ const MAX_FRAME_MEMORY_BYTES: usize = 512 << 20;
 /// Longer frames are decoded on a blocking thread, so that they do not delay other tasks.
 const LARGE_FRAME_BYTES: usize = 256 << 10;
 /// How long a connection may be silent before the kernel checks whether the other machine still answers, and how often
-/// it then checks.
+/// it then checks. Probes notice a dead peer of a link much sooner, so there the checks only keep firewalls open.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(10);
+const LINK_KEEPALIVE_DELAY: Duration = Duration::from_secs(120);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The bytes that may wait in the kernel to be sent. A probe cannot overtake them.
 const MAX_UNSENT_BYTES: u32 = 256 << 10;
@@ -487,6 +488,9 @@ impl Handshake {
         if purpose == Purpose::Tunnel {
             // After a failure, the shorter timeout of links stays.
             let _ = rustix::net::sockopt::set_tcp_user_timeout(socket, TUNNEL_OUTAGE_MS);
+        } else {
+            // After a failure, the checks stay frequent.
+            let _ = rustix::net::sockopt::set_tcp_keepidle(socket, LINK_KEEPALIVE_DELAY);
         }
         reader.decoder_mut().set_max_frame_length(self.max_frame_bytes);
         HandshakeResult { hello, key: tls.map(|tls| tls.key), hub: None, purpose, reader, writer }
