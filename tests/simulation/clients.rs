@@ -232,6 +232,9 @@ impl World {
             spec.array = Some(Box::new(Array::of_range(format!("1-{}", self.rng.number(2..30)))));
             spec.parallel = self.rng.chance(30.0).then(|| self.rng.number(1..5) as u32);
             spec.halt = self.rng.chance(30.0).then(|| "now,fail=2".to_owned());
+            if self.rng.chance(50.0) {
+                "sleep".clone_into(&mut spec.command[0]);
+            }
         } else if self.rng.chance(0.5) && spec.require.is_empty() {
             // The owner claims such short tasks early.
             let array = Some(Box::new(Array::of_range(format!("1-{}", self.rng.number(60..150)))));

@@ -14,6 +14,7 @@ pub mod explore;
 pub mod files;
 pub mod fleet;
 pub mod flows;
+pub mod gossip;
 pub mod hooks;
 pub mod network;
 pub mod pods;

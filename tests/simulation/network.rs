@@ -3,47 +3,20 @@
 //! - Every packet takes some time. Packets of one connection keep their order unless `shuffles` is set.
 //! - A blocked direction stops a connection in both directions, but datagrams only in its own.
 //! - A machine without a running process refuses connections. A machine that is off does not answer.
-//!
-//! Gossip works as in `io/net/gossip`:
-//!
-//! - Each node holds the newest node info of all nodes. At every fourth interval it sends them to three others and gets
-//!   back what is newer there.
-//! - A node sends its own changes to three others at once. Each node that did not know an urgent change forwards it at
-//!   once.
-//! - In a large cluster, only urgent changes go to four others at once. All else waits for the rounds, in which a node
-//!   calls one other, on a fixed budget.
-//! - Node info without a new heartbeat for [`REMOVE_TIMEOUT`] is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork_model::id::{Generation, NodeId};
-use flockwork_model::member::{NodeInfo, Status};
-use flockwork_model::scale::Scale;
+use crate::gossip::GossipEntries;
+use flockwork_model::id::NodeId;
 use flockwork_model::sequence_numbers::NUMBERS_PER_RUN;
 use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::Now;
 use flockwork_model::wire::{Message, Probe};
 
 use crate::world::{SimEvent, World};
-
-/// How often a node exchanges all node info with some others.
-const GOSSIP_INTERVAL: Duration = Duration::from_millis(800);
-/// How many nodes with a fresh heartbeat get each gossip message.
-const GOSSIP_FANOUT: usize = 3;
-/// How many nodes of a large cluster get news at once.
-const NEIGHBOURS: usize = 4;
-/// How many nodes get each gossip message while the sender knows no other node.
-const ISOLATED_GOSSIP_FANOUT: usize = 16;
-/// The gossip library counts a node as silent if its heartbeat is older than this. It calls silent nodes one at a time,
-/// and more often the more of them there are. It calls several only if no node has a fresh heartbeat.
-const HEARTBEAT_TIMEOUT: Duration = GOSSIP_INTERVAL.saturating_mul(8);
-/// Node info without a heartbeat for this long is no longer forwarded.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(90);
-/// Node info without a heartbeat for this long is removed.
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The current faults of the network.
 #[derive(Debug)]
@@ -79,9 +52,6 @@ impl Default for Network {
     }
 }
 
-/// Entries of a gossip message.
-type GossipEntries = Vec<(NodeId, GossipEntry)>;
-
 impl Network {
     pub fn delivers(&self, from: usize, to: usize, by_link: bool) -> bool {
         !(self.blocked.contains(&(from, to)) || by_link && self.blocked.contains(&(to, from)))
@@ -111,7 +81,7 @@ pub enum Packet {
     /// A packet of the failure detector. It has an addressee if it travels over the connection.
     Probe { addressee: Option<u64>, from_addr: SocketAddr, probe: Probe },
     /// Node info. The receiver sends back what is newer there if `answer` is set.
-    Gossip { known: Arc<GossipEntries>, answer: bool, urgent: bool },
+    Gossip { known: Arc<GossipEntries>, answer: bool },
 }
 
 impl Packet {
@@ -126,100 +96,6 @@ impl Packet {
 
     pub fn by_link(&self) -> bool {
         self.process().is_some()
-    }
-}
-
-/// The state of one node in the gossip layer of another.
-#[derive(Debug, Clone)]
-pub struct GossipEntry {
-    generation: Generation,
-    heartbeat: u64,
-    version: u64,
-    info: Option<Arc<NodeInfo>>,
-}
-
-/// The gossip layer of one node.
-#[derive(Debug)]
-pub struct Gossip {
-    contacts: Vec<NodeId>,
-    known: BTreeMap<NodeId, (GossipEntry, Duration)>,
-}
-
-impl Gossip {
-    /// A gossip layer that knows these nodes to call.
-    pub fn new(contacts: Vec<NodeId>) -> Self {
-        Self { contacts, known: BTreeMap::new() }
-    }
-
-    fn scale(&self) -> Scale {
-        Scale(self.known.len())
-    }
-
-    fn knows_only(&self, me: NodeId) -> bool {
-        self.known.keys().all(|node| *node == me)
-    }
-
-    fn all(&self, now: Duration) -> GossipEntries {
-        let fresh = self.known.iter().filter(|(_, (_, heard_at))| now.saturating_sub(*heard_at) < FORWARD_TIMEOUT);
-        fresh.map(|(node, (known, _))| (*node, known.clone())).collect()
-    }
-
-    /// The nodes that it may call: those with a fresh heartbeat, and the silent ones. Urgent changes are not sent to
-    /// nodes that have left.
-    fn others(&self, now: Duration, me: NodeId, urgent: bool) -> (Vec<NodeId>, Vec<NodeId>) {
-        let has_left = |node: &NodeId| {
-            let info = self.known.get(node).and_then(|(known, _)| known.info.as_ref());
-            info.is_some_and(|info| info.status == Status::Left)
-        };
-        let is_called = |node: &NodeId| *node != me && !(urgent && has_left(node));
-        let others: BTreeSet<NodeId> = self.known.keys().chain(&self.contacts).copied().filter(is_called).collect();
-        let is_heard = |node: &NodeId| {
-            self.known.get(node).is_some_and(|(_, heard_at)| now.saturating_sub(*heard_at) < HEARTBEAT_TIMEOUT)
-        };
-        others.into_iter().partition(is_heard)
-    }
-
-    /// Merges the entries of another node. Returns the entries that were new here, and those that are newer here than
-    /// there.
-    fn merge(&mut self, now: Duration, me: NodeId, theirs: &[(NodeId, GossipEntry)]) -> (GossipEntries, GossipEntries) {
-        let mut news = Vec::new();
-        let mut newer_here = Vec::new();
-        let mut theirs = theirs.iter().peekable();
-        let mut unknown = Vec::new();
-        for (node, (known, heard_at)) in &mut self.known {
-            while let Some(told) = theirs.next_if(|(other, _)| other < node) {
-                unknown.push(told.clone());
-            }
-            let is_fresh = now.saturating_sub(*heard_at) < FORWARD_TIMEOUT;
-            let Some((_, told)) = theirs.next_if(|(other, _)| other == node) else {
-                if is_fresh {
-                    newer_here.push((*node, known.clone()));
-                }
-                continue;
-            };
-            let order = |known: &GossipEntry| (known.generation, known.version);
-            let beat = |known: &GossipEntry| (known.generation, known.heartbeat);
-            if is_fresh && (order(told) < order(known) || beat(told) < beat(known)) {
-                newer_here.push((*node, known.clone()));
-            }
-            if *node == me {
-                continue;
-            }
-            if beat(told) > beat(known) {
-                *heard_at = now;
-                known.heartbeat = told.heartbeat;
-            }
-            if order(told) > order(known) {
-                news.push((*node, told.clone()));
-                *known = GossipEntry { heartbeat: told.heartbeat.max(known.heartbeat), ..told.clone() };
-            }
-        }
-        unknown.extend(theirs.cloned());
-        for (node, told) in unknown {
-            news.push((node, told.clone()));
-            self.known.insert(node, (told, now));
-        }
-        (news, newer_here)
     }
 }
 
@@ -258,7 +134,8 @@ impl World {
     }
 
     /// Sends a packet, which may arrive once, twice or not at all.
-    fn transmit(&mut self, from: usize, to: usize, packet: Packet) {
+    pub(crate) fn transmit(&mut self, from: usize, to: usize, packet: Packet) {
+        self.count(|| kind_of(&packet));
         if !self.network.delivers(from, to, packet.by_link()) {
             self.note_packet(from, to, &packet, ", which is blocked");
             if packet.by_link() && self.rng.chance(5.0) {
@@ -284,6 +161,12 @@ impl World {
             *last = at;
         }
         self.schedule_at(at, SimEvent::Arrival { to, from, packet });
+    }
+
+    pub(crate) fn count(&mut self, kind: impl FnOnce() -> String) {
+        if let Some(counts) = &mut self.counts {
+            *counts.entry(kind()).or_default() += 1;
+        }
     }
 
     fn delay(&mut self) -> Duration {
@@ -348,72 +231,6 @@ impl World {
         self.transmit(from, to, Packet::Probe { addressee, from_addr, probe });
     }
 
-    /// Spreads the node's own info after a change.
-    pub fn gossip_own(&mut self, node: usize, info: NodeInfo, urgent: bool) {
-        let (me, now) = (self.nodes[node].id, self.now);
-        let Some(process) = self.nodes[node].process.as_mut() else {
-            return;
-        };
-        let before = process.gossip.known.get(&me).map_or((0, 0), |(known, _)| (known.heartbeat, known.version));
-        let own = GossipEntry {
-            generation: info.generation,
-            heartbeat: before.0 + 1,
-            version: before.1 + 1,
-            info: Some(Arc::new(info)),
-        };
-        process.gossip.known.insert(me, (own.clone(), now));
-        if urgent || process.gossip.scale().is_small() {
-            self.spread(node, vec![(me, own)], false, urgent);
-        }
-    }
-
-    pub fn gossip_tick(&mut self, node: usize) {
-        let (me, now) = (self.nodes[node].id, self.now);
-        let Some(process) = self.nodes[node].process.as_mut() else {
-            return;
-        };
-        if let Some((own, heard_at)) = process.gossip.known.get_mut(&me) {
-            own.heartbeat += 1;
-            *heard_at = now;
-        }
-        process.gossip.known.retain(|_, (_, heard_at)| now.saturating_sub(*heard_at) < REMOVE_TIMEOUT);
-        let (number, all) = (process.number, process.gossip.all(now));
-        let round = process.gossip.scale().round(GOSSIP_INTERVAL * if self.options.is_leisurely { 4 } else { 1 });
-        self.spread(node, all, true, false);
-        self.schedule(round, SimEvent::GossipTick { node, process: number });
-    }
-
-    /// Sends entries to randomly chosen nodes, as the gossip library does. While the sender knows no other node, it
-    /// calls more of them, as `io/net/gossip` does.
-    fn spread(&mut self, node: usize, known: GossipEntries, answer: bool, urgent: bool) {
-        let me = self.nodes[node].id;
-        let Some(process) = self.nodes[node].process.as_ref() else {
-            return;
-        };
-        let (heard, silent) = process.gossip.others(self.now, me, urgent);
-        let (mut candidates, silent) = if heard.is_empty() { (silent, heard) } else { (heard, silent) };
-        let for_one_of_the_silent = 100.0 * silent.len() as f64 / (candidates.len() + 1) as f64;
-        let most = match process.gossip.scale().is_small() {
-            _ if process.gossip.knows_only(me) => ISOLATED_GOSSIP_FANOUT,
-            true => GOSSIP_FANOUT,
-            false if urgent => NEIGHBOURS,
-            false => 1,
-        };
-        let mut chosen = Vec::with_capacity(GOSSIP_FANOUT + 1);
-        while let Some(one) = self.rng.pick(&candidates).filter(|_| chosen.len() < most) {
-            candidates.retain(|other| *other != one);
-            chosen.push(one);
-        }
-        if self.rng.chance(for_one_of_the_silent) {
-            chosen.extend(self.rng.pick(&silent));
-        }
-        let known = Arc::new(known);
-        let places: Vec<usize> = chosen.into_iter().filter_map(|one| self.place_of(one)).collect();
-        for to in places {
-            self.transmit(node, to, Packet::Gossip { known: Arc::clone(&known), answer, urgent });
-        }
-    }
-
     /// Delivers a packet to the running process of `node`.
     pub fn receive(&mut self, now: Now, node: usize, from: usize, packet: Packet) {
         let sender = self.nodes[from].id;
@@ -428,7 +245,7 @@ impl World {
             Packet::Probe { addressee, from_addr, probe } => {
                 self.call(node, |peer| peer.handle_probe(now, from_addr, probe, addressee.is_some()));
             }
-            Packet::Gossip { known, answer, urgent } => self.receive_gossip(now, node, from, known, answer, urgent),
+            Packet::Gossip { known, answer } => self.receive_gossip(now, node, from, &known, answer),
         }
     }
 
@@ -445,32 +262,17 @@ impl World {
             }
         }
     }
+}
 
-    fn receive_gossip(
-        &mut self,
-        now: Now,
-        node: usize,
-        from: usize,
-        known: Arc<GossipEntries>,
-        answer: bool,
-        urgent: bool,
-    ) {
-        let (me, at) = (self.nodes[node].id, self.now);
-        let Some(process) = self.nodes[node].process.as_mut() else {
-            return;
-        };
-        let (news, newer_here) = process.gossip.merge(at, me, &known);
-        let info: Vec<NodeInfo> =
-            news.iter().filter_map(|(_, known)| known.info.as_ref()).map(|info| NodeInfo::clone(info)).collect();
-        if !info.is_empty() {
-            process.peer.handle_node_infos(now, info);
+/// The name under which a packet is counted.
+fn kind_of(packet: &Packet) -> String {
+    match packet {
+        Packet::Message { message, .. } => {
+            format!("{message:?}").chars().take_while(char::is_ascii_alphabetic).collect()
         }
-        if answer && !newer_here.is_empty() {
-            self.transmit(node, from, Packet::Gossip { known: Arc::new(newer_here), answer: false, urgent: false });
-        }
-        if urgent && !news.is_empty() {
-            self.spread(node, news, false, true);
-        }
+        Packet::Storage { .. } => "Storage".to_owned(),
+        Packet::Probe { .. } => "Probe".to_owned(),
+        Packet::Gossip { .. } => "Gossip".to_owned(),
     }
 }
 

@@ -4,6 +4,7 @@
 //! first `<failures>` attempts end with exit code 1.
 //!
 //! - Each pod saves two checkpoints, posts two results and reports its output, at a quarter and at half of its time.
+//!   With `sleep` instead of `work`, it does none of this.
 //! - A checkpoint stands for a depth: the number of checkpoints that it builds on, itself included. So the start of a
 //!   pod shows whether saved work was lost.
 //! - All pods of a node end with its process.
@@ -339,7 +340,8 @@ impl World {
         if !is_idle {
             self.schedule(takes, SimEvent::PodEnds { node, process, run, end: None });
         }
-        for part in (1..=2).filter(|_| !is_follower) {
+        let sleeps = self.ledger.spec_of(job).and_then(|spec| spec.command.first()).is_some_and(|word| word == "sleep");
+        for part in (1..=2).filter(|_| !is_follower && !sleeps) {
             self.schedule(takes * part / 4, SimEvent::PodReports { node, process, run });
         }
         let event = PodEvent::Started { key, at: self.local_wall(node) };

@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::gossip::Gossip;
 use crate::restarts::{Order, Restarts};
 use flockwork_model::blob::{BlobId, BlobRef};
 use flockwork_model::config::{Config, Profile, Timing};
@@ -26,7 +27,7 @@ use flockwork_model::member::{ClusterSettings, Fingerprint, Load, NodeInfo, Part
 use flockwork_model::packed::PackedRecord;
 use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::previous_run::PreviousRunOutcomes;
-use flockwork_model::request::{Event, JobDraft, Request};
+use flockwork_model::request::{Event, EventKind, JobDraft, Request};
 use flockwork_model::resources::Resources;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Message;
@@ -35,6 +36,7 @@ use flockwork_protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::sabotage::Bug;
 use flockwork_protocol::sabotage::{PlacementBug, StorageBug};
+use flockwork_protocol::spreading::Spreading;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -42,7 +44,7 @@ use crate::attempts::Attempts;
 use crate::checkers::Findings;
 use crate::clients::{ClientRequest, Clients};
 use crate::disk::{Disk, Write};
-use crate::network::{Gossip, Network, Packet, describe};
+use crate::network::{Network, Packet, describe};
 use crate::pods::Ledger;
 use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
@@ -327,7 +329,6 @@ pub enum Trace {
     #[default]
     Off,
     Collect(String),
-    #[allow(dead_code, reason = "only the example `simulate` prints the trace")]
     Print,
 }
 
@@ -442,6 +443,8 @@ pub struct World {
     /// The events that nodes published for their clients, with the node.
     pub published_events: Vec<(usize, Event)>,
     pub trace: Trace,
+    /// The packets of each kind, and the commits. They are counted only while this is set.
+    pub counts: Option<BTreeMap<String, u64>>,
     queue: Queue,
     next_process: u64,
     next_request: u64,
@@ -477,6 +480,7 @@ impl World {
             published_events: Vec::new(),
             trace: Trace::Off,
             queue: Queue::default(),
+            counts: None,
             next_process: 1,
             next_request: 1,
             steps: 0,
@@ -765,7 +769,10 @@ impl World {
 
     fn execute_effect(&mut self, node: usize, effect: Effect) {
         match effect {
-            Effect::Commit(commit) => self.begin_write(node, commit),
+            Effect::Commit(commit) => {
+                self.count(|| "Commit".to_owned());
+                self.begin_write(node, commit);
+            }
             Effect::Send { to, message } => {
                 if let Message::Push { records, .. } = &message {
                     records.iter().for_each(|record| self.check_new_seal(node, record));
@@ -798,7 +805,14 @@ impl World {
                     assert!(is_stored, "n{node} removes the log of {key:?} before its end is on a disk");
                 }
             }
-            Effect::LogEvent(_) | Effect::DeleteJobFiles(_) | Effect::ExchangeGossip { .. } => {}
+            Effect::LogEvent(Event { kind: EventKind::Member { node: member, state, was, .. }, .. }) => {
+                self.handle_member(node, member, state, was)
+            }
+            Effect::ExchangeGossip { addr } => {
+                let other = self.nodes.iter().find(|other| other.addr == addr).map(|other| other.id);
+                self.compare_with(node, other.as_slice());
+            }
+            Effect::LogEvent(_) | Effect::DeleteJobFiles(_) => {}
         }
     }
 
@@ -919,6 +933,7 @@ impl World {
         let previous_run = PreviousRunOutcomes::default();
         let carried = self.restarts.inherit(node, number);
         carried.iter().for_each(|it| it.announce_in(&mut node_info));
+        let spreading = Spreading::new(node_info.node, config.timing.gossip_interval, seed);
         let start = PeerStart { config, node_info, has_seeds, records, known_at, blobs, members, previous_run, seed };
         let mut peer = planted(&self.options, Peer::new(self.local_now(node), start));
         carried.into_iter().for_each(|it| peer.adopt(self.local_now(node), it));
@@ -926,7 +941,7 @@ impl World {
             number,
             generation,
             peer,
-            gossip: Gossip::new(contacts),
+            gossip: Gossip::new(contacts, spreading),
             paused: false,
             paused_at: Duration::ZERO,
             stalled: Vec::new(),

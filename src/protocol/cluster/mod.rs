@@ -6,3 +6,4 @@ pub mod failure_detector;
 pub mod membership;
 pub mod ownership;
 pub mod ring;
+pub mod spreading;

@@ -2,7 +2,7 @@
 //!
 //! The `chitchat` library implements the protocol, which is Scuttlebutt (van Renesse et al., "Efficient Reconciliation
 //! and Flow Control for Anti-Entropy Protocols", LADIS 2008). Each node has a version of its own keys and copies of all
-//! others' keys. In a *comparison*, two nodes compare versions and send each other the newer keys. `spreading` decides when
+//! others' keys. In a *comparison*, two nodes compare versions and send each other the newer keys. [`Spreading`] decides when
 //! a node compares, and when it sends `news` instead.
 //!
 //! Only this module uses the library. It works around these properties of the library:
@@ -56,6 +56,7 @@ use tokio_util::task::TaskTracker;
 
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo};
+use flockwork_protocol::spreading::{INTERVALS_PER_ROUND, Spreading};
 
 use self::message_check::{CROWDED_DIGEST_BYTES, GenerationSeen, MAX_DIGEST_BYTES, NodeRun};
 pub use self::node_info::EncodeNodeInfoError;
@@ -73,13 +74,11 @@ use crate::log::{error, warn};
 /// keys of that node. Each remembered run takes space in every digest, so this time is short. The membership remembers
 /// members that are down for longer.
 const FORGET_NODE_DELAY: Duration = Duration::from_secs(180);
-/// The time between two rounds of a small cluster, as a multiple of [`GossipConfig::interval`].
-const INTERVALS_PER_ROUND: u32 = 4;
+
 /// The shortest time between two of the library's own rounds. In them it notices silent nodes, and compares with three
 /// random ones. The library cannot change this time while it runs, so `spreading` begins the frequent rounds.
 const LIBRARY_ROUND: Duration = Duration::from_secs(30);
-/// Changes that arrive within this time are reported together.
-const COALESCE_DELAY: Duration = Duration::from_millis(2);
+
 /// For how long a large cluster collects changed infos, for each member.
 const INFOS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
 /// How often a node of a small cluster reads all of the library's state. The library does not report which nodes it
@@ -205,6 +204,7 @@ struct Shared {
     published: Mutex<Keys>,
     running: Mutex<Option<Arc<ChitchatHandle>>>,
     view: Mutex<GossipView>,
+    spreading: Mutex<Spreading>,
     infos: watch::Sender<SharedInfos>,
     /// Copies of `infos`. They are made only while they have a receiver.
     copies: watch::Sender<Arc<Vec<NodeInfo>>>,
@@ -269,6 +269,7 @@ impl Gossip {
             published: Mutex::new(keys),
             running: Mutex::default(),
             view: Mutex::default(),
+            spreading: Mutex::new(Spreading::new(me.node, config.interval, rand::random())),
             infos: watch::Sender::default(),
             copies: watch::Sender::default(),
             changed_runs: Arc::default(),
@@ -358,7 +359,8 @@ impl Gossip {
             return;
         }
         self.shared.remember(&[addr]);
-        if self.shared.is_among_callers(was.is_none()) {
+        let scale = self.shared.scale();
+        if lock(&self.shared.spreading).handle_member(scale, was.is_none()) {
             self.shared.call(vec![addr]);
         }
     }
@@ -472,7 +474,7 @@ impl Shared {
         let Some(handle) = self.handle() else { return };
         self.set(&handle, keys).await;
         if urgent {
-            self.spread_urgently(NodeRun::of(handle.chitchat_id())).await;
+            self.spread_urgently(NodeRun::of(handle.chitchat_id()).into_iter().collect()).await;
         } else {
             self.own_change.notify_one();
         }
@@ -551,7 +553,7 @@ impl Shared {
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.wire.changed.notified() => sleep(COALESCE_DELAY).await,
+                () = self.wire.changed.notified() => {}
                 () = sleep_until(read_all_at) => {}
             }
             let now = tokio::time::Instant::now();
@@ -604,14 +606,16 @@ impl Shared {
         if changes.urgent {
             *lock(&self.wire.reading_compressed) = lock(&self.view).reading_compressed();
             self.wire.refers_newcomers.store(!self.scale().is_small(), Ordering::Relaxed);
-            if was_small && self.scale().is_quick() {
-                self.compare_with_some();
-            } else if was_small {
-                // This node is new in a large cluster. One comparison may not have brought all members.
-                self.compare_with_neighbour();
-            } else {
+            if !was_small {
                 self.has_news.notify_one();
+            } else if self.scale().is_small() {
+                let runs = lock(&self.view).take_news();
+                self.spread_urgently(runs).await;
+            } else {
+                self.compare(Spreading::handle_growth);
             }
+        } else if changes.info {
+            self.compare(Spreading::handle_change);
         }
         if changes.info {
             self.has_changed_infos.notify_one();

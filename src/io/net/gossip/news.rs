@@ -31,6 +31,11 @@ pub(super) fn message(operations: &[u8]) -> Vec<u8> {
     [&MAGIC.to_le_bytes()[..], &HEAD, &(operations.len() as u16).to_le_bytes(), operations, &[0]].concat()
 }
 
+/// Whether this is the last message of a comparison, and has no key. Its receiver would do nothing.
+pub(super) fn is_empty(message: &[u8]) -> bool {
+    message.strip_prefix(&MAGIC.to_le_bytes()) == Some(&[HEAD[0], HEAD[1], 0])
+}
+
 /// The operations of a message that has the form of news.
 pub(super) fn operations_in(message: &[u8]) -> Option<&[u8]> {
     let block = message.strip_prefix(&MAGIC.to_le_bytes())?.strip_prefix(&HEAD)?.strip_suffix(&[0])?;

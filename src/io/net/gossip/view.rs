@@ -16,10 +16,11 @@ use std::time::{Duration, Instant};
 
 use crate::transport::Entry;
 use flockwork_model::id::{Generation, Incarnation, NodeId};
-use flockwork_model::member::MAX_VOTES_PER_SUSPECT;
+
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::reach::Reach;
 use flockwork_model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
+use flockwork_protocol::spreading::NewsFilter;
 
 use super::message_check::NodeRun;
 use super::node_info::{self, DecodeNodeInfoError, FREQUENT, Keys, URGENT};
@@ -117,8 +118,7 @@ pub(super) struct GossipView {
     joins: Vec<NodeRun>,
     /// The number of entries in `seen` whose nodes have left.
     left: usize,
-    /// For each suspect, its latest suspected incarnation and the number of votes against it that have arrived.
-    votes_sent_on: BTreeMap<NodeId, ((Generation, Incarnation), usize)>,
+    filter: NewsFilter,
 }
 
 impl GossipView {
@@ -192,7 +192,7 @@ impl GossipView {
         for (run, before, after) in urgent_changes {
             if is_join(before.as_deref(), &after) {
                 self.joins.push(run);
-            } else if self.is_news(before.as_deref(), &after) {
+            } else if self.filter.handle_change(before.as_deref(), &after) {
                 changes.pressing = true;
                 self.news.insert(run);
             }
@@ -202,7 +202,7 @@ impl GossipView {
             if !kept {
                 changes.info |= seen.info.is_some();
                 changes.forgotten.push(seen.run.addr);
-                self.votes_sent_on.remove(&seen.run.node);
+                self.filter.forget(seen.run.node);
             }
             kept
         });
@@ -210,24 +210,6 @@ impl GossipView {
             self.left = self.seen.values().filter(|seen| seen.has_left()).count();
         }
         changes
-    }
-
-    /// Whether other nodes need a change of an urgent key at once. A withdrawn vote can wait, because its suspect has
-    /// refuted it. So can a vote against a suspect for which enough were sent on.
-    fn is_news(&mut self, before: Option<&NodeInfo>, after: &NodeInfo) -> bool {
-        let standing = |info: &NodeInfo| (info.generation, info.incarnation, info.status, info.revision);
-        let Some(before) = before.filter(|before| standing(before) == standing(after)) else { return true };
-        let mut is_news = false;
-        for (node, accused) in after.suspicions.iter().filter(|(node, vote)| before.suspicions.get(node) != Some(vote))
-        {
-            let (latest, votes) = self.votes_sent_on.entry(*node).or_insert((*accused, 0));
-            if accused > latest {
-                (*latest, *votes) = (*accused, 0);
-            }
-            *votes += usize::from(accused == latest);
-            is_news |= accused == latest && *votes <= MAX_VOTES_PER_SUSPECT;
-        }
-        is_news
     }
 
     /// Makes the joins of the latest update news, unless a comparison has brought many. Then only this node was behind.

@@ -448,7 +448,10 @@ impl chitchat::transport::Transport for Sockets {
 #[async_trait]
 impl Socket for Sockets {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.0.send(&[to], &message.serialize_to_vec());
+        let plain = message.serialize_to_vec();
+        if !news::is_empty(&plain) {
+            self.0.send(&[to], &plain);
+        }
         Ok(())
     }
 

@@ -2,8 +2,7 @@
 //!
 //! - All events run in one thread from one queue, so the same random seed gives the same run.
 //! - The simulation knows which processes run or are frozen. The checkers compare each node's view with that.
-//! - Gossip is simplified. In each round, a node and three random live members of its view exchange all that they know.
-//!   An urgent change is sent to three members at once, and each receiver that did not know it sends it to three more.
+//! - [`Spreading`] chooses the receivers of gossip. A comparison is one packet each way, and news has no pauses.
 //! - Bugs can be planted: [`Rules`] that are off in all nodes, and gossip that only forwards changes but never
 //!   compares. [`super::soak`] must detect them.
 
@@ -18,6 +17,7 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::{Membership, MembershipOutput, Protocol, Rules};
+use crate::spreading::{NewsFilter, Others, Spread, Spreading};
 use flockwork_model::config::{Config, Profile, Timing};
 use flockwork_model::features::FEATURE_LEVEL;
 use flockwork_model::id::{Generation, Incarnation, NodeId};
@@ -28,8 +28,6 @@ use flockwork_model::resources::Resources;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Probe;
 
-/// How many members receive a gossip round or an urgent change.
-const FANOUT: usize = 3;
 /// How many of the members on its disk a starting node gossips with at once.
 const MAX_START_CONTACTS: usize = 16;
 /// How many packets wait in the socket buffers of a frozen or stalled process. Further ones are lost.
@@ -52,6 +50,9 @@ pub const fn secs(secs: u64) -> Duration {
 /// The index of a machine in [`World::hosts`].
 pub type HostId = usize;
 
+/// The info of a host, with its version.
+type GossipEntry = (HostId, u64, Rc<NodeInfo>);
+
 #[derive(Debug)]
 pub struct Host {
     pub id: NodeId,
@@ -71,6 +72,8 @@ pub struct Host {
     /// The last node info that the host knows of each host, with its version.
     gossip: Vec<Option<(u64, Rc<NodeInfo>)>>,
     version: u64,
+    spreading: Spreading,
+    filter: NewsFilter,
 }
 
 impl Host {
@@ -105,6 +108,7 @@ pub enum Process {
 pub enum Delivery {
     Probe { from: SocketAddr, probe: Probe, by_link: bool },
     Gossip { from: HostId, start_number: u64, urgent: bool },
+    News(Vec<GossipEntry>),
     Refused { node: NodeId },
     LinkDown { node: NodeId },
     NoConnection { node: NodeId },
@@ -213,8 +217,9 @@ impl World {
 
     pub fn add_host(&mut self) -> HostId {
         let host = self.hosts.len();
+        let id = NodeId(0xa000_0000 + host as u32);
         self.hosts.push(Host {
-            id: NodeId(0xa000_0000 + host as u32),
+            id,
             name: format!("n{host}"),
             port: 7_000,
             settings: ClusterSettings {
@@ -231,6 +236,8 @@ impl World {
             start_number: 0,
             wake_at: None,
             gossip: Vec::new(),
+            spreading: Spreading::new(id, self.timing.gossip_interval, 0),
+            filter: NewsFilter::default(),
             version: 0,
         });
         host
@@ -248,6 +255,7 @@ impl World {
         this.start_number += 1;
         this.announced_leave = false;
         this.gossip.clear();
+        (this.spreading, this.filter) = (Spreading::new(this.id, timing.gossip_interval, seed), NewsFilter::default());
         let node_info = NodeInfo {
             node: this.id,
             name: this.name.clone(),
@@ -294,7 +302,7 @@ impl World {
                 self.gossip_with(host, peer, true);
             }
         }
-        let offset = self.gossip_round().mul_f64(self.rng.random_range(0.0..1.0));
+        let offset = self.gossip_round(host).mul_f64(self.rng.random_range(0.0..1.0));
         self.schedule(offset, Event::GossipTick { host, start_number });
         self.schedule(START_DELAY, Event::Serve { host, start_number });
         self.drain(host);
@@ -491,8 +499,8 @@ impl World {
     }
 
     /// The time between two rounds in which nodes compare all that they know.
-    fn gossip_round(&self) -> Duration {
-        self.timing.gossip_interval * 4
+    fn gossip_round(&self, host: HostId) -> Duration {
+        self.hosts[host].spreading.round(self.others(host).scale())
     }
 
     pub fn moment(&self) -> Now {
@@ -526,9 +534,12 @@ impl World {
             Event::GossipTick { host, start_number } => {
                 if self.hosts[host].start_number == start_number && self.is_running(host) {
                     if !self.network.without_comparison {
-                        self.gossip(host, false);
+                        self.compare(host, Spreading::handle_round);
+                        if self.member(host).me().status == Status::Joining {
+                            self.gossip_with(host, 0, false);
+                        }
                     }
-                    self.schedule(self.gossip_round(), Event::GossipTick { host, start_number });
+                    self.schedule(self.gossip_round(host), Event::GossipTick { host, start_number });
                 }
             }
             Event::Serve { host, start_number } => {
@@ -597,7 +608,9 @@ impl World {
             MembershipOutput::OwnInfoChanged { urgent } => {
                 self.publish(host);
                 if urgent {
-                    self.gossip(host, true);
+                    self.spread_urgently(host, &[host]);
+                } else if !self.network.without_comparison {
+                    self.compare(host, Spreading::handle_own_change);
                 }
             }
             MembershipOutput::MemberChanged { node, was, .. } => {
@@ -689,6 +702,7 @@ impl World {
                 Delivery::Refused { node } => membership.handle_refused(now, node),
                 Delivery::LinkDown { node } => membership.handle_link_down(now, node),
                 Delivery::NoConnection { node } => membership.handle_no_connection(now, node),
+                Delivery::News(entries) => self.merge(host, entries),
                 Delivery::Gossip { from, start_number, urgent } => {
                     if self.hosts[from].start_number == start_number && self.is_running(from) && !self.is_stalled(from)
                     {
@@ -711,20 +725,33 @@ impl World {
         this.remember(host, version, node_info);
     }
 
-    fn gossip(&mut self, host: HostId, urgent: bool) {
-        let Process::Running(membership) = &self.hosts[host].process else { return };
-        let own = membership.me().node;
-        let live = membership.view().values().filter(|member| member.is_live() && member.info.node != own);
-        let live: Vec<SocketAddr> = live.map(|member| member.info.cluster_addr).collect();
-        let mut addrs: Vec<SocketAddr> = rand::seq::index::sample(&mut self.rng, live.len(), FANOUT.min(live.len()))
-            .iter()
-            .map(|at| live[at])
-            .collect();
-        if membership.me().status == Status::Joining {
-            addrs.push(self.addr(0));
-        }
-        for peer in addrs.into_iter().filter_map(|addr| self.host_at(addr)).collect::<Vec<_>>() {
-            self.gossip_with(host, peer, urgent);
+    fn others(&self, host: HostId) -> Others {
+        let Process::Running(membership) = &self.hosts[host].process else { return Others::default() };
+        Others::in_view(membership.me().node, membership.view())
+    }
+
+    /// The hosts at which `host` expects these nodes.
+    fn hosts_of(&self, host: HostId, nodes: &[NodeId]) -> Vec<HostId> {
+        let Process::Running(membership) = &self.hosts[host].process else { return Vec::new() };
+        nodes.iter().filter_map(|node| self.host_at(membership.view()[node].info.cluster_addr)).collect()
+    }
+
+    fn compare(&mut self, host: HostId, event: fn(&mut Spreading, &Others) -> Vec<NodeId>) {
+        let others = self.others(host);
+        let nodes = event(&mut self.hosts[host].spreading, &others);
+        self.hosts_of(host, &nodes).into_iter().for_each(|peer| self.gossip_with(host, peer, false));
+    }
+
+    fn spread_urgently(&mut self, host: HostId, changed: &[HostId]) {
+        let others = self.others(host);
+        match self.hosts[host].spreading.handle_urgent_change(&others) {
+            Spread::Compare(nodes) => {
+                self.hosts_of(host, &nodes).into_iter().for_each(|peer| self.gossip_with(host, peer, true))
+            }
+            Spread::News(nodes) => {
+                let news = Delivery::News(self.entries(host, changed.iter().copied()));
+                self.hosts_of(host, &nodes).into_iter().for_each(|peer| self.transmit(host, peer, news.clone(), false));
+            }
         }
     }
 
@@ -738,46 +765,41 @@ impl World {
 
     /// Exchanges gossip between two hosts. If the answer is lost, only `to` learns something.
     fn exchange(&mut self, from: HostId, to: HostId, urgent: bool) {
-        let is_only_news = urgent && self.network.without_comparison;
-        let news = self.bring_up_to_date(from, to, is_only_news);
-        if news && urgent {
-            self.gossip(to, true);
+        if urgent && self.network.without_comparison {
+            return self.merge(to, self.entries(from, [from]));
         }
-        if !is_only_news && !self.is_lost(to, from) {
-            let news = self.bring_up_to_date(to, from, false);
-            if news && urgent {
-                self.gossip(from, true);
-            }
+        self.merge(to, self.entries(from, 0..self.hosts.len()));
+        if !self.is_lost(to, from) {
+            self.merge(from, self.entries(to, 0..self.hosts.len()));
             self.drain(from);
         }
     }
 
-    /// Sends all newer node infos from one host to the other. Returns whether an urgent change was among them.
-    fn bring_up_to_date(&mut self, from: HostId, to: HostId, only_its_own: bool) -> bool {
+    /// What `host` knows of these hosts.
+    fn entries(&self, host: HostId, about: impl IntoIterator<Item = HostId>) -> Vec<GossipEntry> {
+        let entry =
+            |about| self.hosts[host].gossip.get(about).cloned().flatten().map(|(version, info)| (about, version, info));
+        about.into_iter().filter_map(entry).collect()
+    }
+
+    /// Takes the entries that are newer, and sends the urgent ones on.
+    fn merge(&mut self, host: HostId, entries: Vec<GossipEntry>) {
         let now = self.moment();
-        let mut known = std::mem::take(&mut self.hosts[to].gossip);
-        known.resize(self.hosts.len(), None);
-        let (mut news, mut is_urgent) = (Vec::new(), false);
-        let sent = self.hosts[from].gossip.iter().enumerate();
-        for (about, sent) in sent.filter(|(about, _)| *about != to && (!only_its_own || *about == from)) {
-            let Some((version, node_info)) = sent else { continue };
-            let before = known[about].as_ref();
-            if before.is_none_or(|(known, _)| known < version) {
-                is_urgent |= before.is_none_or(|(_, before)| is_urgent_change(before, node_info));
-                news.push((**node_info).clone());
-                known[about] = Some((*version, Rc::clone(node_info)));
+        let (this, mut newer, mut urgent) = (&mut self.hosts[host], Vec::new(), Vec::new());
+        for (about, version, info) in entries.into_iter().filter(|(about, ..)| *about != host) {
+            let before = this.gossip.get(about).and_then(Option::as_ref);
+            if before.is_none_or(|(known, _)| *known < version) {
+                urgent.extend(this.filter.handle_change(before.map(|(_, before)| &**before), &info).then_some(about));
+                newer.push(NodeInfo::clone(&info));
+                this.remember(about, version, info);
             }
         }
-        self.hosts[to].gossip = known;
-        if let (false, Process::Running(membership)) = (news.is_empty(), &mut self.hosts[to].process) {
-            membership.handle_node_infos(now, news);
+        let (false, Process::Running(membership)) = (newer.is_empty(), &mut this.process) else { return };
+        membership.handle_node_infos(now, newer);
+        if urgent.is_empty() {
+            self.compare(host, Spreading::handle_change);
+        } else {
+            self.spread_urgently(host, &urgent);
         }
-        is_urgent
     }
-}
-
-/// Whether gossip forwards the change at once: a new generation, incarnation, status or vote.
-fn is_urgent_change(before: &NodeInfo, after: &NodeInfo) -> bool {
-    let standing = |node_info: &NodeInfo| (node_info.generation, node_info.incarnation, node_info.status);
-    standing(before) != standing(after) || before.suspicions != after.suspicions
 }
