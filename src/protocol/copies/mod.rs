@@ -11,3 +11,4 @@ pub mod replication;
 pub(crate) mod sweep;
 pub mod unlisted_holders;
 pub(crate) mod verification;
+pub(crate) mod young_tasks;

@@ -80,11 +80,11 @@ struct SendQueues {
 
 impl SendQueues {
     fn is_idle(&self, now: Moment) -> bool {
-        !self.is_busy() && self.next_handoff_at <= now
+        !self.is_busy() && self.later.is_empty() && self.next_handoff_at <= now
     }
 
     fn is_busy(&self) -> bool {
-        !self.urgent.is_empty() || !self.later.is_empty() || !self.handoff.is_empty() || self.unconfirmed > 0
+        !self.urgent.is_empty() || !self.handoff.is_empty() || self.unconfirmed > 0
     }
 
     fn is_ready(&self, now: Moment) -> bool {
@@ -203,7 +203,7 @@ impl<W> Replication<W> {
 
     /// Pushes a record that this node has changed until all `targets` have `revision` or a later one.
     pub fn spread(&mut self, now: Moment, job: ObjectId, revision: u64, targets: BTreeSet<NodeId>) {
-        self.spread_first_to(None, now, job, revision, targets);
+        self.spread_delayed(None, now, job, revision, targets);
     }
 
     /// Like [`spread`](Self::spread). If `first` names a target, the others get the record with their next push, or after
@@ -216,17 +216,29 @@ impl<W> Replication<W> {
         revision: u64,
         targets: BTreeSet<NodeId>,
     ) {
+        self.spread_delayed(first.zip(Some(self.resend_after)), now, job, revision, targets);
+    }
+
+    /// Like [`spread_first_to`](Self::spread_first_to), with the longest delay for the others.
+    pub(crate) fn spread_delayed(
+        &mut self,
+        first: Option<(NodeId, Duration)>,
+        now: Moment,
+        job: ObjectId,
+        revision: u64,
+        targets: BTreeSet<NodeId>,
+    ) {
         let spread = self.spreads.entry(job).or_insert_with(|| Spread::new(now, revision));
         spread.pushes_until_confirmed = true;
         spread.revision = revision;
         spread.set_targets(targets);
         for node in spread.missing() {
             let queues = self.queues.entry(node).or_default();
-            if first.is_none_or(|first| first == node) {
-                queues.urgent.insert(job);
-            } else {
+            if let Some((_, delay)) = first.filter(|(first, _)| *first != node) {
                 queues.later.insert(job);
-                queues.later_until.get_or_insert(now + self.resend_after);
+                queues.later_until = queues.later_until.into_iter().chain([now + delay]).min();
+            } else {
+                queues.urgent.insert(job);
             }
         }
     }
@@ -276,7 +288,10 @@ impl<W> Replication<W> {
         for job in jobs {
             let missing = self.spreads.get(job).into_iter().flat_map(Spread::missing);
             for node in missing.filter(|node| !busy.contains(node)) {
-                self.queues.entry(node).or_default().handoff.insert(*job);
+                let queues = self.queues.entry(node).or_default();
+                if !queues.later.contains(job) {
+                    queues.handoff.insert(*job);
+                }
             }
         }
     }

@@ -653,7 +653,7 @@ impl Peer {
         if self.next_comparison <= moment {
             self.next_comparison = moment + self.jittered(self.config.timing.compare_interval);
             self.update_clock(now);
-            self.compare_with_random_member();
+            self.compare_with_random_member(now);
             self.resend_overdue_objects(moment);
             let gossip_interval = self.membership.scale().for_comparisons(self.config.timing.gossip_interval);
             self.unlisted_holders.review(moment, self.membership.view(), gossip_interval);

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::copies::young_tasks;
 use flockwork_model::attempt::{LostMark, Phase};
 use flockwork_model::id::{Dot, KeyId, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, StopKind, StopRequest, Version};
@@ -86,19 +87,32 @@ impl Peer {
     /// Saves a record and pushes it to the other replicas. Returns its new revision on this node.
     pub(super) fn save_and_push(&mut self, now: Now, record: Job) -> u64 {
         let job = record.id;
-        // While more short tasks follow, their outcomes go at once only to the owner or the next replica.
-        let may_wait = self.early_claims.is_busy_with(&record) && record.state() == JobState::Succeeded;
+        let delay = self.push_delay(&record);
         let (revision, _) = self.save_record(now, Arc::new(record));
         let targets = self.targets(job);
-        let first =
-            self.ring.other_replicas(self.records.partition_of(job)).find(|node| may_wait && targets.contains(node));
-        self.replication.spread_first_to(first, now.moment, job, revision, targets);
+        let first = self.ring.other_replicas(self.records.partition_of(job)).find(|node| targets.contains(node));
+        self.replication.spread_delayed(first.zip(delay), now.moment, job, revision, targets);
         revision
+    }
+
+    /// Returns how long a change may wait for other pushes, on its way to all replicas but one.
+    fn push_delay(&self, record: &Job) -> Option<Duration> {
+        let (partition, short) = (self.records.partition_of(record.id), self.config.timing.resend_after);
+        if record.state() == JobState::Succeeded {
+            let owner = self.ring.owner(partition).and_then(|owner| self.membership.view().get(&owner));
+            let more_follow = young_tasks::has_succeeded(record) && owner.is_some_and(|it| it.info.load.backlog > 0);
+            return (more_follow || self.early_claims.is_busy_with(record)).then_some(short);
+        }
+        let is_start = young_tasks::is_start(&self.records.get(record.id)?.record(), record);
+        // Replicas compare with each other, and would find the difference.
+        is_start.then(|| if self.ring.is_replica(partition) { short } else { young_tasks::YOUTH })
     }
 
     pub(super) fn save_record(&mut self, now: Now, record: Arc<Job>) -> (u64, Version) {
         let job = record.id;
-        let before = self.records.get(job).map(|held| event_state(&held.record()));
+        let before = self.records.get(job).map(|held| held.record());
+        let is_start = before.as_ref().is_some_and(|before| young_tasks::is_start(before, &record));
+        let before = before.map(|before| event_state(&before));
         self.update_blob_references(job, &record);
         self.handle_task_change(&record);
         self.note_new_files(now, &record);
@@ -116,7 +130,7 @@ impl Peer {
         if is_urgent {
             self.storage_queue.save(job);
         } else {
-            self.storage_queue.save_by(now.moment + self.commit_delay(job, is_running), job);
+            self.storage_queue.save_by(now.moment + self.commit_delay(job, is_running && !is_start), job);
         }
         self.jobs_to_reconcile.insert(job);
         self.serve_waiting(now, Topic::Job(job));
@@ -127,10 +141,10 @@ impl Peer {
 
     /// Returns how long the commit of a task may wait for other changes. If all replicas die at once, the tasks that ended
     /// within this time run again.
-    fn commit_delay(&self, task: ObjectId, is_running: bool) -> Duration {
+    fn commit_delay(&self, task: ObjectId, may_be_awaited: bool) -> Duration {
         let is_alone = self.ring.other_replicas(self.records.partition_of(task)).next().is_none();
         // A pod may wait for the copies of its report. Other pushes must only be acknowledged before they are repeated.
-        if is_running || is_alone { SHORT_COMMIT_DELAY } else { self.config.timing.resend_after / 2 }
+        if may_be_awaited || is_alone { SHORT_COMMIT_DELAY } else { self.config.timing.resend_after / 2 }
     }
 
     /// Merges a record that node `from` sent. Returns the version of the merged record, or `None` if the received

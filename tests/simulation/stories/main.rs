@@ -1,6 +1,7 @@
 //! Tests one fault at a time in a simulated cluster, in a few lines each.
 //!
-//! Each test ends with [`World::assert_recovers`], in which all checkers check the whole world.
+//! Each test ends with [`World::assert_recovers`], in which all checkers check the whole world. With the variable `TRACE`,
+//! it prints all events.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod arrays;
@@ -14,6 +15,7 @@ mod files;
 mod flows;
 mod hooks;
 mod jobs;
+mod ledger;
 mod members;
 mod on_partition;
 mod outages;
@@ -33,7 +35,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
 
 use flockwork_simulation::story_steps::{SECOND, WAIT_TIMEOUT};
-use flockwork_simulation::world::{Options, World};
+use flockwork_simulation::world::{Options, Trace, World};
 
 /// A cluster whose nodes have found each other.
 fn cluster(nodes: usize) -> World {
@@ -42,6 +44,9 @@ fn cluster(nodes: usize) -> World {
 
 fn cluster_of(options: Options) -> World {
     let mut world = World::new(options);
+    if std::env::var_os("TRACE").is_some() {
+        world.trace = Trace::Print;
+    }
     for node in 0..world.nodes.len() {
         world.start(node);
     }

@@ -2,6 +2,8 @@
 //!
 //! - Each `compare_interval` this node compares all common partitions with one random member that has some. Ring changes and
 //!   takeovers start further comparisons.
+//! - In a large cluster, most of these comparisons leave out the partitions that have not changed here since they were equal.
+//!   If the other copy has changed, the other node asks.
 //! - Each node fetches what it is missing. If the question of another node shows a difference that this node does not
 //!   know of, this node asks back.
 //! - If a partition is equal on both nodes, pushes of its records need no further confirmation.
@@ -11,6 +13,8 @@
 //! them to the records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use rand::RngExt;
 
 use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::job::Version;
@@ -22,31 +26,39 @@ use crate::peer::Peer;
 use crate::replication::MAX_PUSH_BYTES;
 use crate::sabotage::Bug;
 
-/// For each partition and node: whether the latest comparison found its copy equal to this node's.
+/// In a large cluster, about one in so many routine comparisons includes the partitions that have not changed.
+const COMPLETE_COMPARISON_ODDS: u32 = 16;
+
+/// For each partition and node: the digest of both copies in the latest comparison, or `None` if they differed.
 #[derive(Debug, Default)]
-pub(in crate::peer) struct InSyncReplicas(BTreeMap<(Partition, NodeId), bool>);
+pub(in crate::peer) struct InSyncReplicas(BTreeMap<(Partition, NodeId), Option<Version>>);
 
 impl InSyncReplicas {
     /// Returns whether the latest comparison of `partition` with `peer` found no difference. Without a comparison:
     /// `false`.
     pub(in crate::peer) fn agrees(&self, partition: Partition, peer: NodeId) -> bool {
-        self.0.get(&(partition, peer)) == Some(&true)
+        matches!(self.0.get(&(partition, peer)), Some(Some(_)))
+    }
+
+    /// Returns whether the copies were equal with this digest. `None` without a comparison.
+    fn agrees_on(&self, partition: Partition, peer: NodeId, digest: Version) -> Option<bool> {
+        self.0.get(&(partition, peer)).map(|agreed| *agreed == Some(digest))
     }
 
     /// Returns whether the latest comparison of `partition` with `peer` found a difference. Without a comparison: `false`.
     fn differs(&self, partition: Partition, peer: NodeId) -> bool {
-        self.0.get(&(partition, peer)) == Some(&false)
+        self.0.get(&(partition, peer)) == Some(&None)
     }
 
     /// Returns the partitions that differed in the latest comparison, each with the other node.
     pub(super) fn differing(&self) -> impl Iterator<Item = (Partition, NodeId)> + '_ {
-        self.0.iter().filter(|(_, agrees)| !**agrees).map(|(key, _)| *key)
+        self.0.iter().filter(|(_, agreed)| agreed.is_none()).map(|(key, _)| *key)
     }
 
     /// Notes the result of a comparison. Returns `true` if the copies differ now and the previous comparison did not
     /// show this.
-    fn note(&mut self, partition: Partition, peer: NodeId, agrees: bool) -> bool {
-        self.0.insert((partition, peer), agrees) != Some(false) && !agrees
+    fn note(&mut self, partition: Partition, peer: NodeId, agreed: Option<Version>) -> bool {
+        self.0.insert((partition, peer), agreed) != Some(None) && agreed.is_none()
     }
 
     /// Forgets the results for `partition` with nodes that are not in `peers`.
@@ -70,7 +82,7 @@ pub(in crate::peer) struct OpenFetch {
 impl Peer {
     /// Starts a comparison with one random live member: all partitions that both should hold, and misplaced copies that
     /// the member should have.
-    pub(in crate::peer) fn compare_with_random_member(&mut self) {
+    pub(in crate::peer) fn compare_with_random_member(&mut self, now: Now) {
         if self.sabotage.has(Bug::SkipAntiEntropy) {
             return;
         }
@@ -88,9 +100,27 @@ impl Peer {
             self.compare_differing_again(&partners);
         }
         let Some(peer) = self.random_member(|member| partners.contains(&member.info.node)) else { return };
+        let is_small = self.membership.scale().is_small();
+        let is_complete = is_small || self.rng.random_ratio(1, COMPLETE_COMPARISON_ODDS);
         for partition in held.into_iter().filter(|partition| self.ring.should_keep(peer, *partition)) {
-            self.comparison.request(peer, partition, Purpose::Routine);
+            let is_tracked = |(job, _)| self.replication.is_spreading(job);
+            if !is_small && !self.ring.is_replica(partition) && self.records.in_partition(partition).all(is_tracked) {
+                // An executor has few records of a partition, and the answer would list all. A push brings back what is newer.
+                let running =
+                    self.records.in_partition(partition).filter(|(_, held)| held.runs_on(self.membership.me()));
+                running.for_each(|(job, _)| self.replication.push_once(job, peer));
+            } else if is_complete || self.may_differ(now, partition, peer) {
+                self.comparison.request(peer, partition, Purpose::Routine);
+            }
         }
+    }
+
+    fn may_differ(&self, now: Now, partition: Partition, peer: NodeId) -> bool {
+        let agrees =
+            self.in_sync_replicas.agrees_on(partition, peer, self.records.digest(partition, self.horizon(now)));
+        let has_records =
+            || self.records.count_in(partition) > 0 || self.membership.holders(partition).any(|node| node == peer);
+        agrees.map_or_else(has_records, |agrees| !agrees)
     }
 
     /// Repeats the comparisons that found a difference in a partition without open jobs. With many partners, it would take
@@ -211,13 +241,13 @@ impl Peer {
                 self.check_copies(now, job);
             }
         }
-        let shown = same.iter().map(|(p, _)| (*p, true)).chain(differed.iter().map(|p| (*p, false)));
-        for (partition, agrees) in shown {
+        let shown = same.iter().map(|(p, digest)| (*p, Some(*digest))).chain(differed.iter().map(|p| (*p, None)));
+        for (partition, agreed) in shown {
             // Ignore nodes that are no active replicas, because they will drop their copies.
             let acts = self.ring.active_replicas(partition).contains(&peer);
-            let is_news = acts && self.in_sync_replicas.note(partition, peer, agrees);
+            let is_news = acts && self.in_sync_replicas.note(partition, peer, agreed);
             if let Some(leaving) = &mut self.leaving {
-                leaving.handle_compared(partition, peer, agrees, asked_at);
+                leaving.handle_compared(partition, peer, agreed.is_some(), asked_at);
             }
             if is_news && self.ring.should_keep(peer, partition) {
                 // This node has fetched what it was missing. A second comparison shows whether the copies are equal now.

@@ -4,6 +4,7 @@
 //! - Another job runs on its owner if it fits there, and else on the next node of the ring that is below its fair share.
 //! - If one node of a job declines, the other offers are taken back.
 
+use crate::early_claims::group_of;
 use flockwork_model::bid::Bid;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
@@ -218,7 +219,12 @@ impl Dispatcher {
     /// Whether a waiting task may be claimed for `node` before a slot is free there.
     pub(crate) fn may_claim_early(&self, cx: &Context<'_>, task: ObjectId, node: NodeId) -> bool {
         let is_open = if node == cx.me.node {
-            self.holds.first().is_none() && self.reservations.passes_on_to(task)
+            let group = |job| cx.records.get(job).map(|held| group_of(&held.record()));
+            let follows_single_job = || {
+                let own = group(task);
+                cx.pods.iter().any(|pod| group(pod.job) == own)
+            };
+            self.holds.first().is_none() && (self.reservations.passes_on_to(task) || follows_single_job())
         } else {
             cx.view.get(&node).and_then(Bid::of).is_none_or(|bid| bid.holder.is_none())
         };
