@@ -138,6 +138,10 @@ pub fn explore(run: Run, trace: Trace) -> World {
         let fault_end = fault_ends.first_key_value().map(|(key, _)| *key);
         let at = fault_end.map_or(next_fault_at, |(at, _)| at.min(next_fault_at)).min(end);
         world.run_for(at.saturating_sub(world.now));
+        if run.planted.is_some() && !world.findings.violations.is_empty() {
+            // The bug is found, and a broken cluster may never come to rest.
+            return world;
+        }
         if let Some(key) = fault_end.filter(|(at, _)| *at <= world.now) {
             let fault_end = fault_ends.remove(&key).expect("it was found above");
             world.end_fault(fault_end);

@@ -7,6 +7,7 @@ use super::Peer;
 use crate::cluster::clock::{ClusterClock, TOLERANCE, distance};
 use crate::copies::old_disk::{OldDisk, Step};
 use crate::records::Records;
+use crate::sabotage::Bug;
 use flockwork_model::attempt::LostMark;
 use flockwork_model::config::Config;
 use flockwork_model::features::STORAGE_LEVEL;
@@ -75,7 +76,7 @@ impl Peer {
 
     /// Records that expire before this hour are deleted.
     pub(super) fn horizon(&self, now: Now) -> u32 {
-        self.clock.earliest(now).hour()
+        if self.sabotage.has(Bug::DropFilesAtStart) { now.wall } else { self.clock.earliest(now) }.hour()
     }
 
     pub(super) fn update_clock(&mut self, now: Now) {
