@@ -135,12 +135,12 @@ impl World {
         for node in 0..self.nodes.len() {
             self.nodes[node].disk.repair();
             self.resume(node);
-            self.drain(node, false);
             // If a leaving node could not hand off its records, they are on its disk. The node logs that, so its
             // operator starts it again.
             if !self.nodes[node].has_left || self.nodes[node].is_still_needed {
                 self.start(node);
             }
+            self.drain(node, false);
         }
         let until = self.now + RECOVERY_TIMEOUT + self.work_left();
         let mut waited_seconds = BTreeMap::new();

@@ -64,6 +64,10 @@ impl Intake {
         (self.is_open, self.was_draining) = (self.is_open || was_open, was_draining);
     }
 
+    pub(crate) fn end_drain(&mut self) {
+        self.was_draining = false;
+    }
+
     pub(crate) fn was_draining(&self) -> bool {
         self.was_draining
     }

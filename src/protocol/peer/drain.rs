@@ -31,6 +31,7 @@ impl Peer {
             (true, Status::Serving) => self.membership.set_status(now, Status::Draining),
             (false, Status::Draining) => self.membership.set_status(now, Status::Serving),
             (_, Status::ReadOnly) => self.full_disk.handle_drain(on),
+            (false, Status::Joining | Status::Restarting) => self.intake.end_drain(),
             (_, Status::Joining | Status::Restarting | Status::Serving | Status::Draining | Status::Left) => {}
         }
     }

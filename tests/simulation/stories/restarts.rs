@@ -66,3 +66,14 @@ fn either_of_two_nodes_waits_for_an_exclusive_job() {
         world.assert_first_attempts_succeed(&[job]);
     }
 }
+
+#[test]
+fn drain_can_be_ended_while_the_node_returns_from_a_restart() {
+    let mut world = cluster_of(Options::new(1, 3));
+    world.drain(0, true);
+    world.restart_under_jobs(0, false, SECOND);
+    world.poll_until_some("the node starts", |world| world.status(0).is_starting().then_some(()));
+    world.drain(0, false);
+    world.wait_until("it serves", |world| world.converged(0));
+    world.assert_recovers();
+}
