@@ -273,6 +273,7 @@ impl GossipView {
 mod tests {
     use super::*;
     use crate::gossip::node_info::tests::info as some_info;
+    use flockwork_model::member::MAX_VOTES_PER_SUSPECT;
 
     fn addr() -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], 1_000))
