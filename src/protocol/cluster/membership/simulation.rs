@@ -25,6 +25,7 @@ use flockwork_model::member::{
     ClusterSettings, Fingerprint, Load, MemberState, NodeInfo, PartitionSet, Status, WIRE_VERSION,
 };
 use flockwork_model::resources::Resources;
+use flockwork_model::scale::SMALL_CLUSTER;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Probe;
 
@@ -785,11 +786,15 @@ impl World {
     /// Takes the entries that are newer, and sends the urgent ones on.
     fn merge(&mut self, host: HostId, entries: Vec<GossipEntry>) {
         let now = self.moment();
+        let is_small = self.hosts[host].gossip.len() <= SMALL_CLUSTER;
         let (this, mut newer, mut urgent) = (&mut self.hosts[host], Vec::new(), Vec::new());
         for (about, version, info) in entries.into_iter().filter(|(about, ..)| *about != host) {
             let before = this.gossip.get(about).and_then(Option::as_ref);
             if before.is_none_or(|(known, _)| *known < version) {
-                urgent.extend(this.filter.handle_change(before.map(|(_, before)| &**before), &info).then_some(about));
+                let before = before.map(|(_, before)| &**before);
+                // A real node filters only news. A small cluster compares after every change of a vote.
+                let has_other_votes = is_small && before.is_some_and(|before| before.suspicions != info.suspicions);
+                urgent.extend((this.filter.handle_change(before, &info) || has_other_votes).then_some(about));
                 newer.push(NodeInfo::clone(&info));
                 this.remember(about, version, info);
             }
