@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use flockwork_model::blob::BlobId;
-use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::job::Version;
 use flockwork_model::member::NodeInfo;
 use flockwork_model::request::Response;
@@ -258,6 +258,14 @@ impl StorageQueue {
     pub fn is_stored(&self, job: ObjectId) -> bool {
         let carries = |batch: &CommitBatch| batch.changed.contains_key(&job);
         !carries(&self.next_batch) && !self.in_progress.as_ref().is_some_and(|(_, batch)| carries(batch))
+    }
+
+    /// Whether the start of this pod is queued, and no full disk holds it up.
+    pub(crate) fn is_about_to_start(&self, key: AttemptKey) -> bool {
+        let current = self.in_progress.iter().flat_map(|(_, batch)| &batch.waiting);
+        let mut queued = self.ready.iter().chain(current).chain(&self.next_batch.waiting);
+        !self.commits_paused
+            && queued.any(|it| matches!(it, Outgoing::Effect(Effect::StartPod(start)) if start.key == key))
     }
 
     /// Returns the records whose present state is not on disk.

@@ -144,6 +144,8 @@ impl Peer {
                     self.jobs_to_reconcile.extend(round.is_broken().then_some(job));
                 }
             }
+            // A stop would cancel the start, and only this pod collects the output of the rank that has failed.
+            RankAction::Stop if number == 0 && round.has_failure() && self.storage_queue.is_about_to_start(key) => {}
             RankAction::Stop => {
                 let is_held = self.own_ranks.entry(now.moment, key).held.take().is_some();
                 match self.pods.state(claim) {

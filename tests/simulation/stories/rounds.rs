@@ -144,3 +144,15 @@ fn job_that_can_never_fit_says_so_and_blocks_nothing() {
     world.wait_for(large, JobState::Succeeded);
     world.assert_recovers();
 }
+
+#[test]
+fn rank_0_starts_to_collect_the_output_of_a_rank_that_has_failed_at_once() {
+    let mut world = super::cluster(3);
+    world.network.stragglers = 20.0;
+    for _ in 0..100 {
+        let job = world.submit(0, Spec { nodes: Some(3), ..work(1, 1) });
+        world.wait_for(job, JobState::Failed);
+        assert!(world.ledger.runs_of(job).any(|run| run.rank.as_ref().is_some_and(|rank| rank.number == 0)));
+    }
+    world.assert_recovers();
+}
