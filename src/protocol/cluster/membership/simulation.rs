@@ -747,7 +747,7 @@ impl World {
         let others = self.others(host);
         match self.hosts[host].spreading.handle_urgent_change(&others) {
             Spread::Compare(nodes) => {
-                self.hosts_of(host, &nodes).into_iter().for_each(|peer| self.gossip_with(host, peer, true))
+                self.hosts_of(host, &nodes).into_iter().for_each(|peer| self.gossip_with(host, peer, true));
             }
             Spread::News(nodes) => {
                 let news = Delivery::News(self.entries(host, changed.iter().copied()));
