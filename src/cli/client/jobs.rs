@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::answers::{Job, JobsPage};
 use super::{Client, Request, RetrySafety};
-use crate::output::error::Failure;
+use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
 /// How long one `/wait` request waits for the end of a job before the next one.
@@ -33,7 +33,14 @@ pub(crate) async fn wait_once(client: &Client, id: &str, timeout: Option<Duratio
         let request = Request::get(format!("/v1/jobs/{id}/wait"))
             .query("timeout", poll.as_secs_f64())
             .answer_within(poll + LONG_POLL_EXTRA_TIMEOUT);
-        let answer = client.ask(&request).await?;
+        let answer = match client.ask(&request).await {
+            // Restarts in a row can cut every long poll, although the node serves in between.
+            Err(failure) if failure.kind == Kind::Unreachable => {
+                let at_once = Request::get(format!("/v1/jobs/{id}/wait")).query("timeout", 0);
+                tokio::time::timeout(LONG_POLL_EXTRA_TIMEOUT, client.ask(&at_once)).await.unwrap_or(Err(failure))?
+            }
+            answer => answer?,
+        };
         let job: Job = answer.read()?;
         let out_of_time = timeout.is_some_and(|timeout| begun.elapsed() >= timeout);
         if job.state.is_terminal() || out_of_time {
