@@ -806,7 +806,7 @@ impl World {
                 }
             }
             Effect::LogEvent(Event { kind: EventKind::Member { node: member, state, was, .. }, .. }) => {
-                self.handle_member(node, member, state, was)
+                self.handle_member(node, member, state, was);
             }
             Effect::ExchangeGossip { addr } => {
                 let other = self.nodes.iter().find(|other| other.addr == addr).map(|other| other.id);
