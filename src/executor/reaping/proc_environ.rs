@@ -83,7 +83,7 @@ struct ReadingThread {
 #[derive(Debug, Default)]
 struct Answer {
     environments: Vec<Option<Vec<u8>>>,
-    /// What the last read counts for, if it was slow.
+    /// The time that the last read counts for, if that read was slow.
     slow: Option<Duration>,
 }
 
