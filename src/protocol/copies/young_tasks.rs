@@ -30,7 +30,9 @@ pub(crate) fn has_succeeded(task: &Job) -> bool {
 /// The only attempt of a task, if no deadline, lease, rank or stop depends on its state.
 fn plain_attempt(task: &Job) -> Option<&Attempt> {
     let spec = task.spec();
-    let is_plain = task.submission.task_of.is_some()
+    // The run of a schedule has its time as its number. It has no other tasks to share a push with.
+    let is_of_array = task.submission.task_of.is_some_and(|of| of.number != task.submission.submitted_at.to_secs());
+    let is_plain = is_of_array
         && task.attempts.len() == 1
         && task.stop.is_none()
         && task.checkpoint.is_none()

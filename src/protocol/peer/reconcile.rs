@@ -98,12 +98,13 @@ impl Peer {
     /// Returns how long a change may wait for other pushes, on its way to all replicas but one.
     fn push_delay(&self, record: &Job) -> Option<Duration> {
         let (partition, short) = (self.records.partition_of(record.id), self.config.timing.resend_after);
-        if record.state() == JobState::Succeeded {
+        let before = self.records.get(record.id)?.record();
+        if record.state() == JobState::Succeeded && before.state() != JobState::Succeeded {
             let owner = self.ring.owner(partition).and_then(|owner| self.membership.view().get(&owner));
             let more_follow = young_tasks::has_succeeded(record) && owner.is_some_and(|it| it.info.load.backlog > 0);
             return (more_follow || self.early_claims.is_busy_with(record)).then_some(short);
         }
-        let is_start = young_tasks::is_start(&self.records.get(record.id)?.record(), record);
+        let is_start = young_tasks::is_start(&before, record);
         // Replicas compare with each other, and would find the difference.
         is_start.then(|| if self.ring.is_replica(partition) { short } else { young_tasks::YOUTH })
     }
