@@ -1,5 +1,6 @@
 //! Tests of job output: its order, its storage, and what is reported if some of it is lost.
 
+use flockwork::io::crash_points::CrashPoint;
 use reqwest::Method;
 use serde_json::json;
 
@@ -62,4 +63,20 @@ async fn output_lost_to_a_full_disk_is_reported_as_an_error() {
     let logs = cluster.flockwork(&[0], &["logs", id]).await;
     assert!(logs.code == Some(1) && logs.out == run.out && logs.err.contains(&message), "{}", logs.err);
     cluster.leave(0).await;
+}
+
+#[tokio::test]
+async fn output_of_an_attempt_that_is_lost_before_it_reports_its_start_is_reported_as_missing() {
+    let mut cluster = Cluster::with(3, |place| format!("--label place={place}")).await;
+    cluster.leave(2).await;
+    cluster.restart_with_crash_at(2, CrashPoint::Spawn).await;
+    cluster.sees(0, 2, "alive").await;
+    let id = cluster.submit(0, json!({"command": ["echo", "hi"], "require": {"place": "2"}})).await;
+    cluster.wait_for_crash(2).await;
+    cluster.restart(&[2]).await;
+    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+
+    let lost = cluster.flockwork(&[0], &["logs", "--attempt", "1", &id]).await;
+    assert!(lost.err.contains("stdout of attempt 1 may be missing"), "{}", lost.err);
+    assert_eq!(cluster.flockwork(&[0], &["logs", &id]).await.success(), "hi\n");
 }

@@ -589,7 +589,7 @@ impl AttemptReader {
                 }
             }
             // An attempt that never started has no output.
-            Err(error) if error.code == ErrorCode::NotFound && !self.has_started() => self.is_over = true,
+            Err(error) if error.code == ErrorCode::NotFound && !self.may_have_started() => self.is_over = true,
             // The attempt has just ended, and its output is stored with the job record.
             Err(error) if error.code == ErrorCode::NotFound && is_live && self.wait_for_recorded_end().await => {}
             Err(error) => {
@@ -679,8 +679,9 @@ impl AttemptReader {
             && self.attempt().is_some_and(|attempt| attempt.is_protected() && attempt.lost_mark().is_some())
     }
 
-    fn has_started(&self) -> bool {
-        self.attempt().is_some_and(|attempt| attempt.started_at.is_some())
+    /// A lost attempt may have run for a moment before its executor could report the start.
+    fn may_have_started(&self) -> bool {
+        self.attempt().is_some_and(|attempt| attempt.started_at.is_some() || attempt.phase() == Phase::Lost)
     }
 
     /// Returns whether the attempt has ended, and all unread output is stored with the job record. The result is false
