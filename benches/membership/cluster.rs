@@ -11,6 +11,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// Longest time until all processes have detected a fault.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest time from the last start until all processes see each other. Hundreds of them start slowly on a small machine.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(240);
 /// Delay between the starts of two processes.
 const START_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay between two measurements, so that the cluster has recovered from the last fault. It is longer after a freeze,
@@ -170,7 +172,8 @@ impl<'a> Cluster<'a> {
         let mut last = last_start;
         for place in 0..self.count {
             let others = all.iter().copied().filter(|other| *other != place).collect();
-            last = last.max(self.wait_for(0, &others, Observation::Alive(place))?.last);
+            let known = self.wait_until(last_start + JOIN_TIMEOUT, 0, &others, Observation::Alive(place))?;
+            last = last.max(known.last);
         }
         Some(last - last_start)
     }
@@ -198,7 +201,16 @@ impl<'a> Cluster<'a> {
 
     /// Waits until all `observers` have logged `what`. Ignores the first `from` collected changes.
     fn wait_for(&mut self, from: usize, observers: &BTreeSet<usize>, what: Observation) -> Option<DetectionTimes> {
-        let deadline = Instant::now() + DETECTION_TIMEOUT;
+        self.wait_until(Instant::now() + DETECTION_TIMEOUT, from, observers, what)
+    }
+
+    fn wait_until(
+        &mut self,
+        deadline: Instant,
+        from: usize,
+        observers: &BTreeSet<usize>,
+        what: Observation,
+    ) -> Option<DetectionTimes> {
         let mut missing = observers.clone();
         let mut times = Vec::new();
         let mut next = from;
