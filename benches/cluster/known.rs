@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::charts::{Chart, Line};
 use crate::nodes::{Nodes, eventually, expect};
+use crate::peers::{Beanstalkd, HyperQueue};
 use crate::submits::waiting;
 use crate::table::{Spread, Table};
 
@@ -47,7 +48,13 @@ enum JobKind {
 
 /// Measures memory per stored job, and the time until a node with these jobs is ready.
 pub fn jobs(rounds: usize, count: usize, table: &mut Table) -> anyhow::Result<()> {
-    let others = "beanstalkd 236, HyperQueue 365";
+    // beanstalkd syncs each job by itself, so it gets fewer.
+    let of_peers = [
+        ("beanstalkd", Beanstalkd::start().and_then(|server| server.memory_of_a_job(count.div_ceil(50)))),
+        ("HyperQueue", HyperQueue::start().and_then(|server| server.memory_of_a_task(count))),
+    ];
+    let of_peers = of_peers.map(|(name, bytes)| Some(format!("{name} {:.0}", table.unless_skipped(name, bytes)?)));
+    let others = &of_peers.into_iter().flatten().collect::<Vec<_>>().join(", ");
     for (which, kind) in [("waiting", JobKind::Waiting), ("ended", JobKind::Ended)] {
         let costs = measure_jobs(rounds, count, kind)?;
         if let Some(bytes) = costs.bytes_as_they_came {
@@ -181,7 +188,7 @@ pub fn sleepers(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
     thread::sleep(SETTLE_DELAY);
     let busy = watch()?;
     let bytes = (nodes.memory(0)? - memory) / PODS as f64;
-    let without = format!("{} % without them; to reach: 2", Spread::of(&idle, 2));
+    let without = format!("{} % without them", Spread::of(&idle, 2));
     let share = format!("{} % of one", Spread::of(&busy, 2));
     table.add_row("1,000 sleeping processes: the node's processor", share, &without);
     table.add_row("1,000 sleeping processes: the node's memory", format!("{:.1} kB for each", bytes / 1e3), "");

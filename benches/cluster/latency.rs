@@ -160,7 +160,7 @@ pub fn logs(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
         rates.push(read as f64 / 1e6 / begun.elapsed().as_secs_f64());
     }
     table.add_row("a line of a log, to a reader on another node", p50_p99_ms(&delays), "p50 / p99 (lines)");
-    table.add_row("a log, to one reader on another node", format!("{} MB/s", Spread::of(&rates, 0)), "to reach: 50");
+    table.add_row("a log, to one reader on another node", format!("{} MB/s", Spread::of(&rates, 0)), "");
     Ok(())
 }
 

@@ -165,12 +165,8 @@ impl Nodes {
         Pid::from_child(&self.nodes[place].process)
     }
 
-    /// Returns the proportional set size of a node in bytes: memory that it shares with other processes counts in part.
     pub fn memory(&self, place: usize) -> anyhow::Result<f64> {
-        let rollup = std::fs::read_to_string(format!("/proc/{}/smaps_rollup", self.pid(place).as_raw_nonzero()))?;
-        let line = rollup.lines().find_map(|line| line.strip_prefix("Pss:")).context("there is no Pss line")?;
-        let kilobytes: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
-        Ok(kilobytes * 1024.0)
+        memory_of(&self.nodes[place].process)
     }
 
     /// Returns the CPU time of a node, of its ended pods, and of its guard. The kernel counts it in steps of 10 ms.
@@ -233,6 +229,14 @@ impl Sub for Times {
         let (own, children) = (self.own - before.own, self.children - before.children);
         Self { own, children, guard: self.guard - before.guard }
     }
+}
+
+/// Returns the proportional set size of a process in bytes: memory that it shares with other processes counts in part.
+pub fn memory_of(process: &Child) -> anyhow::Result<f64> {
+    let rollup = std::fs::read_to_string(format!("/proc/{}/smaps_rollup", process.id()))?;
+    let line = rollup.lines().find_map(|line| line.strip_prefix("Pss:")).context("there is no Pss line")?;
+    let kilobytes: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
+    Ok(kilobytes * 1024.0)
 }
 
 /// Reads the CPU time of a process and its ended children from `/proc`. `guard` is 0.

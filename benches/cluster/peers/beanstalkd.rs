@@ -9,11 +9,11 @@ use anyhow::ensure;
 use tempfile::TempDir;
 
 use super::{JOB, Server, free_addr, rate};
-use crate::nodes::WAIT_TIMEOUT;
+use crate::nodes::{WAIT_TIMEOUT, memory_of};
 
 /// A running beanstalkd.
 pub struct Beanstalkd {
-    _server: Server,
+    server: Server,
     addr: SocketAddr,
     _dir: TempDir,
 }
@@ -26,7 +26,7 @@ impl Beanstalkd {
         let (dir, addr) = (TempDir::new()?, free_addr()?);
         let mut command = Command::new("beanstalkd");
         command.args(["-l", "127.0.0.1", "-p", &addr.port().to_string(), "-f0", "-b"]).arg(dir.path());
-        Ok(Self { _server: Server::start(&mut command, addr)?, addr, _dir: dir })
+        Ok(Self { server: Server::start(&mut command, addr)?, addr, _dir: dir })
     }
 
     pub fn connect(&self) -> anyhow::Result<Puts> {
@@ -39,6 +39,13 @@ impl Beanstalkd {
     /// Returns the durable puts per second over this number of connections.
     pub fn rate(&self, connections: usize, seconds: f64) -> anyhow::Result<f64> {
         rate(connections, seconds, || self.connect(), Puts::put)
+    }
+
+    /// Stores this number of jobs, and returns the bytes of memory that each takes.
+    pub fn memory_of_a_job(self, jobs: usize) -> anyhow::Result<f64> {
+        let (mut puts, empty) = (self.connect()?, memory_of(&self.server.0)?);
+        (0..jobs).try_for_each(|_| puts.put().map(drop))?;
+        Ok((memory_of(&self.server.0)? - empty) / jobs as f64)
     }
 }
 

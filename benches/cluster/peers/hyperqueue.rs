@@ -9,6 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::{Server, free_addr, spawn};
+use crate::nodes::memory_of;
 
 /// Environment variable with the path of the program. The default is `hq`.
 const PROGRAM: &str = "FLOCKWORK_BENCH_HQ";
@@ -17,7 +18,7 @@ const PROGRAM: &str = "FLOCKWORK_BENCH_HQ";
 pub struct HyperQueue {
     // Fields are dropped in this order: first the worker exits.
     _worker: Server,
-    _server: Server,
+    server: Server,
     dir: TempDir,
 }
 
@@ -29,7 +30,7 @@ impl HyperQueue {
         server.args(["--client-port", &client.port().to_string(), "--worker-port", &worker.port().to_string()]);
         let server = Server::start(&mut server, client)?;
         let worker = Server(spawn(hq(&dir).args(["worker", "start", "--cpus", "2"]))?);
-        Ok(Self { _worker: worker, _server: server, dir })
+        Ok(Self { _worker: worker, server, dir })
     }
 
     /// Runs a command `tasks` times. Returns the tasks per second.
@@ -47,6 +48,13 @@ impl HyperQueue {
         let jobs: Value = serde_json::from_slice(&jobs.stdout)?;
         let finished = jobs[0]["task_stats"]["finished"].as_f64().context("the array has ended too early")?;
         Ok(finished / time.as_secs_f64())
+    }
+
+    /// Submits an array whose tasks do not fit on the worker, and returns the bytes of memory that each takes.
+    pub fn memory_of_a_task(self, tasks: usize) -> anyhow::Result<f64> {
+        let empty = memory_of(&self.server.0)?;
+        self.submit(tasks, &["--cpus", "4"], &["/bin/true"])?;
+        Ok((memory_of(&self.server.0)? - empty) / tasks as f64)
     }
 
     fn submit(&self, tasks: usize, options: &[&str], command: &[&str]) -> anyhow::Result<()> {
