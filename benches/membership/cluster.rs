@@ -163,6 +163,7 @@ impl<'a> Cluster<'a> {
 
     /// Starts all processes, one after the other. Returns the time from the last start until all see each other.
     pub(crate) fn join(&mut self) -> Option<Duration> {
+        let began = Instant::now();
         for place in 0..self.count {
             self.start(place);
             self.settle(START_INTERVAL);
@@ -172,7 +173,7 @@ impl<'a> Cluster<'a> {
         let mut last = last_start;
         for place in 0..self.count {
             let others = all.iter().copied().filter(|other| *other != place).collect();
-            let known = self.wait_until(last_start + JOIN_TIMEOUT, 0, &others, Observation::Alive(place))?;
+            let known = self.wait_until(last_start + JOIN_TIMEOUT, began, &others, Observation::Alive(place))?;
             last = last.max(known.last);
         }
         Some(last - last_start)
@@ -199,25 +200,25 @@ impl<'a> Cluster<'a> {
         self.seen.push(seen);
     }
 
-    /// Waits until all `observers` have logged `what`. Ignores the first `from` collected changes.
-    fn wait_for(&mut self, from: usize, observers: &BTreeSet<usize>, what: Observation) -> Option<DetectionTimes> {
-        self.wait_until(Instant::now() + DETECTION_TIMEOUT, from, observers, what)
+    /// Waits until all `observers` have logged `what`. Ignores the lines that were logged before `since`.
+    fn wait_for(&mut self, since: Instant, observers: &BTreeSet<usize>, what: Observation) -> Option<DetectionTimes> {
+        self.wait_until(Instant::now() + DETECTION_TIMEOUT, since, observers, what)
     }
 
     fn wait_until(
         &mut self,
         deadline: Instant,
-        from: usize,
+        since: Instant,
         observers: &BTreeSet<usize>,
         what: Observation,
     ) -> Option<DetectionTimes> {
         let mut missing = observers.clone();
         let mut times = Vec::new();
-        let mut next = from;
+        let mut next = 0;
         loop {
             while let Some(seen) = self.seen.get(next) {
                 next += 1;
-                if seen.what == what && missing.remove(&seen.by) {
+                if seen.at >= since && seen.what == what && missing.remove(&seen.by) {
                     times.push((seen.at, seen.by));
                 }
             }
@@ -257,14 +258,14 @@ impl<'a> Cluster<'a> {
 
     /// Freezes a process until all others have declared it down.
     pub(crate) fn freeze(&mut self, victim: usize) -> Option<Duration> {
-        let (from, others) = (self.seen.len(), self.others(victim));
+        let others = self.others(victim);
         self.frozen.insert(victim);
         let began = Instant::now();
         self.signal(victim, Signal::STOP);
-        let known = self.wait_for(from, &others, Observation::Down(victim));
-        let from = self.seen.len();
+        let known = self.wait_for(began, &others, Observation::Down(victim));
+        let since = Instant::now();
         self.signal(victim, Signal::CONT);
-        self.wait_for(from, &others, Observation::Alive(victim));
+        self.wait_for(since, &others, Observation::Alive(victim));
         self.frozen.remove(&victim);
         self.settle(SETTLE_DELAY_AFTER_FREEZE);
         self.print_times("frozen", victim, known, began)
@@ -272,25 +273,25 @@ impl<'a> Cluster<'a> {
 
     /// Kills a process, waits until all others have declared it down, and starts it again.
     pub(crate) fn kill(&mut self, victim: usize) -> Option<Duration> {
-        let (from, others) = (self.seen.len(), self.others(victim));
+        let others = self.others(victim);
         let mut child = self.processes.remove(&victim).expect("the process runs");
         let began = Instant::now();
         child.kill().expect("the process runs");
         child.wait().expect("the process is a child of this one");
-        let known = self.wait_for(from, &others, Observation::Down(victim));
+        let known = self.wait_for(began, &others, Observation::Down(victim));
         self.start_again(victim, &others);
         self.print_times("killed", victim, known, began)
     }
 
     /// Makes a process publish an urgent change.
     pub(crate) fn change(&mut self, changed: usize) -> Option<Duration> {
-        let (from, others) = (self.seen.len(), self.others(changed));
+        let others = self.others(changed);
         let began = Instant::now();
-        self.system.change(changed, from);
-        let known = self.wait_for(from, &others, Observation::Changed(changed));
-        let from = self.seen.len();
+        self.system.change(changed, self.seen.len());
+        let known = self.wait_for(began, &others, Observation::Changed(changed));
+        let since = Instant::now();
         if self.system.change_back(changed) {
-            self.wait_for(from, &others, Observation::Alive(changed));
+            self.wait_for(since, &others, Observation::Alive(changed));
         }
         self.settle(SETTLE_DELAY);
         self.print_times("changed", changed, known, began)
@@ -298,10 +299,10 @@ impl<'a> Cluster<'a> {
 
     /// Shuts a process down in an orderly way, and starts it again.
     pub(crate) fn leave(&mut self, leaver: usize) -> Option<Duration> {
-        let (from, others) = (self.seen.len(), self.others(leaver));
+        let others = self.others(leaver);
         let began = Instant::now();
         self.signal(leaver, self.system.leave_signal());
-        let known = self.wait_for(from, &others, Observation::Left(leaver));
+        let known = self.wait_for(began, &others, Observation::Left(leaver));
         let mut child = self.processes.remove(&leaver).expect("the process runs");
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while child.try_wait().expect("the process is a child of this one").is_none() {
@@ -316,9 +317,9 @@ impl<'a> Cluster<'a> {
     }
 
     fn start_again(&mut self, place: usize, others: &BTreeSet<usize>) {
-        let from = self.seen.len();
+        let since = Instant::now();
         self.start(place);
-        self.wait_for(from, others, Observation::Alive(place));
+        self.wait_for(since, others, Observation::Alive(place));
         self.settle(SETTLE_DELAY);
     }
 
