@@ -8,7 +8,7 @@
 //!   acknowledged.
 //!
 //! ```text
-//! cargo bench --bench cluster -- [--only WORD] [--rounds 5] [--scale] [--charts docs/charts]
+//! cargo bench --bench cluster -- [--only WORD] [--rounds 5] [--scale] [--charts target/charts]
 //! ```
 #![allow(
     clippy::disallowed_methods,
@@ -61,7 +61,7 @@ struct Arguments {
     #[arg(long)]
     scale: bool,
     /// Folder for the charts that --scale draws
-    #[arg(long, default_value = "docs/charts")]
+    #[arg(long, default_value = "target/charts")]
     charts: PathBuf,
     /// Ignored; `cargo bench` passes it
     #[arg(long, hide = true)]
