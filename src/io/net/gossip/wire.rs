@@ -358,7 +358,7 @@ impl Wire {
                         && let Some(left_out) = self.refusals.admit()
                     {
                         let (node, generation) = (run.node, run.generation >> EPOCH_BITS);
-                        let reason = "its generation is more than a day in the future: correct the clocks";
+                        let reason = "its generation (start time) is over 2^36 s after 1970: correct its clock";
                         warn!(%node, generation, addr = %run.addr, left_out, reason, "ignored a node");
                     }
                     if kept_out > 0 {

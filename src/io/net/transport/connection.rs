@@ -104,7 +104,7 @@ pub(super) enum HandshakeError {
     SameId(NodeId),
     #[error("node {found} answers there instead of node {expected}")]
     OtherNode { expected: NodeId, found: NodeId },
-    #[error("the node's generation {} is more than a day in the future: correct the clocks of both machines", .0.0)]
+    #[error("the node's generation {} (its start time) is over 2^36 s after 1970: correct its clock", .0.0)]
     FutureGeneration(Generation),
     #[error("the node's generation {} is older than its known generation {}", .found.0, .known.0)]
     OlderGeneration { found: Generation, known: Generation },
