@@ -20,7 +20,7 @@ pub mod model {
 /// The decisions of a node, as state machines that do no IO.
 pub mod protocol {
     #[doc(hidden)]
-    pub use flockwork_model::{previous_run, sequence_numbers};
+    pub use flockwork_model::{previous_run, sequence_numbers, spreading};
     #[doc(inline)]
     pub use flockwork_protocol::snapshot;
     #[doc(hidden)]

@@ -10,8 +10,8 @@ use crate::network::Packet;
 use crate::world::{SimEvent, World};
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo, Status};
+use flockwork_model::spreading::{NewsFilter, Others, Spread, Spreading};
 use flockwork_model::time::Now;
-use flockwork_protocol::spreading::{NewsFilter, Others, Spread, Spreading};
 
 /// How many contacts a node calls while it knows no other node.
 const MAX_CALLS_ALONE: usize = 16;

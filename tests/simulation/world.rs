@@ -29,6 +29,7 @@ use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::request::{Event, EventKind, JobDraft, Request};
 use flockwork_model::resources::Resources;
+use flockwork_model::spreading::Spreading;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Message;
 use flockwork_protocol::client_requests::RequestId;
@@ -36,7 +37,6 @@ use flockwork_protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::sabotage::Bug;
 use flockwork_protocol::sabotage::{PlacementBug, StorageBug};
-use flockwork_protocol::spreading::Spreading;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 

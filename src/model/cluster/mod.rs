@@ -10,3 +10,4 @@ pub mod restart;
 pub mod ring;
 pub mod roster;
 pub mod scale;
+pub mod spreading;

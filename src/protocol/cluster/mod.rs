@@ -6,4 +6,3 @@ pub mod failure_detector;
 pub mod membership;
 pub mod ownership;
 pub mod ring;
-pub mod spreading;

@@ -56,7 +56,7 @@ use tokio_util::task::TaskTracker;
 
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo};
-use flockwork_protocol::spreading::{INTERVALS_PER_ROUND, Spreading};
+use flockwork_model::spreading::{INTERVALS_PER_ROUND, Spreading};
 
 use self::message_check::{CROWDED_DIGEST_BYTES, GenerationSeen, MAX_DIGEST_BYTES, NodeRun};
 pub use self::node_info::EncodeNodeInfoError;

@@ -13,7 +13,7 @@ use super::{Shared, lock, news};
 use crate::net::pause::{pause, pause_until};
 use flockwork_model::id::NodeId;
 use flockwork_model::scale::Scale;
-use flockwork_protocol::spreading::{Others, Spread, Spreading};
+use flockwork_model::spreading::{Others, Spread, Spreading};
 
 /// For how long a node collects news after it has sent some, for each member. More members cause more news.
 const NEWS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);

@@ -20,7 +20,7 @@ use flockwork_model::id::{Generation, Incarnation, NodeId};
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::reach::Reach;
 use flockwork_model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
-use flockwork_protocol::spreading::NewsFilter;
+use flockwork_model::spreading::NewsFilter;
 
 use super::message_check::NodeRun;
 use super::node_info::{self, DecodeNodeInfoError, FREQUENT, Keys, URGENT};

@@ -17,7 +17,6 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::{Membership, MembershipOutput, Protocol, Rules};
-use crate::spreading::{NewsFilter, Others, Spread, Spreading};
 use flockwork_model::config::{Config, Profile, Timing};
 use flockwork_model::features::FEATURE_LEVEL;
 use flockwork_model::id::{Generation, Incarnation, NodeId};
@@ -26,6 +25,7 @@ use flockwork_model::member::{
 };
 use flockwork_model::resources::Resources;
 use flockwork_model::scale::SMALL_CLUSTER;
+use flockwork_model::spreading::{NewsFilter, Others, Spread, Spreading};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Probe;
 

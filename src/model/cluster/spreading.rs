@@ -17,9 +17,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use flockwork_model::id::{Generation, Incarnation, NodeId};
-use flockwork_model::member::{ClusterView, MAX_VOTES_PER_SUSPECT, MemberState, NodeInfo};
-use flockwork_model::scale::{SMALL_CLUSTER, Scale};
+use crate::id::{Generation, Incarnation, NodeId};
+use crate::member::{ClusterView, MAX_VOTES_PER_SUSPECT, MemberState, NodeInfo};
+use crate::scale::{SMALL_CLUSTER, Scale};
 
 /// The time between two rounds of a small cluster, in gossip intervals.
 pub const INTERVALS_PER_ROUND: u32 = 4;
