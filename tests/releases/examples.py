@@ -61,7 +61,7 @@ def examples(
 
     python = build.venv / "bin/python"
     yield *file("embedded.rs"), partial(rust, "embedded", ["20000"], "there are 2262 primes below 20000\n")
-    tree = [str(source / "examples/chaos"), "--addr", cluster.nodes[0]["http_addr"]]
+    tree = [str(source / "examples"), "--addr", cluster.nodes[0]["http_addr"]]
     yield *file("checksum_tree.rs"), partial(rust, "checksum_tree", tree, "results are equal")
     resumable = [build.program, "run", "--", python, source / "examples/resumable.py", "100000"]
     yield *file("resumable.py"), partial(expect, cluster, resumable, "9592 primes below 100000")

@@ -20,7 +20,7 @@
 #![allow(clippy::disallowed_methods, reason = "the program prints how long it took")]
 #![allow(unreachable_pub, reason = "one program in several files")]
 
-#[path = "../benches/cluster/charts.rs"]
+#[path = "../../benches/cluster/charts.rs"]
 mod charts;
 
 use std::path::{Path, PathBuf};
