@@ -14,84 +14,60 @@
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests may read the clock and panic")]
 #![allow(unreachable_pub, reason = "this test program consists of several files")]
 
-mod browser;
-mod cluster;
-mod docker;
-mod machines;
-mod processes;
-mod program;
+mod harness;
 #[path = "../common/skip.rs"]
 mod skip;
-mod ssh_hosts;
 
+mod access;
 mod adding;
 mod arrays;
 mod autoscaling;
 mod backup;
-mod bad_input;
-mod blocking_jobs;
 mod checkpoints;
-mod clients;
-mod console;
-mod containers;
+mod commands;
+mod compat;
 mod crashes;
 mod deaths;
 mod disks;
-mod docker_faults;
 mod ends;
+mod execution;
 mod files;
-mod finding;
 mod flows;
 mod gpus;
 mod hooks;
 mod identity;
-mod job_environment;
 mod kept_work;
 mod leases;
-mod limits;
 mod local_clusters;
-mod misbehaving_jobs;
 mod mpi_and_torch;
 mod networks;
 mod node_caches;
-mod old_behaviour;
-mod options;
-mod ordinary_programs;
 mod outages;
-mod output;
-mod parallel;
 mod part_time;
 mod partitions;
-mod peer_input;
 mod placement;
 mod projects;
 mod queues;
 mod random_flows;
-mod recipes;
 mod reports;
 mod restarts;
 mod returning;
 mod rounds;
 mod scheduling;
-mod security;
 mod service_manager;
 mod services;
 mod settings;
 mod shared_home;
 mod sharing;
-mod slurm;
 mod specs;
 mod sweeps;
-mod task_names;
-mod terminal;
 mod thousand_jobs;
-mod top;
-mod tunnels;
-mod upgrades;
 
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use self::harness::{browser, cluster, docker, machines, processes, program, ssh_hosts, terminal};
 
 /// Calls `ask` every 50 ms until it returns `Ok`. Panics with the last error after `within`.
 async fn eventually<T>(what: &str, within: Duration, mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {

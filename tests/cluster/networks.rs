@@ -5,11 +5,11 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::compat::upgrades::program_of;
 use crate::machines::Machines;
 use crate::processes::signal;
 use crate::program::{CommandResult, Running};
 use crate::skip::skip;
-use crate::upgrades::program_of;
 use crate::{eventually, seconds};
 
 /// The machines behind the routers `m1` and `m2`. Both have the address 192.168.1.2.

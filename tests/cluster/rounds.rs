@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, last_attempt, text};
+use crate::compat::slurm::Site;
 use crate::files::Desk;
 use crate::processes::{long_sleep, sleepers, wait_until_gone};
-use crate::slurm::Site;
 use crate::{eventually, seconds};
 
 pub fn sorted(output: &str) -> Vec<&str> {

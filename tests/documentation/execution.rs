@@ -33,7 +33,10 @@ const NOT_RUN: [(&str, &str); 6] = [
     ("apt-get install", "changes the machine"),
     ("python3 -m venv", "downloads programs"),
     ("systemd-run ", "needs systemd"),
-    ("flockwork run --image debian:bookworm-slim --mem ", "needs Docker; tests/cluster/containers.rs runs containers"),
+    (
+        "flockwork run --image debian:bookworm-slim --mem ",
+        "needs Docker; tests/cluster/execution/containers.rs runs containers",
+    ),
 ];
 
 /// Highest number of commands that [`NOT_RUN`] may leave out. Raise it only for commands that no test can run.

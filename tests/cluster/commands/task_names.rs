@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::slurm::Site;
+use crate::compat::slurm::Site;
 
 /// Submits an array whose tasks run one at a time, as soon as the file `gate` exists.
 async fn gated_array(cluster: &Cluster, gate: &Path, array: Value) -> String {

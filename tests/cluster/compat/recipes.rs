@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use crate::cluster::Cluster;
+use crate::compat::slurm::Site;
 use crate::program::{Running, program_at};
 use crate::skip::skip;
-use crate::slurm::Site;
 
 #[tokio::test]
 async fn slurm_array_and_its_summary_run_unchanged() {

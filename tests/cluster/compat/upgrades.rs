@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
+use crate::access::peer_input::{Peer, assert_quarantined, invalid_record};
 use crate::cluster::{Cluster, JOB_TIMEOUT, text};
 use crate::files::Desk;
-use crate::peer_input::{Peer, assert_quarantined, invalid_record};
 use crate::program::{CommandResult, Running, program_at};
 use crate::{eventually, seconds};
 
@@ -361,7 +361,7 @@ async fn key_finds_the_job_that_the_previous_release_created() {
     let long = TempDir::new().unwrap();
     // Only version 0.2.0 accepts a rule that counts tasks for a list of several arrays.
     let failures = if previous() == "0.2.0" { 2 } else { 1 };
-    let long = format!("{} --halt now,fail={failures} true", crate::options::long_list(long.path()));
+    let long = format!("{} --halt now,fail={failures} true", crate::commands::options::long_list(long.path()));
     let with_braces = ["-a files --cwd {} true", "--array 1 --cwd a{} true", "--array 1 --cwd s{} true", &long];
     let others = ["--in d true", "--in own true", "-a files --in {} true", "-a blank true", "-f flow.toml --in d"];
     for options in others.into_iter().chain(with_braces) {

@@ -222,7 +222,7 @@ async fn console_counts_tasks_and_shows_what_a_node_and_a_job_use() {
     let with_long_name = cluster.add(&"W".repeat(40), None);
     cluster.restart(&[with_long_name]).await;
     let require = json!({"node": "node-0"});
-    let busy = json!({"command": ["sh", "-c", crate::top::BUSY_CHILD], "name": "busy", "require": require});
+    let busy = json!({"command": ["sh", "-c", crate::commands::top::BUSY_CHILD], "name": "busy", "require": require});
     let busy = cluster.submit(0, busy).await;
     cluster.job_where(0, &busy, |job| job["state"] == "running").await;
     let (command, name) = (json!(["sleep", long_sleep()]), "W".repeat(200));

@@ -1,0 +1,5 @@
+//! Tests who may use a node, and which input the node accepts.
+
+mod bad_input;
+pub mod peer_input;
+mod security;

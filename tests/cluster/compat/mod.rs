@@ -1,0 +1,7 @@
+//! Tests scripts and nodes of earlier releases, and the commands of Slurm and GNU parallel.
+
+mod old_behaviour;
+mod parallel;
+mod recipes;
+pub mod slurm;
+pub mod upgrades;

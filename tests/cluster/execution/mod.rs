@@ -1,0 +1,10 @@
+//! Tests how a node runs the processes and containers of a job.
+
+mod blocking_jobs;
+mod containers;
+mod docker_faults;
+mod job_environment;
+mod limits;
+mod misbehaving_jobs;
+mod ordinary_programs;
+mod output;

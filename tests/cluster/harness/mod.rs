@@ -1,0 +1,10 @@
+//! Starts and controls nodes, commands and machines for the cluster tests.
+
+pub mod browser;
+pub mod cluster;
+pub mod docker;
+pub mod machines;
+pub mod processes;
+pub mod program;
+pub mod ssh_hosts;
+pub mod terminal;
