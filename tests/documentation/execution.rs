@@ -272,7 +272,7 @@ impl Session {
         for text in texts {
             let home = self.home.path().join(format!("machine-{}", self.background.len()));
             fs::create_dir(&home).unwrap();
-            // The nodes must end with this test, so `up -d` runs like `up`. tests/cluster/local_clusters.rs tests `-d`.
+            // The nodes must end with this test, so `up -d` runs like `up`. tests/cluster/operations/local_clusters.rs tests `-d`.
             let text = text.replace("flockwork up -d", "flockwork up");
             // When standard input closes, the shell stops the nodes.
             let text = format!("{text} </dev/null & exec >&-; read -r _; kill $!; wait");

@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::cluster::{Cluster, last_attempt, send_request, text};
-use crate::disks::TinyDisk;
+use crate::faults::disks::TinyDisk;
 use crate::skip::skip;
 use crate::{eventually, seconds};
 

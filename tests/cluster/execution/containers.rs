@@ -302,6 +302,6 @@ async fn containers_are_the_ranks_of_a_round() {
     let job = cluster.ended(0, &id).await;
     assert_eq!(job["state"], "succeeded", "{job}");
     let expected = [0, 1].map(|rank| format!("[{rank}] {rank} of 2 at 127.0.0.1: 127.0.0.1 slots=2"));
-    assert_eq!(crate::rounds::sorted(&cluster.output(0, &id).await), expected);
+    assert_eq!(crate::jobs::rounds::sorted(&cluster.output(0, &id).await), expected);
     wait_until_no_containers(&docker).await;
 }

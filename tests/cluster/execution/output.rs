@@ -5,7 +5,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::cluster::Cluster;
-use crate::disks::TinyDisk;
+use crate::faults::disks::TinyDisk;
 use crate::{eventually, seconds};
 
 #[tokio::test]

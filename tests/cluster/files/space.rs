@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::Desk;
 use crate::cluster::Cluster;
-use crate::disks::TinyDisk;
+use crate::faults::disks::TinyDisk;
 use crate::machines::Machines;
 use crate::{eventually, seconds};
 

@@ -73,7 +73,7 @@ async fn changed_schedule_waits_for_the_old_run_and_stays_paused() {
 async fn script_of_the_manual_moves_or_names_each_line_of_a_crontab() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let page = include_str!("../../docs/coming-from/cron.md");
+    let page = include_str!("../../../docs/coming-from/cron.md");
     std::fs::write(desk.path("move"), page.split("```sh\n").nth(1).unwrap().split("```").next().unwrap()).unwrap();
     let crontab = "# comment\nCRON_TZ=Asia/Tokyo\nDIR = \"/my data\"\n\n@daily one *\n  0 3 * * 1-5\tdate +\\%F\n\
         0 9 * * 6 two\n0 9 * * 6 two\n@reboot start\nMAILTO=me\n0 1 * * * mail%text\n61 * * * * wrong";

@@ -1,6 +1,11 @@
 //! Tests stored files: the inputs of jobs, and what jobs leave.
 
+mod checkpoints;
+mod ends;
+mod kept_work;
 mod large_trees;
+mod node_caches;
+mod projects;
 mod space;
 mod trees;
 
@@ -11,7 +16,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::cluster::{Cluster, last_attempt, send_request};
-use crate::disks::TinyDisk;
+use crate::faults::disks::TinyDisk;
 use crate::program::{CommandResult, Running, program_at};
 
 /// A directory in which a user types commands for a cluster.

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::{last_attempt, text};
 use crate::docker::find;
-use crate::networks::Network;
+use crate::members::networks::Network;
 use crate::skip::skip;
 use crate::{eventually, seconds};
 

@@ -1,0 +1,9 @@
+//! Tests that jobs survive failures of nodes, disks and networks.
+
+mod crashes;
+mod deaths;
+pub mod disks;
+mod leases;
+mod outages;
+mod partitions;
+mod thousand_jobs;

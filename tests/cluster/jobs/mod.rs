@@ -1,0 +1,12 @@
+//! Tests the kinds of jobs: arrays, schedules, flows, hooks, services and jobs on several nodes.
+
+mod arrays;
+mod flows;
+mod hooks;
+mod mpi_and_torch;
+mod random_flows;
+pub mod rounds;
+mod services;
+mod settings;
+mod specs;
+mod sweeps;

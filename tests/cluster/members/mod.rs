@@ -1,0 +1,8 @@
+//! Tests how nodes find and recognize each other, and what they report about the cluster.
+
+mod identity;
+pub mod networks;
+mod part_time;
+mod reports;
+mod returning;
+mod shared_home;

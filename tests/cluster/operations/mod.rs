@@ -1,0 +1,8 @@
+//! Tests how operators start, grow, restart and back up a cluster.
+
+mod adding;
+mod autoscaling;
+mod backup;
+mod local_clusters;
+mod restarts;
+mod service_manager;
