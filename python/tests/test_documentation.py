@@ -29,7 +29,7 @@ def test_programs_print_what_the_page_shows(page: str, tmp_path: Path, monkeypat
 
 @pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 def test_make_runs_its_commands_as_jobs(client: object, tmp_path: Path) -> None:
-    text = dict(blocks("make.md"))
+    text = dict(blocks("workflow-tools.md")[:2])
     (tmp_path / "Makefile").write_text(text["make"])
     for name in "abc":
         (tmp_path / f"{name}.txt").write_text(name)
