@@ -486,7 +486,9 @@ fn every_example_test_and_benchmark_exists() {
                 let Some(at) = words.iter().position(|word| word == option) else { continue };
                 let path = Path::new(folder).join(&words[at + 1]);
                 let places = [".", "src/model", "tests/simulation"].map(|package| root().join(package).join(&path));
-                let exists = places.iter().any(|place| place.is_dir() || place.with_extension("rs").exists());
+                let tool = root().join("tests/tools").join(&words[at + 1]);
+                let is_target = |place: &PathBuf| place.is_dir() || place.with_extension("rs").exists();
+                let exists = places.iter().any(is_target) || (option == "--example" && is_target(&tool));
                 assert!(exists, "{}: {} does not exist", page.path.display(), path.display());
             }
         }
