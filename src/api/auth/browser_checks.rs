@@ -157,13 +157,22 @@ fn is_of_machine(name: &str) -> bool {
     is_localhost(name) || name.parse::<IpAddr>().is_ok()
 }
 
-/// Returns whether `authority` (a host, perhaps with a port) is an IP address, `localhost` or one of `names`.
+/// Returns whether `authority` (a host, perhaps with a port) is an IP address, `localhost`, the host name or one of `names`.
 fn is_allowed(authority: &str, names: &[String]) -> bool {
     host_of(authority).is_some_and(|host| {
         host.eq_ignore_ascii_case("localhost")
             || host.parse::<IpAddr>().is_ok()
+            || is_host_name(host)
             || names.iter().any(|name| name.strip_suffix('.').unwrap_or(name).eq_ignore_ascii_case(host))
     })
+}
+
+/// Whether `name` is the host name of this machine, with or without the domain that the kernel knows.
+fn is_host_name(name: &str) -> bool {
+    let system = rustix::system::uname();
+    let full = system.nodename().to_string_lossy();
+    let short = full.split('.').next().unwrap_or_default();
+    !name.is_empty() && (name.eq_ignore_ascii_case(&full) || name.eq_ignore_ascii_case(short))
 }
 
 /// Returns the host in `authority`, without its port and without a dot at the end. Returns `None` if `authority` is
