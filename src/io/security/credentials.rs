@@ -296,6 +296,15 @@ impl Credentials {
         self.signature_checks.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn cluster(&self) -> KeyId {
+        self.roster().cluster()
+    }
+
+    /// Whether the cluster has ever admitted another node that is not revoked.
+    pub(crate) fn has_other_members(&self) -> bool {
+        self.roster().member_count() > 1
+    }
+
     /// The size of the cluster, by the nodes that were ever admitted and not revoked.
     pub(crate) fn scale(&self) -> Scale {
         Scale(self.roster().member_count())

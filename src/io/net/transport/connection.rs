@@ -118,6 +118,14 @@ pub(super) enum HandshakeError {
     /// The other node does not admit this one.
     #[error("{0}")]
     NotAdmittedThere(String),
+    /// A node has founded a cluster at an address that the members of another one call. The usual advice for a caller would
+    /// move all those members into the empty cluster.
+    #[error(
+        "the node at {addr} has cluster {}, but a node of cluster {} expects a member there. If {addr} has lost its data: \
+         stop it, delete the file `roster` in its data directory, and start it with the command that `flockwork invite` \
+         prints on {member}", founded.short(), calling.short()
+    )]
+    FoundedAnew { addr: SocketAddr, founded: KeyId, member: SocketAddr, calling: KeyId },
     #[error("the node there uses --insecure, and this node does not: use the same setting on all nodes")]
     Plaintext,
     #[error(
@@ -175,6 +183,7 @@ impl HandshakeError {
             | Self::NotAHello(_)
             | Self::NotAdmitted(_)
             | Self::NotAdmittedThere(_)
+            | Self::FoundedAnew { .. }
             | Self::Plaintext
             | Self::Ciphertext
             | Self::Connect(_)
@@ -329,6 +338,10 @@ impl Handshake {
             && let (Some(credentials), Some(tls), Some(credential)) = (&self.credentials, &channel.tls, &credential)
             && let Some(reason) = &credential.refusal
         {
+            let (founded, calling) = (credential.cluster, credentials.cluster());
+            if founded != calling && credentials.has_other_members() {
+                return Err(HandshakeError::FoundedAnew { addr, founded, member: self.hello.cluster_addr, calling });
+            }
             credentials.handle_refusal(tls.key, credential.clone());
             return Err(HandshakeError::NotAdmittedThere(reason.clone()));
         }
@@ -351,6 +364,12 @@ impl Handshake {
             }
             let checked = self.check_credential(&channel, &hello, credential.as_ref(), self.check_hello(&hello));
             self.greet(&mut channel, checked.as_ref().err()).await?;
+            if let Err(HandshakeError::NotAdmitted(NotAdmitted::OtherCluster { ours, theirs })) = checked
+                && self.credentials.as_ref().is_some_and(|credentials| !credentials.has_other_members())
+            {
+                let (addr, member) = (self.hello.cluster_addr, hello.cluster_addr);
+                return Err(HandshakeError::FoundedAnew { addr, founded: ours, member, calling: theirs });
+            }
             checked.map(|()| (channel, hello))
         };
         let (channel, hello) = timeout(self.hello_within, greeting).await.map_err(|_| HandshakeError::Silent)??;

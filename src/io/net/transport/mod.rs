@@ -271,10 +271,20 @@ pub async fn ask_who_listens(config: &TransportConfig, addr: SocketAddr, within:
         Ok(Ok(greeted)) => Listener::Node(greeted.hello.node),
         Ok(Err(HandshakeError::Ourselves)) => Listener::Itself,
         Ok(Err(HandshakeError::SameId(_))) => Listener::Duplicate,
-        Ok(Err(refusal @ (HandshakeError::NotAdmitted(_) | HandshakeError::NotAdmittedThere(_)))) => {
-            Listener::NotAdmitted(refusal.to_string())
-        }
+        Ok(Err(
+            refusal @ (HandshakeError::NotAdmitted(_)
+            | HandshakeError::NotAdmittedThere(_)
+            | HandshakeError::FoundedAnew { .. }),
+        )) => Listener::NotAdmitted(refusal.to_string()),
         Ok(Err(refusal)) if refusal.is_connection_refused() => Listener::NoPeer("connection refused".to_owned()),
+        Ok(Err(refusal)) if refusal.is_closed_early() => {
+            let advice = if config.credentials.is_some() {
+                "if the node there uses --insecure, start this one with --insecure too"
+            } else {
+                "if the node there is encrypted, run `flockwork invite` there, which prints the command for this machine"
+            };
+            Listener::NoPeer(format!("the connection was closed at once; {advice}"))
+        }
         Ok(Err(refusal)) => Listener::NoPeer(refusal.to_string()),
         Err(_) => Listener::NoPeer("no answer".to_owned()),
     }
