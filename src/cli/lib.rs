@@ -506,8 +506,11 @@ fn perform<'a>(
                 return add::own_machine::uninstall(session);
             }
             let starts = !args.install && args.check_restart.is_none();
-            let settle = if starts { options::NodePlan::for_start } else { options::NodePlan::settle };
-            let plan = settle(&args.settings, matches, sources)?;
+            let plan = if starts {
+                options::NodePlan::for_start(args, matches, sources).await?
+            } else {
+                options::NodePlan::settle(&args.settings, matches, sources)?
+            };
             if args.install {
                 return add::own_machine::install(session, &plan, matches);
             }

@@ -1,9 +1,9 @@
 //! Finds out at the start whether other machines can dial the node, and follows a change of the machine's address.
 //!
-//! Neither happens on loopback, or if the user has named the address with `advertise`.
+//! Neither happens if the user has named the address with `advertise`. A node on loopback follows no change. If its cluster
+//! has other machines, it counts as a node that cannot be dialled, because its address means another node there.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,7 +16,7 @@ use crate::handle::Handle;
 use flockwork_io::datagram::Datagrams;
 use flockwork_io::gossip::Gossip;
 use flockwork_io::log::{info, warn};
-use flockwork_io::machine::own_ip_towards;
+use flockwork_io::routes::{has_address, own_ip_towards};
 use flockwork_io::store::Loaded;
 use flockwork_io::transport::{Dialled, Transport, ask_to_be_dialled};
 use flockwork_model::features::RELAYS_LEVEL;
@@ -34,6 +34,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Returns the reach of a node that listens at `bound`, if other machines cannot dial it there. Without a verdict of a
 /// member, that of the last start holds.
 pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) -> Option<Reach> {
+    if bound.ip().is_loopback() {
+        let reach = Reach { listens_at: bound, first_ip: bound.ip(), router: None, hubs: Vec::new() };
+        return may_meet_other_machines(seeds, loaded).await.then_some(reach);
+    }
     let last = loaded.identity.last_cluster_addr;
     let within = if last.is_some() { LATER_TIMEOUT } else { FIRST_TIMEOUT };
     let members = loaded.members.iter().filter(|member| member.node != loaded.identity.node);
@@ -60,6 +64,19 @@ pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) 
     Some(Reach { listens_at: bound, first_ip: bound.ip(), router, hubs: Vec::new() })
 }
 
+/// Whether a seed or a known member is outside loopback, or whether only names without an address are known.
+async fn may_meet_other_machines(seeds: &[String], loaded: &Loaded) -> bool {
+    let members = loaded.members.iter().filter(|member| member.node != loaded.identity.node);
+    let mut known: Vec<SocketAddr> =
+        members.map(|member| member.cluster_addr).filter(|addr| node_of_alias(*addr).is_none()).collect();
+    let resolved = join_all(seeds.iter().map(|seed| timeout(FIRST_TIMEOUT, tokio::net::lookup_host(seed)))).await;
+    known.extend(resolved.into_iter().filter_map(|found| found.ok()?.ok()?.next()));
+    if known.is_empty() {
+        return !seeds.is_empty();
+    }
+    known.iter().any(|addr| !addr.ip().is_loopback() && !addr.ip().is_unspecified())
+}
+
 /// Moves the node to the machine's new address whenever its present one is gone. `bound` is the address of its start,
 /// which it takes again if that returns. Never returns.
 pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Gossip, handle: Handle) {
@@ -67,9 +84,9 @@ pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Goss
     let (mut present, mut _listening) = (bound.ip(), CancellationToken::new().drop_guard());
     loop {
         sleep(CHECK_INTERVAL).await;
-        let next = if is_own(bound.ip()) {
+        let next = if has_address(bound) {
             bound.ip()
-        } else if is_own(present) {
+        } else if has_address(SocketAddr::new(present, 0)) {
             present
         } else {
             successor(SocketAddr::new(present, bound.port()), &gossip).unwrap_or(present)
@@ -96,11 +113,6 @@ pub(super) async fn follow(bound: SocketAddr, transport: Transport, gossip: Goss
         // The HTTP server moves with the next snapshot. If the loop is too busy now, its timer makes one.
         let _ = handle.fresh_snapshot().await;
     }
-}
-
-/// Whether the machine has this address. Another error says nothing, so the node stays where it is.
-pub fn is_own(ip: IpAddr) -> bool {
-    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
 /// The address from which the machine now reaches a member, or the network of its address `gone`.

@@ -24,6 +24,7 @@ pub struct NodeBuilder {
     pub(crate) ignores_gpu_state: bool,
     pub(crate) max_ttl: Duration,
     pub(crate) inherited_env: Vec<String>,
+    pub(crate) waits_for_seed: bool,
     pub(crate) restart_orders: Option<mpsc::Sender<Order>>,
     pub(crate) inheritance: Option<Inheritance>,
 }
@@ -38,6 +39,7 @@ impl NodeBuilder {
             ignores_gpu_state: false,
             max_ttl: Duration::ZERO,
             inherited_env: Vec::new(),
+            waits_for_seed: false,
             restart_orders: None,
             inheritance: None,
         }
@@ -72,6 +74,12 @@ impl NodeBuilder {
     /// Names further variables of this process that all jobs get, unless they set them.
     pub fn inherit_env(self, inherited_env: Vec<String>) -> Self {
         Self { inherited_env, ..self }
+    }
+
+    /// Lets the first start of a secure node wait until a seed answers, instead of founding a cluster.
+    #[doc(hidden)]
+    pub fn wait_for_seed(self, waits_for_seed: bool) -> Self {
+        Self { waits_for_seed, ..self }
     }
 
     /// Passes orders to restart on to the program. With an `inheritance`, this start is the result of one.

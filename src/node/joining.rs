@@ -5,27 +5,59 @@
 //! - Nodes that found a cluster together have all statements. They start even if no other node answers.
 //! - If a member refuses the node, the node does not start. Otherwise a new machine without an invite would silently
 //!   serve as a cluster of its own.
+//! - For the same reason, such a machine can wait for a seed that is silent.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::StartError;
+use flockwork_io::log::warn;
 use flockwork_io::transport::{Listener, TransportConfig, ask_who_listens};
 
 /// How long a seed may take to answer, for a node that can also start without an answer.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a seed may take to answer, for a node that needs the answer.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two calls of a node that waits for a seed.
+const CALL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Calls all `seeds` at once, unless the node has been in the cluster before.
-pub(super) async fn join(transport: &TransportConfig, seeds: &[String]) -> Result<(), StartError> {
+/// Asks the `seeds` for admission, unless the node has been in the cluster before.
+pub(super) async fn join(
+    transport: &TransportConfig,
+    seeds: &[String],
+    waits_for_seed: bool,
+) -> Result<(), StartError> {
     let Some(credentials) = transport.credentials.as_ref().filter(|credentials| credentials.is_new()) else {
         return Ok(());
     };
-    let within = if credentials.is_admitted() { SHORT_TIMEOUT } else { LONG_TIMEOUT };
+    let can_start_alone = credentials.is_admitted() && !waits_for_seed;
+    let within = if can_start_alone { SHORT_TIMEOUT } else { LONG_TIMEOUT };
+    let mut reported = String::new();
+    loop {
+        match ask_all(transport, seeds, within).await {
+            Err(StartError::NoMember(_)) if can_start_alone => return Ok(()),
+            Err(StartError::NoMember(reasons)) if waits_for_seed => {
+                if reasons != reported {
+                    let seeds = seeds.join(",");
+                    warn!(
+                        "waiting for a seed, because this node has no invite: {reasons}. For a new cluster, get one INVITE from \
+                         `flockwork invite --new-cluster {seeds}`, and run on every machine: \
+                         FLOCKWORK_JOIN=INVITE flockwork node --seed {seeds}"
+                    );
+                    reported = reasons;
+                }
+                sleep(CALL_INTERVAL).await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
+/// Calls all `seeds` at once.
+async fn ask_all(transport: &TransportConfig, seeds: &[String], within: Duration) -> Result<(), StartError> {
     let answers = join_all(seeds.iter().map(|seed| ask(transport, seed, within))).await;
     let answers: Vec<(&String, Listener)> = seeds.iter().zip(answers).collect();
     if answers.iter().any(|(_, answer)| matches!(answer, Listener::Node(_))) {
@@ -35,9 +67,6 @@ pub(super) async fn join(transport: &TransportConfig, seeds: &[String]) -> Resul
         if let Listener::NotAdmitted(reason) = answer {
             return Err(StartError::NotAdmitted(format!("{seed}: {reason}")));
         }
-    }
-    if credentials.is_admitted() {
-        return Ok(());
     }
     let reasons = answers.iter().map(|(seed, answer)| match answer {
         Listener::NoPeer(reason) => format!("{seed} ({reason})"),

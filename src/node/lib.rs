@@ -58,6 +58,7 @@ use flockwork_io::gossip::{Gossip, GossipConfig, GossipError};
 use flockwork_io::gpu_state::GpuState;
 use flockwork_io::machine::{DiskSpace, Machine, hostname};
 use flockwork_io::node_options::NodeOptions;
+use flockwork_io::routes::has_address;
 use flockwork_io::store::{CommitDone, Loaded, Store, StoreError, lock_dir};
 use flockwork_io::transport::{Listener, Transport, TransportConfig, ask_who_listens};
 use flockwork_model::config::Config;
@@ -75,7 +76,6 @@ use flockwork_protocol::membership::explain_duplicate;
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::snapshot::QuarantinedRecord;
 
-pub use address::is_own as has_address;
 pub use builder::NodeBuilder;
 use files::ClusterFiles;
 use flockwork_io::log::warn;
@@ -243,6 +243,7 @@ impl Node {
             max_ttl,
             ignores_gpu_state,
             inherited_env,
+            waits_for_seed,
             restart_orders,
             inheritance,
         } = builder;
@@ -267,7 +268,8 @@ impl Node {
 
         let (store, loaded, commits_done) = open_store(&options, &clock, inheritance.is_some()).await?;
         let finds_address = options.advertise.is_none() && !bound.ip().is_loopback();
-        let reach = if finds_address { address::check(bound, &options.seeds, &loaded).await } else { None };
+        let reach =
+            if options.advertise.is_none() { address::check(bound, &options.seeds, &loaded).await } else { None };
         let naming = Naming::new(&loaded, options.name.is_some(), hostname().as_deref());
         let (identity, name) = (loaded.identity, naming.name());
         let cluster_addr = if reach.is_some() { alias(identity.node, bound.port()) } else { dialled_at };
@@ -297,7 +299,7 @@ impl Node {
         {
             return Err(StartError::Duplicate { node: identity.node, addr });
         }
-        joining::join(&transport_config, &options.seeds).await?;
+        joining::join(&transport_config, &options.seeds, waits_for_seed).await?;
         if let Some(credentials) = &credentials {
             credentials.store()?;
         }
@@ -458,7 +460,7 @@ impl Node {
         let (to_loop, restart_commands) = mpsc::unbounded_channel();
         let lost_address = identity
             .last_cluster_addr
-            .filter(|addr| finds_address && node_of_alias(*addr).is_none() && !has_address(addr.ip()));
+            .filter(|addr| finds_address && node_of_alias(*addr).is_none() && !has_address(*addr));
         let restarts = restart_orders.map(|_| Restarts {
             commands: to_loop,
             executor: services.executor.clone(),

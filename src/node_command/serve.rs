@@ -56,7 +56,8 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     }
     private::create_dir(&plan.data_dir.value, Access::Passage)
         .map_err(|error| failed(format!("cannot create the directory {}: {error}", plan.data_dir.value.display())))?;
-    let cannot_listen = |error| failed(format!("cannot listen for clients on {}: {error}", plan.http.value));
+    let cannot_listen =
+        |error| listen_failure(plan, format!("cannot listen for clients on {}: {error}", plan.http.value), &error);
     let (listeners, owns_localhost) = match &inherited {
         Some((carried, files)) => {
             carried.listeners(files, plan.http.value).await.map(|all| (all, carried.owns_localhost))
@@ -88,33 +89,22 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let inheritance =
         inherited.map(|(it, files)| Inheritance { node: it.node, files, may_move: it.purpose == Purpose::Move });
     let builder = Node::builder(options).guard(GuardProgram::ThisProgram);
-    let started = builder
+    let starting = builder
         .restartable(orders_to, inheritance)
         .inherit_env(plan.inherit_env.value.clone())
         .max_ttl(plan.max_ttl.value)
         .store_timeout(plan.store_timeout.value)
         .ignore_gpu_state(plan.ignore_gpu_state.value)
-        .start()
-        .await;
+        .wait_for_seed(plan.waits_for_seed())
+        .start();
+    let started = tokio::select! {
+        started = starting => started,
+        () = interrupts.next(), if plan.waits_for_seed() => return Ok(exit::SUCCESS),
+    };
     if matches!(started, Err(StartError::NoMember(_) | StartError::NotAdmitted(_))) {
         plan.remember_failed_join();
     }
-    let node = started.map_err(|error| match error {
-        StartError::Duplicate { .. }
-        | StartError::NotAdmitted(_)
-        | StartError::Credentials(CredentialsError::OtherCluster { .. }) => {
-            Failure::new(Kind::Refused, error.to_string())
-        }
-        StartError::NoMember(_) => Failure::new(Kind::Unreachable, error.to_string())
-            .with_hint("this machine must reach the cluster port of a member by TCP: by default 7071, not 7070"),
-        error @ (StartError::Options(_)
-        | StartError::Store(_)
-        | StartError::Credentials(_)
-        | StartError::Listen { .. }
-        | StartError::Advertise { .. }
-        | StartError::Executor(_)
-        | StartError::Gossip(_)) => failed(format!("the node cannot start: {error}")),
-    })?;
+    let node = started.map_err(|error| start_failure(plan, &error))?;
     handover::finish();
     plan.remember();
     let handle = node.handle();
@@ -208,6 +198,37 @@ async fn listen_on_loopback(bound: SocketAddr, listeners: &mut Vec<TcpListener>)
         }
     }
     has_all
+}
+
+fn start_failure(plan: &NodePlan, error: &StartError) -> Failure {
+    let cannot_start = format!("the node cannot start: {error}");
+    match error {
+        StartError::Duplicate { .. } | StartError::Credentials(CredentialsError::OtherCluster { .. }) => {
+            Failure::new(Kind::Refused, error.to_string())
+        }
+        StartError::NotAdmitted(reason) => {
+            let mut failure = Failure::new(Kind::Refused, reason);
+            failure.hint = plan.invite_hint();
+            failure
+        }
+        StartError::NoMember(_) => Failure::new(Kind::Unreachable, error.to_string())
+            .with_hint("this machine must reach the cluster port of a member by TCP: by default 7071, not 7070"),
+        StartError::Listen { error, .. } => listen_failure(plan, cannot_start, error),
+        StartError::Options(_)
+        | StartError::Store(_)
+        | StartError::Credentials(_)
+        | StartError::Advertise { .. }
+        | StartError::Executor(_)
+        | StartError::Gossip(_) => failed(cannot_start),
+    }
+}
+
+fn listen_failure(plan: &NodePlan, message: String, error: &std::io::Error) -> Failure {
+    if error.kind() == ErrorKind::AddrInUse {
+        failed(message).with_hint(plan.second_node_hint())
+    } else {
+        failed(message)
+    }
 }
 
 fn failed(message: String) -> Failure {

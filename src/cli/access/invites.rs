@@ -1,7 +1,7 @@
 //! Commands that admit machines to a cluster and remove them for ever: `invite` and `revoke`. Also reads the invite of
 //! a node that joins.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
@@ -138,20 +138,4 @@ pub(crate) fn hide_from_arguments() -> Result<(), Failure> {
     }
     let error = command.args(arguments.iter().skip(1)).env(JOIN_VARIABLE, invite.trim()).exec();
     Err(Failure::internal(format!("cannot start this program again: {error}")))
-}
-
-/// Returns the IP address from which this machine reaches `member` (`host:port`). Sends nothing.
-pub(crate) fn own_address_towards(member: &str) -> Option<IpAddr> {
-    flockwork_io::machine::own_ip_towards(member.to_socket_addrs().ok()?.next()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn address_towards_loopback_is_on_loopback() {
-        assert!(own_address_towards("127.0.0.1:7071").unwrap().is_loopback());
-        assert_eq!(own_address_towards("no port"), None);
-    }
 }

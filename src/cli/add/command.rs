@@ -315,7 +315,7 @@ async fn new_invite(client: &Client) -> Result<String, Failure> {
         Ok(Invited { invite }) => Ok(invite),
         Err(failure) if failure.message.contains("--insecure") => Err(failure.with_hint(
             "`flockwork add` needs invites: start the nodes without --insecure, or run \
-             `flockwork node --insecure --listen ADDRESS:7071 --seed MEMBER:7071` on each new machine",
+             `flockwork node --insecure --seed MEMBER:7071` on each new machine",
         )),
         Err(failure) => Err(failure),
     }

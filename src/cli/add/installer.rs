@@ -290,7 +290,7 @@ impl<'a> Service<'a> {
                 None => std::thread::sleep(POLL_INTERVAL),
             }
         };
-        if failure.hint.is_none() && failure.message.contains("in use") {
+        if failure.message.contains("in use") {
             return Some(failure.with_hint(
                 "if a node was started there by hand, stop it first; or add `-- --listen :PORT --http :PORT`",
             ));

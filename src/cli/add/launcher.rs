@@ -9,7 +9,8 @@ use flockwork_model::invite::Invite;
 
 use super::node_options;
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
-use crate::access::invites::{JOIN_VARIABLE, own_address_towards};
+use crate::access::invites::JOIN_VARIABLE;
+use crate::node::addresses::has_route;
 use crate::output::error::{Failure, Kind};
 
 /// Tells a node that its options come from the settings of a service.
@@ -37,7 +38,7 @@ fn node_command(files: &ServiceFiles) -> Result<Command, Failure> {
     let announcement = announcement.map_err(cannot_write(&path))?;
     // After a boot, a service of a user or of cron can start before the network. The node would choose loopback then.
     let members = parse_invite(&settings.invite)?.map(|invite| invite.addresses).unwrap_or_default();
-    if !members.is_empty() && !members.iter().any(|member| own_address_towards(member).is_some()) {
+    if !members.is_empty() && !members.iter().any(|member| has_route(member)) {
         let message = format!("this machine has no route to the cluster at {}", members.join(", "));
         return Err(Failure::new(Kind::Unreachable, message));
     }

@@ -24,7 +24,7 @@ use flockwork_model::resources::{Cpus, Memory, Resources};
 use flockwork_model::time::duration;
 use std::time::Duration;
 
-use super::own_address;
+use super::addresses::{self, Findings};
 use super::remembered::{self, Remembered, Start};
 use crate::access::invites;
 use crate::output::error::{Failure, Kind};
@@ -72,7 +72,8 @@ pub(crate) struct NodeFlags {
     /// Directory for its identity, job records and job logs [default: ~/.local/share/flockwork/node]
     #[arg(long, value_name = "DIR", env = "FLOCKWORK_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// Address for other nodes, TCP and UDP; :PORT keeps the default host, and port 0 selects a free port [default: 127.0.0.1:7071]
+    /// Address for other nodes, TCP and UDP; :PORT keeps the default host, and port 0 selects a free port [default: port 7071
+    /// of the address that reaches the seed, or else 127.0.0.1:7071]
     #[arg(long, value_name = "HOST:PORT", env = "FLOCKWORK_LISTEN")]
     listen: Option<String>,
     /// Address for clients; :PORT keeps the default host, and port 0 selects a free port [default: 127.0.0.1:7070]
@@ -81,7 +82,7 @@ pub(crate) struct NodeFlags {
     /// Host name that other nodes and clients use, if it differs from --listen and --http
     #[arg(long, value_name = "HOST", env = "FLOCKWORK_ADVERTISE")]
     advertise: Option<String>,
-    /// Cluster address of any other node. Without it, the node founds a cluster. May be repeated
+    /// Cluster address of any node; all nodes can get the same one. Without it, the node founds a cluster. May be repeated
     #[arg(long = "seed", value_name = "HOST:PORT", env = "FLOCKWORK_SEED", value_delimiter = ',')]
     seeds: Option<Vec<String>>,
     /// Invite of the cluster to join at the first start, as `flockwork invite` prints it; - reads it from standard
@@ -162,8 +163,8 @@ pub(crate) struct NodeFlags {
     /// [default: DOCKER_HOST, or unix:///var/run/docker.sock]
     #[arg(long, value_name = "WHERE", env = "FLOCKWORK_DOCKER")]
     docker: Option<String>,
-    /// Additional host name that clients may use for this node. Allowed without it: localhost, IP addresses, and the
-    /// names in --http, --listen and --advertise. May be repeated
+    /// Additional host name that clients may use for this node. Allowed without it: localhost, IP addresses, the
+    /// host name, and the names in --http, --listen and --advertise. May be repeated
     #[arg(long = "allow-host", value_name = "NAME", env = "FLOCKWORK_ALLOW_HOSTS", value_delimiter = ',')]
     allow_hosts: Option<Vec<String>>,
     /// Answer everyone who can reach the node, and encrypt nothing. All nodes of a cluster need the same setting
@@ -209,16 +210,22 @@ pub struct NodePlan {
     /// The hosts in `listen` and `http` as the user wrote them, before they were resolved.
     own_hosts: [String; 2],
     /// Their ports, if the user wrote no host.
-    ports_alone: [Option<u16>; 2],
-    /// Whether the node would listen on loopback only because no option and no invite names a host.
-    pub(super) is_on_loopback_by_default: bool,
-    remembered: Remembered,
+    pub(super) ports_alone: [Option<u16>; 2],
+    pub(super) findings: Findings,
+    pub(super) remembered: Remembered,
     timing: flockwork_model::config::Timing,
 }
 
 impl NodePlan {
     /// Selects the value of every setting, and checks all that can be checked without opening a file or a port.
     pub(crate) fn settle(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
+        let mut plan = Self::read(flags, matches, sources)?;
+        addresses::preview(&mut plan)?;
+        Ok(plan)
+    }
+
+    /// Like [`settle`](Self::settle), but an address without a host is still on loopback.
+    fn read(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
         let file = &sources.file.node;
         let default_dir = data_folder().map(|folder| shared_home::own_path(&folder, DATA_DIR_NAME));
         let data_dir = sources
@@ -242,16 +249,25 @@ impl NodePlan {
     }
 
     /// Returns the plan for a node that starts now, and tells the user what comes from its data directory.
-    pub(crate) fn for_start(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
-        let plan = Self::settle(flags, matches, sources)?;
+    pub(crate) async fn for_start(
+        args: &NodeArgs,
+        matches: &ArgMatches,
+        sources: &Sources<'_>,
+    ) -> Result<Self, Failure> {
+        let plan = Self::read(&args.settings, matches, sources)?;
         let expected_dir = plan.data_dir.value.clone();
         let mut plan = plan.claim_data_dir()?;
         if plan.data_dir.value != expected_dir {
-            plan = Self::settle(flags, matches, sources)?;
+            plan = Self::read(&args.settings, matches, sources)?;
         }
         plan.remembered.report();
-        own_address::adapt(&mut plan)?;
+        addresses::choose(&mut plan, args.until_stdin_closes).await?;
         Ok(plan)
+    }
+
+    /// Whether a new node must not start before a seed has answered.
+    pub fn waits_for_seed(&self) -> bool {
+        self.findings.waits_for_seed
     }
 
     /// Stores the options for the next start. Call this when the node has started.
@@ -287,7 +303,7 @@ impl NodePlan {
         fixed.map(value_of).collect()
     }
 
-    /// Like [`settle`](Self::settle), for `flags` that include the remembered options.
+    /// Like [`read`](Self::read), for `flags` that include the remembered options.
     fn from_all(
         flags: NodeFlags,
         matches: &ArgMatches,
@@ -302,22 +318,16 @@ impl NodePlan {
         let insecure = flags.insecure.then_some(true);
         let listen = sources.settle("listen", flags.listen, file.listen, format!(":{DEFAULT_CLUSTER_PORT}"));
         let http = sources.settle("http", flags.http, file.http, format!(":{DEFAULT_HTTP_PORT}"));
-        let members = remembered.invite_addresses();
-        let default_host = match default_host(members) {
-            // The names in an earlier invite may be gone for ever.
-            Err(failure) if join.is_some() && port_alone(&listen.value).is_some() => return Err(failure),
-            host => host.unwrap_or(Ipv4Addr::LOCALHOST.into()),
-        };
-        let is_on_loopback_by_default = default_host.is_loopback() && port_alone(&listen.value).is_some();
         let ports_alone = [&listen, &http].map(|setting| port_alone(&setting.value));
-        let with_host =
-            |text: String| port_alone(&text).map_or(text, |port| SocketAddr::new(default_host, port).to_string());
+        let with_host = |text: String| {
+            port_alone(&text).map_or(text, |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string())
+        };
         let (listen, http) = (listen.map(with_host), http.map(with_host));
         let was_typed = matches.value_source("insecure") != Some(clap::parser::ValueSource::DefaultValue);
         let plan = Self {
             name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
             data_dir,
-            is_on_loopback_by_default,
+            findings: Findings::default(),
             ports_alone,
             remembered,
             own_hosts: [&listen, &http].map(|setting| host_in(&setting.value).to_owned()),
@@ -441,14 +451,21 @@ impl NodePlan {
         if self.only_when.value.as_ref().is_some_and(|command| command.trim().is_empty()) {
             return Err(Failure::usage("--only-when: write a shell command, such as 'test ! -e /tmp/busy'"));
         }
-        // The capacity is a placeholder. All other options are final, so errors are found before a port is opened.
+        // The capacity and the host are placeholders. All other options are final, so errors are found before a port is opened.
         let machine = Resources { cpus: Cpus::whole(1), slots: 1, ..Resources::default() };
-        self.options(machine, None, self.http.value)?.validate().map_err(|invalid| Failure::usage(invalid.to_string()))
+        let mut options = self.options(machine, None, self.http.value)?;
+        options.listen.set_ip(Ipv4Addr::LOCALHOST.into());
+        options.validate().map_err(|invalid| Failure::usage(invalid.to_string()))
     }
 
     /// Returns all host names from the settings that clients may use for this node.
     pub fn host_names(&self) -> Vec<String> {
-        self.allow_hosts.value.iter().chain(&self.own_hosts).chain(&self.advertise.value).cloned().collect()
+        let mut own_hosts = self.own_hosts.clone();
+        // The certificate names the host of an invite, and clients may have stored the certificate.
+        if self.ports_alone[0].is_some() && !self.remembered.invite_addresses().is_empty() {
+            own_hosts[0] = self.listen.value.ip().to_string();
+        }
+        self.allow_hosts.value.iter().chain(&own_hosts).chain(&self.advertise.value).cloned().collect()
     }
 
     /// Returns the options to start the node. `machine` is the capacity of the machine, `gpus` are the GPUs that the node
@@ -468,13 +485,17 @@ impl NodePlan {
         };
         let usual = Config::new(self.profile.value, capacity);
         let advertise = self.advertise.value.clone();
+        let seeds = self.seeds.value.iter().chain(self.remembered.invite_addresses());
+        let seeds = seeds.map(|seed| {
+            if self.findings.own_names.contains(seed) { self.listen.value.to_string() } else { seed.clone() }
+        });
         Ok(NodeOptions {
             name: self.name.value.clone(),
             data_dir: self.data_dir.value.clone(),
             listen: self.listen.value,
             http_addr: advertised(http_addr, advertise.as_deref())?,
-            advertise,
-            seeds: self.seeds.value.iter().chain(self.remembered.invite_addresses()).cloned().collect(),
+            advertise: advertise.or(self.findings.announced.map(|ip| ip.to_string())),
+            seeds: seeds.collect(),
             invite: self.join.clone(),
             config: Config {
                 retention: self.retention.value,
@@ -555,21 +576,6 @@ fn port_alone(text: &str) -> Option<u16> {
     text.strip_prefix(':')?.parse().ok()
 }
 
-/// Returns the address from which this machine reaches the `members` in an invite. Without members, it is loopback.
-///
-/// # Errors
-/// No name of a member can be resolved. On loopback, the node would stay cut off when the name service is back.
-fn default_host(members: &[String]) -> Result<IpAddr, Failure> {
-    if let Some(own) = members.iter().find_map(|member| invites::own_address_towards(member)) {
-        return Ok(own);
-    }
-    let errors: Option<Vec<_>> = members.iter().map(|member| member.to_socket_addrs().err()).collect();
-    match members.iter().zip(errors.unwrap_or_default()).next() {
-        Some((member, error)) => Err(unresolved(format!("--join: {member} in the invite: {error}"))),
-        None => Ok(Ipv4Addr::LOCALHOST.into()),
-    }
-}
-
 /// Returns the default socket of the Docker command line.
 fn default_docker() -> String {
     std::env::var("DOCKER_HOST")
@@ -626,7 +632,7 @@ fn resolve(name: &str, host: &str, port: u16) -> Result<SocketAddr, Failure> {
 
 /// The failure for a name without an address. It is no usage error, after which systemd would never start the node again.
 /// Even the answer that a name does not exist can pass: a new machine can start before its DNS record is made.
-fn unresolved(message: String) -> Failure {
+pub(super) fn unresolved(message: String) -> Failure {
     Failure::new(Kind::Failed, message).with_hint("check the name; if it is right, try again when DNS answers")
 }
 
@@ -662,7 +668,7 @@ mod tests {
         let open = plan(&["--listen", "0.0.0.0:7071", "--advertise", "10.0.0.1"]).unwrap();
         let options = open.options(Resources { slots: 4, ..Resources::default() }, None, open.http.value).unwrap();
         assert_eq!(options.http_addr, "10.0.0.1:7070".parse().unwrap());
-        assert!(plan(&["--listen", "0.0.0.0:7071"]).unwrap_err().message.contains("advertise"));
+        assert!(plan(&["--listen", "0.0.0.0:7071"]).is_ok());
     }
 
     #[test]

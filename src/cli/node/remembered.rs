@@ -6,10 +6,11 @@
 //! - The settings file has precedence over a stored option.
 //! - The options in [`NEVER_STORED`] are neither written nor read. Of an invite, only the addresses are stored,
 //!   unless the node has failed to join with it.
-//! - `--insecure` never opens an address that was given for a secure node.
+//! - `--insecure` drops the addresses and seeds that were given for a secure node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
@@ -45,6 +46,9 @@ struct Stored {
     /// The cluster addresses in the last invite.
     invite_addresses: Vec<String>,
     was_insecure: bool,
+    /// The cluster address outside loopback that a node with seeds has found. It shows that this port was open.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    found_listen: Option<SocketAddr>,
 }
 
 /// The facts about a start that decide which stored options apply.
@@ -101,6 +105,7 @@ impl Remembered {
             options: given.into_iter().chain(applied.clone()).collect(),
             invite_addresses: if keeps_invite { &last.invite_addresses } else { start.invite_addresses }.to_vec(),
             was_insecure: start.is_insecure,
+            found_listen: None,
         };
         Ok(Self { path, last, next, applied, dropped })
     }
@@ -126,6 +131,27 @@ impl Remembered {
     /// The cluster addresses in the invite of this start, or else in that of an earlier one.
     pub(super) fn invite_addresses(&self) -> &[String] {
         &self.next.invite_addresses
+    }
+
+    /// Whether an earlier start has stored its options.
+    pub(super) fn exists(&self) -> bool {
+        self.last.version > 0
+    }
+
+    pub(super) fn was_insecure(&self) -> bool {
+        self.last.was_insecure
+    }
+
+    pub(super) fn had_option(&self, long: &str) -> bool {
+        self.last.options.contains_key(long)
+    }
+
+    pub(super) fn last_found_listen(&self) -> Option<SocketAddr> {
+        self.last.found_listen
+    }
+
+    pub(super) fn set_found_listen(&mut self, address: Option<SocketAddr>) {
+        self.next.found_listen = address;
     }
 
     /// Tells the user how this start differs from what its flags say, and from the last start.

@@ -11,7 +11,6 @@
 //! Most values come from small text files that the kernel generates. One sample takes a fifth of a millisecond.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Component, Path, PathBuf};
 
 use super::procfs::Stat;
@@ -428,15 +427,6 @@ pub fn hostname() -> Option<String> {
     let system = rustix::system::uname();
     let name = system.nodename().to_str().ok()?.split('.').next()?.trim();
     (!name.is_empty()).then(|| name.to_owned())
-}
-
-/// Returns the IP address from which this machine reaches `other`. Sends nothing.
-#[doc(hidden)]
-pub fn own_ip_towards(other: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(other).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 #[cfg(test)]

@@ -10,4 +10,5 @@ pub mod inherited;
 pub mod machine;
 pub mod private;
 pub mod procfs;
+pub mod routes;
 pub mod socket_user;

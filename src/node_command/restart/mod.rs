@@ -24,13 +24,13 @@ use flockwork_cli::{Interrupts, NodePlan, restart_command};
 use flockwork_executor::Frozen;
 use flockwork_io::binary;
 use flockwork_io::log::{info, warn};
+use flockwork_io::routes::has_address;
 use flockwork_model::gpu::Gpu;
 use flockwork_model::member::Status;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::restart::{AwaitedJob, ORDER_LEASE, RestartOrder, RestartState};
 use flockwork_node::files::ClusterFiles;
 use flockwork_node::handle::Handle;
-use flockwork_node::has_address;
 use flockwork_node::restarts::{Order, Restarts};
 
 /// How long a new binary may take to meet a member.
@@ -55,7 +55,7 @@ pub(super) struct Restarter<'a> {
     origin: Option<Carried>,
     /// Decides about this binary, and installs it.
     trial: Option<LocalBoxFuture<'static, Result<(), String>>>,
-    lost_address: Option<std::net::IpAddr>,
+    lost_address: Option<std::net::SocketAddr>,
     pending: Option<Pending<'a>>,
     /// Why the last restart was given up, until the next order learns it.
     failure: Option<String>,
@@ -74,7 +74,7 @@ struct Pending<'a> {
 impl<'a> Restarter<'a> {
     pub(super) fn new(running: Running<'a>, orders: mpsc::Receiver<Order>, origin: Option<Carried>) -> Self {
         let trial = origin.clone().map(|origin| judge_binary(running.handle.clone(), origin).boxed_local());
-        let lost_address = running.restarts.lost_address.map(|addr| addr.ip());
+        let lost_address = running.restarts.lost_address;
         let (pending, failure, awaited, own_sha256) = Default::default();
         Self { running, orders, origin, trial, lost_address, pending, failure, awaited, own_sha256 }
     }
@@ -102,7 +102,7 @@ impl<'a> Restarter<'a> {
 
     /// Moves back to the address of the previous start when the machine has it beside the present one, as with a late VPN.
     async fn return_to_address(&mut self) {
-        let is_back = |ip: &mut _| has_address(*ip) && has_address(self.running.plan.listen.value.ip());
+        let is_back = |lost: &mut _| has_address(*lost) && has_address(self.running.plan.listen.value);
         if let Some(address) = self.lost_address.take_if(is_back) {
             match check::run(installed(), self.running.plan, true).await {
                 Ok(()) => self.begin(Purpose::Move, None),

@@ -207,7 +207,8 @@ impl Machines {
         format!("{}-m{machine}", self.network)
     }
 
-    fn log_path(&self, machine: usize) -> PathBuf {
+    /// The end of this file is printed if the test fails.
+    pub fn log_path(&self, machine: usize) -> PathBuf {
         self.dir().join(format!("node-{machine}.log"))
     }
 }
@@ -228,7 +229,7 @@ impl Drop for Machines {
     }
 }
 
-fn address(machine: usize) -> String {
+pub fn address(machine: usize) -> String {
     format!("10.77.0.{}", machine + 1)
 }
 

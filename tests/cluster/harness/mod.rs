@@ -3,6 +3,7 @@
 pub mod browser;
 pub mod cluster;
 pub mod docker;
+pub mod hosts;
 pub mod machines;
 pub mod processes;
 pub mod program;

@@ -5,4 +5,5 @@ pub mod networks;
 mod part_time;
 mod reports;
 mod returning;
+mod seeds;
 mod shared_home;

@@ -1,0 +1,33 @@
+//! Asks the kernel for the addresses and routes of this machine. No function here sends a packet.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+/// Addresses for documentation (RFC 5737, RFC 3849), to which only a default route leads.
+const BEYOND_ALL_NETWORKS: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+
+/// Returns the IP address from which this machine reaches `other`.
+pub fn own_ip_towards(other: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(other).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// Whether the machine has the host of `address`. In doubt it has, so that a node stays where it is.
+pub fn has_address(mut address: SocketAddr) -> bool {
+    address.set_port(0);
+    !UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// Returns the address of the default route. Without such a route, it is the machine's only address in a network.
+pub fn main_ip() -> Option<IpAddr> {
+    let routed = BEYOND_ALL_NETWORKS.into_iter().find_map(|ip| own_ip_towards(SocketAddr::new(ip, 1)));
+    routed.or_else(|| {
+        let mut interfaces = if_addrs::get_if_addrs().ok()?;
+        interfaces.retain(|interface| !interface.is_loopback() && !interface.is_link_local());
+        let [only] = &interfaces[..] else { return None };
+        Some(only.ip())
+    })
+}
