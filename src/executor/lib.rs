@@ -35,6 +35,9 @@
 //!
 //! The executor does not know why a pod is started or stopped, or what its exit means for the job. Only the ranks of a round
 //! know that other nodes exist (`ranks`).
+//!
+//! Large futures that other crates await are boxed, in functions with `#[inline(never)]`. Otherwise each of those crates
+//! would compile them again.
 #![allow(clippy::disallowed_methods, reason = "the executor owns the processes, their deadlines and their tasks")]
 
 mod caches;

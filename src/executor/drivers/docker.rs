@@ -18,6 +18,7 @@ use std::time::Duration;
 use bollard::API_DEFAULT_VERSION;
 use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -79,39 +80,42 @@ impl Docker {
     }
 
     /// Checks whether the daemon answers.
-    pub(crate) async fn check(&self) {
-        let Some(socket) = &self.socket else { return };
-        let known = self.client();
-        let checked = tokio::time::timeout(CHECK_TIMEOUT, async {
-            match &known {
-                Some(client) => client.ping().await.map(|_| client.clone()),
-                None => {
-                    let path = socket.to_string_lossy();
-                    let client =
-                        bollard::Docker::connect_with_unix(&path, CALL_TIMEOUT.as_secs(), API_DEFAULT_VERSION)?;
-                    client.negotiate_version().await
+    #[inline(never)]
+    pub(crate) fn check(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(socket) = &self.socket else { return };
+            let known = self.client();
+            let checked = tokio::time::timeout(CHECK_TIMEOUT, async {
+                match &known {
+                    Some(client) => client.ping().await.map(|_| client.clone()),
+                    None => {
+                        let path = socket.to_string_lossy();
+                        let client =
+                            bollard::Docker::connect_with_unix(&path, CALL_TIMEOUT.as_secs(), API_DEFAULT_VERSION)?;
+                        client.negotiate_version().await
+                    }
                 }
+            });
+            let found = checked.await.unwrap_or(Err(Error::RequestTimeoutError));
+            match (&known, &found) {
+                (None, Ok(_)) => {
+                    info!(socket = %socket.display(), "Docker answers: this node can run containers");
+                    self.may_have_leftovers.store(true, Ordering::Relaxed);
+                }
+                (Some(_), Err(error)) => {
+                    warn!(
+                        socket = %socket.display(),
+                        error = %error_text(error),
+                        "Docker does not answer: this node runs no containers until it does"
+                    );
+                }
+                (None, Err(error)) => {
+                    debug!(socket = %socket.display(), error = %error_text(error), "Docker is not available");
+                }
+                (Some(_), Ok(_)) => {}
             }
-        });
-        let found = checked.await.unwrap_or(Err(Error::RequestTimeoutError));
-        match (&known, &found) {
-            (None, Ok(_)) => {
-                info!(socket = %socket.display(), "Docker answers: this node can run containers");
-                self.may_have_leftovers.store(true, Ordering::Relaxed);
-            }
-            (Some(_), Err(error)) => {
-                warn!(
-                    socket = %socket.display(),
-                    error = %error_text(error),
-                    "Docker does not answer: this node runs no containers until it does"
-                );
-            }
-            (None, Err(error)) => {
-                debug!(socket = %socket.display(), error = %error_text(error), "Docker is not available");
-            }
-            (Some(_), Ok(_)) => {}
-        }
-        *self.client.lock() = found.ok();
+            *self.client.lock() = found.ok();
+        })
     }
 
     /// Removes the containers of this node's directory whose marker fulfils `doomed`. Returns their markers.
@@ -172,11 +176,14 @@ impl Docker {
 }
 
 /// Removes all containers of the executor that has used `dir`. No executor may run there. Returns whether there were any.
-pub async fn remove_containers_of(dir: &Path, socket: Option<PathBuf>) -> bool {
-    let Ok(directory) = directory_id(&Layout { dir: dir.to_owned() }) else { return false };
-    let docker = Docker::at(socket);
-    docker.check().await;
-    !docker.remove_marked(directory, |_| true).await.is_empty()
+#[inline(never)]
+pub fn remove_containers_of(dir: &Path, socket: Option<PathBuf>) -> BoxFuture<'_, bool> {
+    Box::pin(async move {
+        let Ok(directory) = directory_id(&Layout { dir: dir.to_owned() }) else { return false };
+        let docker = Docker::at(socket);
+        docker.check().await;
+        !docker.remove_marked(directory, |_| true).await.is_empty()
+    })
 }
 
 /// Name of a pod's container. The ranks of one attempt may run on nodes that share a daemon.

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -98,26 +99,33 @@ impl Executor {
     /// # Errors
     /// The pod does not run here, or its files cannot be stored.
     #[doc(hidden)]
-    pub async fn store_live_files(&self, key: AttemptKey, purpose: FilesFor) -> Result<StoredFiles, RequestError> {
-        let refusal =
-            |why: &str| RequestError::new(ErrorCode::Conflict, format!("on node {}, {why}", self.core.node_name()));
-        // Only rank 0 learns when a checkpoint is durable, so the saves of other ranks are not replaced.
-        let purpose = if purpose == FilesFor::Client {
-            Purpose::Upload
-        } else {
-            Purpose::Save(Save::last(key.claim, SaveKind::Files))
-        };
-        let not_running = || refusal("the program of the job has not started yet, or has just ended");
-        let Some(pod) = self.core.registry.get(key) else {
-            let core = Arc::clone(&self.core);
-            let kept = tokio::task::spawn_blocking(move || super::unstored::reopen(&core, key)).await;
-            let pod = kept.ok().flatten().ok_or_else(not_running)?;
-            return store(&self.core, &pod, key, purpose).await.map_err(|error| refusal(&error.reason));
-        };
-        if !pod.session.has_started() {
-            return Err(not_running());
-        }
-        let stored = pod.entrance.ended().run_until_cancelled(store(&self.core, &pod, key, purpose)).await;
-        stored.ok_or_else(not_running)?.map_err(|error| refusal(&error.reason))
+    #[inline(never)]
+    pub fn store_live_files(
+        &self,
+        key: AttemptKey,
+        purpose: FilesFor,
+    ) -> BoxFuture<'_, Result<StoredFiles, RequestError>> {
+        Box::pin(async move {
+            let refusal =
+                |why: &str| RequestError::new(ErrorCode::Conflict, format!("on node {}, {why}", self.core.node_name()));
+            // Only rank 0 learns when a checkpoint is durable, so the saves of other ranks are not replaced.
+            let purpose = if purpose == FilesFor::Client {
+                Purpose::Upload
+            } else {
+                Purpose::Save(Save::last(key.claim, SaveKind::Files))
+            };
+            let not_running = || refusal("the program of the job has not started yet, or has just ended");
+            let Some(pod) = self.core.registry.get(key) else {
+                let core = Arc::clone(&self.core);
+                let kept = tokio::task::spawn_blocking(move || super::unstored::reopen(&core, key)).await;
+                let pod = kept.ok().flatten().ok_or_else(not_running)?;
+                return store(&self.core, &pod, key, purpose).await.map_err(|error| refusal(&error.reason));
+            };
+            if !pod.session.has_started() {
+                return Err(not_running());
+            }
+            let stored = pod.entrance.ended().run_until_cancelled(store(&self.core, &pod, key, purpose)).await;
+            stored.ok_or_else(not_running)?.map_err(|error| refusal(&error.reason))
+        })
     }
 }

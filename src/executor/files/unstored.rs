@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustix::process::getegid;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -202,12 +203,15 @@ pub(crate) async fn remove_expired(core: Arc<Core>, age: Duration) {
 impl Executor {
     /// Begins to store the files that the pods of earlier starts have left. Returns the attempts whose ends will be reported.
     #[doc(hidden)]
-    pub async fn recover_pods(&self) -> Vec<AttemptKey> {
-        let core = Arc::clone(&self.core);
-        let all = move || {
-            abandoned(&core).into_iter().filter_map(|(dir, it, stage)| recover(&core, dir, it, stage)).collect()
-        };
-        tokio::task::spawn_blocking(all).await.unwrap_or_default()
+    #[inline(never)]
+    pub fn recover_pods(&self) -> BoxFuture<'_, Vec<AttemptKey>> {
+        Box::pin(async move {
+            let core = Arc::clone(&self.core);
+            let all = move || {
+                abandoned(&core).into_iter().filter_map(|(dir, it, stage)| recover(&core, dir, it, stage)).collect()
+            };
+            tokio::task::spawn_blocking(all).await.unwrap_or_default()
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustix::process::{Pid, Signal, WaitOptions};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedRwLockWriteGuard, mpsc};
@@ -91,28 +92,31 @@ pub struct Adoption {
 #[doc(hidden)]
 impl Executor {
     /// Holds all pods still, and describes them. The caller starts no pod meanwhile, and has none that cannot be carried.
-    pub async fn freeze(&self) -> Result<Frozen, FreezeError> {
-        let core = Arc::clone(&self.core);
-        check_pods(&core, |pod| pod.supervised.process.lock().is_none())?;
-        crate::drivers::workers::end_all(&core).await;
-        let pause = timeout(PAUSE_TIMEOUT, core.pod_api.pause()).await;
-        check_pods(&core, |pod| pod.session.is_uploading())?;
-        let pause = pause.map_err(|_| FreezeError::Busy(Vec::new()))?;
-        // A thread can deliver its buffer only while the node reads, so the gate closes later.
-        let mut pods = Vec::new();
-        for (key, pod) in core.registry.keys().into_iter().filter_map(|key| Some((key, core.registry.get(key)?))) {
-            let copiers = pause_copiers(Arc::clone(&core), &pod).await;
-            let copiers = copiers.ok_or_else(|| FreezeError::Busy(vec![shown_id(key, &pod)]))?;
-            pods.push((key, pod, copiers));
-        }
-        let gate = timeout(PIPE_TIMEOUT, Arc::clone(&core.gate).write_owned()).await;
-        let gate = gate.map_err(|_| FreezeError::Busy(Vec::new()))?;
-        let describe = move || {
-            let (mut files, mut cached) = (Descriptors::default(), FilesByPath::new());
-            let record = Record::new(&describe(&core, &pods, &mut files, &mut cached)?)?;
-            Ok(Frozen { _locks: (gate, pause, cached), record, files, pods })
-        };
-        spawn_blocking(describe).await.map_err(io::Error::other)?
+    #[inline(never)]
+    pub fn freeze(&self) -> BoxFuture<'_, Result<Frozen, FreezeError>> {
+        Box::pin(async move {
+            let core = Arc::clone(&self.core);
+            check_pods(&core, |pod| pod.supervised.process.lock().is_none())?;
+            crate::drivers::workers::end_all(&core).await;
+            let pause = timeout(PAUSE_TIMEOUT, core.pod_api.pause()).await;
+            check_pods(&core, |pod| pod.session.is_uploading())?;
+            let pause = pause.map_err(|_| FreezeError::Busy(Vec::new()))?;
+            // A thread can deliver its buffer only while the node reads, so the gate closes later.
+            let mut pods = Vec::new();
+            for (key, pod) in core.registry.keys().into_iter().filter_map(|key| Some((key, core.registry.get(key)?))) {
+                let copiers = pause_copiers(Arc::clone(&core), &pod).await;
+                let copiers = copiers.ok_or_else(|| FreezeError::Busy(vec![shown_id(key, &pod)]))?;
+                pods.push((key, pod, copiers));
+            }
+            let gate = timeout(PIPE_TIMEOUT, Arc::clone(&core.gate).write_owned()).await;
+            let gate = gate.map_err(|_| FreezeError::Busy(Vec::new()))?;
+            let describe = move || {
+                let (mut files, mut cached) = (Descriptors::default(), FilesByPath::new());
+                let record = Record::new(&describe(&core, &pods, &mut files, &mut cached)?)?;
+                Ok(Frozen { _locks: (gate, pause, cached), record, files, pods })
+            };
+            spawn_blocking(describe).await.map_err(io::Error::other)?
+        })
     }
 
     /// Like [`start`](Self::start), with the record of a frozen executor. This process must have started no other one yet.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::by_user;
@@ -249,16 +250,19 @@ pub(crate) async fn watch_for_escaped_processes(core: Arc<Core>) {
 
 /// Checks the daemon, and removes containers of pods that no longer run, from this or an earlier start of the node.
 /// Returns the markers of the removed containers.
-async fn remove_leftover_containers(core: &Core) -> Vec<PodMarker> {
-    core.docker.check().await;
-    let removed = core.docker.remove_marked(core.origin.directory, |mark| {
-        mark.origin.start != core.origin.start || !core.registry.contains(mark.key)
-    });
-    let removed = removed.await;
-    for mark in &removed {
-        core.reaping.guard.remove_container(&docker::container_name(mark));
-    }
-    removed
+#[inline(never)]
+fn remove_leftover_containers(core: &Core) -> BoxFuture<'_, Vec<PodMarker>> {
+    Box::pin(async move {
+        core.docker.check().await;
+        let removed = core.docker.remove_marked(core.origin.directory, |mark| {
+            mark.origin.start != core.origin.start || !core.registry.contains(mark.key)
+        });
+        let removed = removed.await;
+        for mark in &removed {
+            core.reaping.guard.remove_container(&docker::container_name(mark));
+        }
+        removed
+    })
 }
 
 /// Checks the daemon regularly until the node shuts down.

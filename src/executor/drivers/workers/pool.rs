@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -218,8 +219,11 @@ impl crate::Executor {
 }
 
 /// Ends all workers, after the last pod has ended.
-pub(crate) async fn end_all(core: &Arc<Core>) {
-    core.workers.take_where(|_| true).into_iter().for_each(|worker| drop(end(core, worker)));
-    core.workers.ending.close();
-    let _ = timeout(END_TIMEOUT, core.workers.ending.wait()).await;
+#[inline(never)]
+pub(crate) fn end_all(core: &Arc<Core>) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        core.workers.take_where(|_| true).into_iter().for_each(|worker| drop(end(core, worker)));
+        core.workers.ending.close();
+        let _ = timeout(END_TIMEOUT, core.workers.ending.wait()).await;
+    })
 }
