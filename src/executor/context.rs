@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -158,6 +159,8 @@ impl Places {
 
 impl Tasks {
     pub(super) fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        // With a box, all tasks with equal results share one copy of Tokio's task code.
+        let task: BoxFuture<'static, T> = Box::pin(task);
         self.tracker.spawn_on(task, &self.runtime)
     }
 

@@ -9,6 +9,7 @@ pub mod node_options;
 mod os;
 mod security;
 pub mod store;
+pub mod tasks;
 pub mod telemetry;
 
 pub use self::fault_injection::{crash_points, faults};

@@ -11,6 +11,7 @@ use tokio_util::task::TaskTracker;
 use super::handle::ReplySender;
 use flockwork_executor::Executor;
 use flockwork_io::blob_exchange::PeerAddress;
+use flockwork_io::tasks::spawn_boxed;
 use flockwork_io::transport::Transport;
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::id::{NodeId, ObjectId};
@@ -41,7 +42,7 @@ impl ActivityRequests {
     pub(super) fn read_here(&self, job: Option<ObjectId>, answer: ReplySender<NodeActivity>) {
         let executor = self.executor.clone();
         // The client may be gone, which is no error.
-        self.tracker.spawn(async move { drop(answer.send(Ok(executor.activity(job).await))) });
+        spawn_boxed(&self.tracker, async move { drop(answer.send(Ok(executor.activity(job).await))) });
     }
 
     /// Asks another node, for a client.
@@ -56,7 +57,7 @@ impl ActivityRequests {
     pub(super) fn handle_request(&self, (node, addr): PeerAddress, call: u64, job: Option<ObjectId>) {
         let Ok(permit) = Arc::clone(&self.answers).try_acquire_owned() else { return };
         let (executor, transport) = (self.executor.clone(), self.transport.clone());
-        self.tracker.spawn(async move {
+        spawn_boxed(&self.tracker, async move {
             transport.send(node, addr, &Frame::ActivityResponse { call, activity: executor.activity(job).await });
             drop(permit);
         });

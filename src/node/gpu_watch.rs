@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use flockwork_executor::Executor;
 use flockwork_io::gpu_state::GpuState;
+use flockwork_io::tasks::spawn_boxed;
 use flockwork_model::gpu::WithheldGpus;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -23,7 +24,7 @@ pub(super) async fn start(
     let Some(mut state) = state else { return receiver };
     samples.send_replace(WithheldGpus { unchecked: u64::MAX, ..WithheldGpus::default() });
     receiver.mark_unchanged();
-    tracker.spawn(async move {
+    spawn_boxed(tracker, async move {
         let sampling = async {
             loop {
                 let last = WithheldGpus { unchecked: 0, ..*samples.borrow() };

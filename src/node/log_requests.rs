@@ -14,6 +14,7 @@ use tokio_util::task::TaskTracker;
 use super::handle::ReplySender;
 use flockwork_executor::Executor;
 use flockwork_io::blob_exchange::PeerAddress;
+use flockwork_io::tasks::spawn_boxed;
 use flockwork_io::transport::Transport;
 use flockwork_model::id::NodeId;
 use flockwork_model::member::ClusterView;
@@ -66,7 +67,7 @@ impl LogRequests {
     /// Reads the log of an attempt that this node ran, for a client.
     pub(super) fn read_here(&self, request: LogRequest, answer: ReplySender<LogChunk>) {
         let executor = self.executor.clone();
-        self.tracker.spawn(async move { reply(answer, executor.read_log(limited(request)).await) });
+        spawn_boxed(&self.tracker, async move { reply(answer, executor.read_log(limited(request)).await) });
     }
 
     /// Asks `node` for the log of an attempt that it ran, for a client. `addr` is `None` if its address is unknown.
@@ -95,7 +96,7 @@ impl LogRequests {
             return transport.send(node, addr, &Frame::LogResponse { call, response });
         };
         let readers = Arc::clone(&self.readers);
-        self.tracker.spawn(async move {
+        spawn_boxed(&self.tracker, async move {
             if request.wait_ms > 0 {
                 // Only waits for new output. The followers of one silent job would otherwise be all readers.
                 let _ = executor.read_log(LogRequest { limit: 1, ..request }).await;

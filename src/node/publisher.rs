@@ -8,6 +8,7 @@ use tokio_util::task::TaskTracker;
 
 use flockwork_io::gossip::Gossip;
 use flockwork_io::log::warn;
+use flockwork_io::tasks::spawn_boxed;
 use flockwork_model::member::NodeInfo;
 
 /// Publishes the info of this node.
@@ -30,7 +31,7 @@ impl Publisher {
     pub(super) fn start(gossip: Gossip, tracker: &TaskTracker) -> Self {
         let (newest, to_publish) = watch::channel(PendingPublication::default());
         let (done, published) = watch::channel(0);
-        tracker.spawn(publish_all(gossip, to_publish, done));
+        spawn_boxed(tracker, publish_all(gossip, to_publish, done));
         Self { newest, published }
     }
 

@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 use super::transport::Transport;
 use crate::log::warn;
 use crate::store::{BlobError, BlobReader, parts_of};
+use crate::tasks::spawn_boxed;
 use flockwork_model::blob::BlobFetchResult;
 use flockwork_model::blob::{Blob, BlobId, BlobRef, MAX_CHECKPOINT_BYTES};
 use flockwork_model::id::{Generation, NodeId};
@@ -170,7 +171,7 @@ impl BlobExchange {
             return self.transport.send(node, addr, &Frame::BlobResponse { call, part: BlobPart::Busy });
         };
         let this = self.clone();
-        self.tracker.spawn(async move {
+        spawn_boxed(&self.tracker, async move {
             let part = match this.reader.read_part(blob, part).await {
                 Ok(bytes) => BlobPart::Bytes(bytes),
                 Err(BlobError::Absent | BlobError::Damaged) => BlobPart::Absent,

@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::tasks::spawn_boxed;
 use flockwork_model::encoding;
 use flockwork_model::member::WIRE_VERSION;
 use flockwork_model::reach::Protocol;
@@ -144,7 +145,7 @@ impl Datagrams {
         });
         let (gossip, gossip_inbox) = mpsc::channel(MAX_QUEUED_GOSSIP);
         let receiving = Arc::clone(&shared);
-        tracker.spawn(async move {
+        spawn_boxed(tracker, async move {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = receive(&receiving, &probes, &gossip) => {}

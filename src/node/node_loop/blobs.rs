@@ -7,6 +7,7 @@ use crate::handle::ReplySender;
 use crate::scrubbing::find_damaged;
 use crate::transfers::not_in_reach;
 use flockwork_io::blob_exchange::PeerAddress;
+use flockwork_io::tasks::spawn_boxed;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobId, BlobRef};
 use flockwork_model::id::NodeId;
 
@@ -33,7 +34,7 @@ impl NodeLoop {
     /// Runs a task, but no longer than the loop.
     fn spawn(&self, task: impl Future<Output = Option<BlobNews>> + Send + 'static) {
         let news = self.services.fetched.clone();
-        self.services.tracker.spawn(async move {
+        spawn_boxed(&self.services.tracker, async move {
             tokio::select! {
                 result = task => drop(result.map(|result| news.send(result))),
                 () = news.closed() => {}

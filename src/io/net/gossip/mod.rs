@@ -54,6 +54,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::tasks::spawn_boxed;
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo};
 use flockwork_model::spreading::{INTERVALS_PER_ROUND, Spreading};
@@ -290,17 +291,17 @@ impl Gossip {
             stop,
         });
         let first = shared.launch(0).await?;
-        tracker.spawn(Arc::clone(&shared).supervise(first));
-        tracker.spawn(Arc::clone(&shared).watch());
-        tracker.spawn(Arc::clone(&shared).send_own_changes());
-        tracker.spawn(Arc::clone(&shared).send_news());
-        tracker.spawn(Arc::clone(&shared).publish_infos());
-        tracker.spawn(Arc::clone(&shared).refer_newcomers());
-        tracker.spawn(Arc::clone(&shared).compare_regularly());
-        tracker.spawn(Arc::clone(&shared).keep_contact());
-        tracker.spawn(Arc::clone(&shared).keep_hubs());
-        tracker.spawn(Arc::clone(&shared).greet(tracker.clone(), false));
-        tracker.spawn(Arc::clone(&shared).greet(tracker.clone(), true));
+        spawn_boxed(tracker, Arc::clone(&shared).supervise(first));
+        spawn_boxed(tracker, Arc::clone(&shared).watch());
+        spawn_boxed(tracker, Arc::clone(&shared).send_own_changes());
+        spawn_boxed(tracker, Arc::clone(&shared).send_news());
+        spawn_boxed(tracker, Arc::clone(&shared).publish_infos());
+        spawn_boxed(tracker, Arc::clone(&shared).refer_newcomers());
+        spawn_boxed(tracker, Arc::clone(&shared).compare_regularly());
+        spawn_boxed(tracker, Arc::clone(&shared).keep_contact());
+        spawn_boxed(tracker, Arc::clone(&shared).keep_hubs());
+        spawn_boxed(tracker, Arc::clone(&shared).greet(tracker.clone(), false));
+        spawn_boxed(tracker, Arc::clone(&shared).greet(tracker.clone(), true));
         Ok(Self { shared })
     }
 
@@ -722,7 +723,7 @@ impl Shared {
             };
             let Some(addr) = addr else { return };
             let this = Arc::clone(&self);
-            tracker.spawn(async move {
+            spawn_boxed(&tracker, async move {
                 let greeted = tokio::select! {
                     () = this.stop.cancelled() => return,
                     greeted = this.wire.transport().greet(addr) => greeted,

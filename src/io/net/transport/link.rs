@@ -17,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::tasks::spawn_boxed;
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::reach::Protocol;
 
@@ -194,7 +195,7 @@ pub(super) fn start(shared: &Arc<Shared>, node: NodeId, addr: SocketAddr) -> Arc
         failures: 0,
         last_use: (Instant::now(), 0),
     };
-    shared.tracker.spawn(link.run());
+    spawn_boxed(&shared.tracker, link.run());
     peer
 }
 
@@ -289,7 +290,7 @@ impl Link {
         }
         for connection in self.connections.drain(..) {
             let (closing, stop) = (connection.close(config.write_within), self.shared.stop.clone());
-            self.shared.tracker.spawn(async move { stop.run_until_cancelled(closing).await });
+            spawn_boxed(&self.shared.tracker, async move { stop.run_until_cancelled(closing).await });
         }
         self.note_closed(UNUSED.to_owned());
     }
@@ -323,7 +324,7 @@ impl Link {
         drop(send_queue);
         self.calling = true;
         let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
-        self.shared.tracker.spawn(async move {
+        spawn_boxed(&self.shared.tracker, async move {
             let called = tokio::select! {
                 () = shared.stop.cancelled() => return,
                 called = shared.call(peer.node, addr, Purpose::Link) => called,
@@ -408,7 +409,7 @@ impl Link {
             self.report_event(addr, LinkEvent::Up).await;
         }
         self.shared.compare_roster_on_new_link(&self.peer);
-        self.shared.tracker.spawn(reading);
+        spawn_boxed(&self.shared.tracker, reading);
         Ok(())
     }
 

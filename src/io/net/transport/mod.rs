@@ -64,6 +64,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::tasks::spawn_boxed;
 use bytes::Bytes;
 use flockwork_model::id::NodeId;
 use flockwork_model::stored::StorageMessage;
@@ -422,7 +423,7 @@ impl Shared {
     /// Runs `task` until it ends or the transport stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
-        self.tracker.spawn(async move { stop.run_until_cancelled(task).await });
+        spawn_boxed(&self.tracker, async move { stop.run_until_cancelled(task).await });
     }
 
     /// Counts a refused connection and logs the reason. The log is throttled.
@@ -470,9 +471,9 @@ impl Transport {
             unknown: Throttle::default(),
             memory: Arc::new(Semaphore::new(FRAMES_MEMORY_BYTES)),
         });
-        tracker.spawn(accept(Arc::clone(&shared), listener));
-        tracker.spawn(roster_exchange::compare_regularly(Arc::clone(&shared)));
-        tracker.spawn(roster_exchange::keep_stored(Arc::clone(&shared)));
+        spawn_boxed(&tracker, accept(Arc::clone(&shared), listener));
+        spawn_boxed(&tracker, roster_exchange::compare_regularly(Arc::clone(&shared)));
+        spawn_boxed(&tracker, roster_exchange::keep_stored(Arc::clone(&shared)));
         (Self { shared }, gossip_inbox)
     }
 
@@ -598,7 +599,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
             continue;
         };
         let answering = Arc::clone(&shared);
-        shared.tracker.spawn(async move {
+        spawn_boxed(&shared.tracker, async move {
             let _places = (permit, place);
             tokio::select! {
                 () = answering.stop.cancelled() => {}
