@@ -11,6 +11,7 @@ use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::job::{Job, Submission};
+use crate::spec::Spec;
 use crate::wire::Frame;
 
 /// Writes `value` as MessagePack with field names.
@@ -38,6 +39,47 @@ pub fn append_job(bytes: &mut Vec<u8>, job: &Job) -> Result<(), rmp_serde::encod
 /// Reads a job that this node has written.
 pub fn read_job(bytes: &[u8]) -> Result<Job, rmp_serde::decode::Error> {
     rmp_serde::from_slice(bytes)
+}
+
+/// Nests a submission in the MessagePack record of another crate, with `#[serde(with)]`. The bytes are those of a plain field.
+pub mod nested_submission {
+    use std::sync::Arc;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+
+    use crate::job::Submission;
+    use crate::unknown::RawValue;
+
+    pub fn serialize<S: Serializer>(submission: &Submission, serializer: S) -> Result<S::Ok, S::Error> {
+        RawValue(super::submission_to_vec(submission).map_err(ser::Error::custom)?).serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Submission>, D::Error> {
+        read(&RawValue::deserialize(deserializer)?.0).map_err(de::Error::custom)
+    }
+
+    #[inline(never)]
+    fn read(bytes: &[u8]) -> Result<Arc<Submission>, rmp_serde::decode::Error> {
+        rmp_serde::from_slice(bytes).map(Arc::new)
+    }
+}
+
+/// Reads a spec from JSON, and returns the paths of its unknown fields.
+pub fn read_json_spec(text: &str) -> Result<(Spec, Vec<String>), serde_path_to_error::Error<serde_json::Error>> {
+    let mut unknown = Vec::new();
+    let mut track = serde_path_to_error::Track::new();
+    let mut json = serde_json::Deserializer::from_str(text);
+    let tracked = serde_path_to_error::Deserializer::new(&mut json, &mut track);
+    match serde_ignored::deserialize(tracked, |path| unknown.push(path.to_string())) {
+        Ok(spec) => Ok((spec, unknown)),
+        Err(error) => Err(serde_path_to_error::Error::new(track.path(), error)),
+    }
+}
+
+/// Reads a spec within the JSON of another crate, with `#[serde(deserialize_with)]`. Ignores unknown fields.
+pub fn nested_json_spec<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Spec, D::Error> {
+    let text = Box::<serde_json::value::RawValue>::deserialize(deserializer)?;
+    read_json_spec(text.get()).map(|(spec, _)| spec).map_err(de::Error::custom)
 }
 
 /// Reads a list, and refuses it if it has more than `MAX` elements.
@@ -151,4 +193,26 @@ pub(crate) fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Resu
 
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::NodeId;
+    use crate::time::Timestamp;
+
+    /// A node of version 0.4.0 hands its pods over with plain fields.
+    #[test]
+    fn nested_submission_has_the_bytes_of_a_plain_field() {
+        #[derive(Serialize, Deserialize)]
+        struct Nested(#[serde(with = "nested_submission")] Arc<Submission>);
+
+        let text =
+            r#"{"command": ["a"], "cpus": 0.5, "gpu_memory": "1GiB", "timeout": "1h", "priority": -3, "stdin": "x"}"#;
+        let plain = Submission::new(read_json_spec(text).unwrap().0, Timestamp(1), NodeId(1), Vec::new());
+        let bytes = submission_to_vec(&plain).unwrap();
+        let nested: Nested = rmp_serde::from_slice(&bytes).unwrap();
+        assert_eq!(*nested.0, plain);
+        assert_eq!(to_vec(&nested).unwrap(), bytes);
+    }
 }

@@ -171,7 +171,7 @@ impl Ord for KeptFields {
 
 /// Any value, as MessagePack bytes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct RawValue(Vec<u8>);
+pub(crate) struct RawValue(pub(crate) Vec<u8>);
 
 impl<'de> Deserialize<'de> for RawValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

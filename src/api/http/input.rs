@@ -27,6 +27,7 @@ use crate::auth::requester::Requester;
 use crate::limits::client_shares::Share;
 use crate::limits::spec_limits::SpecBudget;
 use crate::limits::turns::Work;
+use flockwork_model::encoding::read_json_spec;
 use flockwork_model::id::JobIdPrefix;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 
@@ -425,16 +426,9 @@ fn read_spec(document: &RawValue) -> Result<Spec, ApiError> {
     if !text.starts_with('{') {
         return Err(ApiError::invalid("spec", "must be an object, for instance {\"command\": [\"echo\", \"hi\"]}"));
     }
-    let mut unknown = Vec::new();
-    let mut track = serde_path_to_error::Track::new();
-    let mut json = serde_json::Deserializer::from_str(text);
-    let read: Result<Spec, _> =
-        serde_ignored::deserialize(serde_path_to_error::Deserializer::new(&mut json, &mut track), |path| {
-            unknown.push(path.to_string());
-        });
-    let mut spec = read.map_err(|error| {
-        let message = message_without_position(&error);
-        match (error.classify(), track.path().to_string()) {
+    let (mut spec, unknown) = read_json_spec(text).map_err(|error| {
+        let message = message_without_position(error.inner());
+        match (error.inner().classify(), error.path().to_string()) {
             (Category::Data, path) if path != "." => ApiError::invalid(path, message),
             (Category::Data, _) => ApiError::invalid("spec", message),
             // The document is valid JSON, so this value is too large for its type, for instance 1e999.

@@ -48,6 +48,7 @@ const MANIFEST_FILE: &str = "unstored.jsonl";
 struct Manifest {
     key: AttemptKey,
     /// The fields of the job's spec that concern its files.
+    #[serde(deserialize_with = "flockwork_model::encoding::nested_json_spec")]
     spec: Spec,
     cwd: PathBuf,
     /// The ids of the pod's user, group and further groups.

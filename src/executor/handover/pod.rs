@@ -41,6 +41,7 @@ use flockwork_model::wire::Stream;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct CarriedPod {
     key: AttemptKey,
+    #[serde(with = "flockwork_model::encoding::nested_submission")]
     submission: Arc<Submission>,
     pub(super) process: u32,
     /// Standard input, both outputs, the job's pipes behind copied outputs, and the lock of the user.
