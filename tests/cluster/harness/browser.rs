@@ -14,6 +14,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
+use super::admission::admit;
 use crate::docker::find;
 use crate::skip::skip;
 use crate::{eventually, seconds};
@@ -57,6 +58,8 @@ pub struct Browser {
 impl Browser {
     /// Starts Chromium. Returns `None` and prints so if it is not installed.
     pub async fn start() -> Option<Self> {
+        // Chromium and the cluster of its test load the machine like five nodes.
+        admit(5);
         if find("chromium").is_none() {
             skip("Chromium is not installed: apt-get install chromium");
             return None;

@@ -22,10 +22,10 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader, Lines};
 use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdin, ChildStdout};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
+use super::admission::{PLACES, admit};
 use crate::program::{CommandResult, Running, program, program_at};
 use crate::{eventually, processes, seconds};
 
@@ -41,17 +41,11 @@ pub const JOB_TIMEOUT: Duration = seconds(90);
 /// Number of requests at the same time, where a test sends many.
 const MAX_CONCURRENT: usize = 16;
 
-/// Number of clusters that run at the same time. With more, many machines are too slow for the nodes' timing.
-const MAX_CLUSTERS: u32 = 3;
-static CLUSTERS: Semaphore = Semaphore::const_new(MAX_CLUSTERS as usize);
-
 /// A cluster of node processes. Dropping it ends all processes and checks the nodes' logs for panics.
 pub struct Cluster {
     nodes: Vec<Node>,
     dir: TempDir,
     http: reqwest::Client,
-    /// Counts this cluster towards [`MAX_CLUSTERS`].
-    _turn: SemaphorePermit<'static>,
 }
 
 /// One node of the cluster, running or not.
@@ -102,21 +96,22 @@ impl Cluster {
 
     /// Starts a cluster. `settings` returns the arguments of each node.
     pub async fn with(nodes: usize, settings: impl Fn(usize) -> String) -> Self {
-        Self::start(nodes, settings, 1, None).await
+        Self::start(nodes, settings, None).await
     }
 
     /// Starts a cluster of nodes that run another version's program, each with these arguments.
     pub async fn of_program(nodes: usize, program: &OsStr, settings: &str) -> Self {
-        Self::start(nodes, |_| settings.to_owned(), 1, Some(program)).await
+        Self::start(nodes, |_| settings.to_owned(), Some(program)).await
     }
 
     /// Starts a cluster while no other test cluster runs.
     pub async fn with_whole_machine(nodes: usize) -> Self {
-        Self::start(nodes, |_| "--slots 8".to_owned(), MAX_CLUSTERS, None).await
+        admit(PLACES);
+        Self::of(nodes).await
     }
 
-    async fn start(nodes: usize, settings: impl Fn(usize) -> String, turns: u32, program: Option<&OsStr>) -> Self {
-        let turn = CLUSTERS.acquire_many(turns).await.unwrap();
+    async fn start(nodes: usize, settings: impl Fn(usize) -> String, program: Option<&OsStr>) -> Self {
+        admit(nodes);
         let dir = TempDir::new().unwrap();
         let http = reqwest::Client::builder().no_proxy().timeout(JOB_TIMEOUT + seconds(10)).build().unwrap();
         let node = |place: usize| {
@@ -126,7 +121,7 @@ impl Cluster {
             Node { program: program.map(OsStr::to_owned), ..node }
         };
         let nodes = (0..nodes).map(node).collect();
-        let mut cluster = Self { nodes, dir, http, _turn: turn };
+        let mut cluster = Self { nodes, dir, http };
         let (first, others) = cluster.nodes.split_first_mut().unwrap();
         first.start().await;
         for other in others.iter_mut() {

@@ -17,6 +17,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::timeout;
 
+use super::admission::admit;
 use crate::program::{CommandResult, Running, program_at};
 use crate::skip::skip;
 use crate::{eventually, processes, seconds};
@@ -38,6 +39,7 @@ impl Machines {
     /// Connects machines without starting their nodes. Returns `None` if this user cannot create namespaces.
     pub fn connect(count: usize, slots: u32) -> Option<Self> {
         static NETWORKS: AtomicU32 = AtomicU32::new(0);
+        admit(count);
         let network = format!("flockwork-{}-{}", std::process::id(), NETWORKS.fetch_add(1, Ordering::Relaxed));
         if let Err(error) = try_ip(&format!("netns add {network}")) {
             skip(format!("network namespaces need root and the program `ip`: {error}"));

@@ -1,5 +1,6 @@
 //! Starts and controls nodes, commands and machines for the cluster tests.
 
+pub mod admission;
 pub mod browser;
 pub mod cluster;
 pub mod docker;

@@ -16,6 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
+use super::admission::admit;
 use crate::program::{CommandResult, Running, program_at};
 use crate::skip::skip;
 use crate::{eventually, processes, seconds};
@@ -144,6 +145,7 @@ impl Hosts {
     /// Boots the hosts. Returns `None` if this machine cannot.
     pub async fn boot(inits: &[Init]) -> Option<Self> {
         static NETWORKS: AtomicU32 = AtomicU32::new(0);
+        admit(inits.len() + 1);
         let network = format!("flockwork-ssh-{}-{}", std::process::id(), NETWORKS.fetch_add(1, Ordering::Relaxed));
         let dir = TempDir::new().unwrap();
         let mut needs = vec!["test -L /bin", "ls /usr/bin/ssh /usr/sbin/sshd /usr/sbin/cron", "unshare -mp -f true"];
