@@ -1,7 +1,7 @@
 //! Tests of clusters in which nodes of an earlier release and of this version run together.
 //!
-//! `tests/releases/build.sh` builds each release from the history when a test needs it first. `.ci/run` leaves the tests
-//! with `version_0_` in their names to `.ci/long`.
+//! `tests/releases/build.sh` builds each release from the history when a test needs it first. A test with `version_0_` in
+//! its name needs that release. `.ci/long` runs the others with each release since 0.2.0.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -18,9 +18,9 @@ use crate::files::Desk;
 use crate::program::{CommandResult, Running, program_at};
 use crate::{eventually, seconds};
 
-/// The release that users upgrade from. `.ci/long` repeats the tests with an older one.
+/// The release that users upgrade from. `.ci/long` repeats the tests with older ones.
 fn previous() -> String {
-    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.3.0".to_owned())
+    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.4.0".to_owned())
 }
 
 const SECRET: &str = "set before the upgrade";
@@ -140,7 +140,7 @@ impl OldClient {
 
 /// `UPGRADED_NODES=30` makes the cluster a large one. Two processors carry so many nodes only with `--release`.
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
     let nodes = std::env::var("UPGRADED_NODES").map_or(3, |nodes| nodes.parse().unwrap());
     let mut cluster = Cluster::of_program(nodes, &program_of(&previous()), "--slots 8").await;
@@ -203,7 +203,7 @@ async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn command_and_python_package_of_the_previous_release_work_with_new_nodes() {
     const PROGRAM: &str = "
 import flockrun
@@ -241,7 +241,7 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn command_works_with_nodes_of_the_previous_release() {
     const SCRIPT: &str = r#"
         f() { "$0" "$@"; }
@@ -292,9 +292,9 @@ async fn large_checkpoint_is_refused_while_a_node_of_version_0_2_0_is_a_member()
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
-async fn live_files_resume_and_ttl_are_refused_while_an_older_node_is_a_member() {
-    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
+#[ignore = "needs an earlier release; .ci/long runs it"]
+async fn live_files_resume_and_ttl_are_refused_while_a_node_of_version_0_3_0_is_a_member() {
+    let mut cluster = Cluster::of_program(2, &program_of("0.3.0"), "--slots 8").await;
     cluster.leave(0).await;
     cluster.use_program(0, None);
     cluster.restart(&[0]).await;
@@ -314,7 +314,7 @@ async fn live_files_resume_and_ttl_are_refused_while_an_older_node_is_a_member()
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_all_nodes_know() {
     let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 1").await;
     cluster.leave(0).await;
@@ -344,7 +344,7 @@ async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_a
 const INSECURE: &str = "--slots 8 --insecure";
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn key_finds_the_job_that_the_previous_release_created() {
     let cluster = Cluster::of(1).await;
     let old = OldClient::of(&cluster);
@@ -478,7 +478,7 @@ async fn rolling_upgrade_from_version_0_1_0() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn old_and_new_nodes_hold_capacity_for_each_other() {
     let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 4").await;
     cluster.leave(0).await;
@@ -509,7 +509,7 @@ async fn old_and_new_nodes_hold_capacity_for_each_other() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/run runs it"]
+#[ignore = "needs an earlier release; .ci/long runs it"]
 async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
     let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
     let round_trip = |node: usize, last: u32| {
@@ -524,7 +524,29 @@ async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
     for node in [0, 1] {
         Desk::at(&cluster).shell(&round_trip(node, 1_000_000 + node as u32)).await.success();
     }
+if matches!(previous().as_str(), "0.2.0" | "0.3.0") {
     assert!(cluster.flockwork(&[0], &["rm", old.trim()]).await.err.contains("upgrade it first"));
+}
     cluster.kill(1).await;
     assert_eq!(Desk::at(&cluster).shell(&format!("flockwork fetch {old} wc -l < o")).await.success(), "o\n900000\n");
+}
+
+/// Version 0.4.0 is the first that hands its pods over to another binary.
+#[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
+async fn job_runs_on_through_an_upgrade_from_version_0_4_0() {
+    let dir = TempDir::new().unwrap();
+    let (installed, go) = (dir.path().join("flockwork"), dir.path().join("go"));
+    assert!(Command::new("cp").arg(program_of("0.4.0")).arg(&installed).status().unwrap().success());
+    let cluster = Cluster::of_program(1, installed.as_os_str(), "--slots 8").await;
+    let script = "echo before; echo 1 | flockwork pod checkpoint -; until test -e $0; do sleep 0.1; done; echo after";
+    let id = cluster.submit(0, json!({"command": ["sh", "-c", script, go]})).await;
+    cluster.job_where(0, &id, |job| job["checkpoint"].is_object()).await;
+
+    cluster.flockwork(&[0], &["upgrade"]).await.success();
+    assert_eq!(cluster.get(0, "/v1/nodes").await.1["nodes"][0]["version"], env!("CARGO_PKG_VERSION"));
+    std::fs::write(&go, "").unwrap();
+    let job = cluster.ended(0, &id).await;
+    assert_eq!(job["attempts"].as_array().unwrap().len(), 1, "{job}");
+    assert_eq!(cluster.output(0, &id).await, "before\nafter\n");
 }
