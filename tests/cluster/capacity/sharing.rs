@@ -56,6 +56,7 @@ async fn priority_and_second_person_pass_a_backlog() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_without_limits_reports_its_usage_and_shares_survive_a_restart() {
     let mut cluster = Cluster::of(1).await;
     // The kernel reports a peak that exceeds the size of the node, however short it is.
@@ -79,6 +80,7 @@ async fn job_without_limits_reports_its_usage_and_shares_survive_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn changed_timeout_reaches_the_running_attempt_and_a_retry() {
     let cluster = Cluster::of(2).await;
     let id = cluster.submit(0, json!({"command": ["sleep", "600"], "timeout": "1h"})).await;
@@ -103,6 +105,7 @@ async fn changed_timeout_reaches_the_running_attempt_and_a_retry() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn held_flow_resumes_whole_and_slurm_holds_and_changes_jobs() {
     let cluster = Cluster::of(1).await;
     let script = r#"
@@ -128,6 +131,7 @@ async fn held_flow_resumes_whole_and_slurm_holds_and_changes_jobs() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn preempted_job_saves_its_work_within_its_grace_and_continues() {
     let cluster = Cluster::with(1, |_| "--slots 1".to_owned()).await;
     let desk = Desk::at(&cluster);
@@ -137,6 +141,7 @@ async fn preempted_job_saves_its_work_within_its_grace_and_continues() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn desktop_returns_its_job_when_its_command_fails_and_when_it_is_drained() {
     let dir = tempfile::tempdir().unwrap();
     let busy = dir.path().join("busy");

@@ -3,7 +3,7 @@
 //! - Without Chromium the tests are skipped, and print so.
 //! - Each test fails if the page causes an error message or violates its content security policy.
 //! - This command makes the picture of the README, from the cluster of the first test:
-//!   `FLOCKWORK_CONSOLE_PICTURE=docs/charts/console.webp cargo test --test cluster console_says`
+//!   `FLOCKWORK_CONSOLE_PICTURE=docs/charts/console.webp cargo test --test cluster console_says -- --ignored`
 
 use std::path::Path;
 
@@ -30,6 +30,7 @@ const VIEWS: [(&str, &str); 6] = [
 ];
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn console_says_that_a_node_died_and_that_its_jobs_moved() {
     let Some(mut browser) = Browser::start().await else { return };
     let mut cluster = Cluster::with(3, |_| "--slots 4".to_owned()).await;
@@ -85,6 +86,7 @@ async fn console_says_that_a_node_died_and_that_its_jobs_moved() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::with(3, |_| "--slots 8 --enable-fault-injection".to_owned()).await;
@@ -108,7 +110,7 @@ async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/run runs it"]
+#[ignore = "slow: CI runs it"]
 async fn console_fits_on_a_phone_and_keeps_the_focus() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(3).await;
@@ -190,6 +192,7 @@ async fn console_shows_the_next_runs_of_a_schedule_and_what_a_job_waits_for() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn page_from_the_time_before_a_restart_has_no_rights_if_other_people_run_jobs() {
     let Some(mut browser) = Browser::start().await else { return };
     let mut cluster = Cluster::of(1).await;
@@ -216,6 +219,7 @@ const CONTROLS: &str = "[...document.querySelectorAll('main button, main [type=c
                         .map((it) => it.innerText || it.ariaLabel).join()";
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn console_counts_tasks_and_shows_what_a_node_and_a_job_use() {
     let Some(mut browser) = Browser::start().await else { return };
     let mut cluster = Cluster::with(1, |_| "--slots 9".to_owned()).await;
@@ -259,6 +263,7 @@ async fn console_counts_tasks_and_shows_what_a_node_and_a_job_use() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn dismissed_failure_stays_away_until_another_job_fails() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -275,6 +280,7 @@ async fn dismissed_failure_stays_away_until_another_job_fails() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn console_has_buttons_only_for_what_the_token_may_do() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -349,6 +355,7 @@ echo '<script>localStorage.ran = 1</script>' > report.html
 "#;
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn sweep_page_merges_a_retry_and_leads_to_the_picture_of_the_best_task() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -404,6 +411,7 @@ async fn sweep_page_merges_a_retry_and_leads_to_the_picture_of_the_best_task() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn failure_needs_attention_until_a_retry_repairs_it() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;

@@ -5,6 +5,7 @@ use crate::files::Desk;
 use crate::{eventually, seconds};
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn long_table_is_one_thing_also_after_retries() {
     let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
     let script = r#"long=$(head -c 100000 /dev/zero | tr '\0' A)
@@ -27,6 +28,7 @@ async fn long_table_is_one_thing_also_after_retries() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn partly_refused_list_says_what_it_lacks() {
     let cluster = Cluster::of(1).await;
     let script = r#"{ yes $(printf %055000d 0) | head -20; printf %0100000d 0; } > list
@@ -58,6 +60,7 @@ async fn name_is_the_newest_own_job_unless_it_is_an_id_or_in_doubt() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
     let cluster = Cluster::of(1).await;
     let script = r#"printf '%s\n' 'name = "pipe"' '[steps.a]' 'run = "echo 1 > f"' 'files_out = ["f"]' '[steps.quiet]' 'run = "true"' \
@@ -71,6 +74,7 @@ async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn submit_waits_and_fails_although_nobody_reads_its_ids() {
     let cluster = Cluster::of(1).await;
     let script = "mkfifo p; exec 3<>p 4>p 3<&-; flockwork submit --wait -- sh -c 'exit 7' >&4 || echo $?";
@@ -78,6 +82,7 @@ async fn submit_waits_and_fails_although_nobody_reads_its_ids() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn schedule_gives_its_newest_success() {
     let cluster = Cluster::of(1).await;
     let script = r#"flockwork submit --cron '0 0 29 2 *' --name report --own-dir --out f -- sh -c "cp $PWD/n f; grep -v 3 f" >&2
@@ -92,6 +97,7 @@ async fn schedule_gives_its_newest_success() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn only_unrepaired_tasks_need_attention() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -108,6 +114,7 @@ async fn only_unrepaired_tasks_need_attention() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn environments_are_no_lost_files() {
     let cluster = Cluster::of(1).await;
     let script = "flockwork run --own-dir -- sh -c 'mkdir -p v/lib; touch v/pyvenv.cfg v/lib/a model; exit 1' || flockwork job last";

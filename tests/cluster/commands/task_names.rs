@@ -43,6 +43,7 @@ async fn commands_take_a_task_that_is_not_created_yet() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn number_of_a_task_names_the_job_that_runs_it_with_others() {
     let (cluster, dir) = (Cluster::of(1).await, tempfile::tempdir().unwrap());
     let gate = dir.path().join("gate");
@@ -58,6 +59,7 @@ async fn number_of_a_task_names_the_job_that_runs_it_with_others() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn scancel_takes_tasks_that_are_not_created_yet() {
     let (cluster, site) = (Cluster::of(1).await, Site::new().await);
     let script = "until [ -e gate ]; do sleep 0.05; done; echo $SLURM_ARRAY_TASK_ID >> ran";
@@ -70,6 +72,7 @@ async fn scancel_takes_tasks_that_are_not_created_yet() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn cancel_of_many_jobs_starts_none_of_them() {
     let cluster = Cluster::with(2, |_| "--slots 2".to_owned()).await;
     let spec = json!({"command": ["sleep", "1000"], "name": "nap", "cpus": 0});
@@ -86,6 +89,7 @@ async fn cancel_of_many_jobs_starts_none_of_them() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn json_array_is_one_document_for_any_number_of_jobs() {
     let cluster = Cluster::of(1).await;
     let documents = async |arguments: &[&str]| -> Vec<Value> {

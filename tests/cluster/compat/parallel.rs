@@ -49,6 +49,7 @@ async fn output_and_exit_code_are_those_of_gnu_parallel() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn killed_node_changes_neither_output_nor_exit_code() {
     const TASKS: usize = 120;
     let mut cluster = Cluster::of(3).await;

@@ -99,6 +99,7 @@ async fn job_uses_the_directory_and_environment_of_the_submitting_shell() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn missing_working_directory_is_reported_if_the_job_fails() {
     let cluster = Cluster::of(1).await;
     let spec = |script: &str| {
@@ -123,6 +124,7 @@ async fn missing_working_directory_is_reported_if_the_job_fails() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn run_warns_about_lost_files_and_checkpoints() {
     let node = SingleNode::start("exec \"$0\" \"$@\"").await;
     // The directory of the submit does not exist any more, so the job runs in its own temporary directory.
@@ -139,6 +141,7 @@ async fn run_warns_about_lost_files_and_checkpoints() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_inherits_no_open_files_or_signal_settings_from_its_node() {
     // Some versions of `env` have no options for signals.
     let start = "umask 000; exec 9< /etc/passwd 8> leaked; trap '' INT USR1
@@ -159,6 +162,7 @@ async fn job_inherits_no_open_files_or_signal_settings_from_its_node() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_has_no_terminal_even_if_its_node_has_one() {
     // The program `script` starts a shell with a terminal, and the shell starts the node.
     let begin = |command: &str| format!("exec script --quiet --command \"{command}\" /dev/null");
@@ -176,6 +180,7 @@ async fn job_has_no_terminal_even_if_its_node_has_one() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn node_files_are_private_and_jobs_of_other_users_work() {
     // An earlier version created these directories with access for all users.
     let start = "umask 077; mkdir -p data/pods; chmod 755 data data/pods; umask 000; exec \"$0\" \"$@\"";
@@ -217,6 +222,7 @@ async fn node_files_are_private_and_jobs_of_other_users_work() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_keeps_to_the_amd_gpus_of_its_node() {
     let node = SingleNode::start("ROCR_VISIBLE_DEVICES=2,3 exec \"$0\" \"$@\"").await;
     assert_eq!(node.run(&["--", "printenv", "ROCR_VISIBLE_DEVICES"]).await.success(), "2,3\n");
@@ -235,6 +241,7 @@ async fn node_with_directory_server() -> (SingleNode, TempDir) {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_gets_the_groups_of_its_account_from_the_name_service() {
     if !is_root() {
         return skip("only root can start processes as another user");
@@ -269,6 +276,7 @@ async fn job_gets_the_groups_of_its_account_from_the_name_service() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn failure_of_the_name_service_is_a_fault_of_the_node() {
     if !is_root() {
         return skip("only root can start processes as another user");
@@ -281,6 +289,7 @@ async fn failure_of_the_name_service_is_a_fault_of_the_node() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn node_as_process_1_reaps_orphaned_processes() {
     let unshare = "unshare --pid --fork --mount-proc --kill-child";
     let tried = Command::new("sh").args(["-c", &format!("{unshare} true")]).output().await.unwrap();
