@@ -10,5 +10,5 @@ for package in openmpi=4 openmpi=5 mpich; do
     prefix=$PWD/target/tools/${package/=/}
     [[ -x $prefix/bin/mpirun ]] || micromamba create -y -q -p "$prefix" -c conda-forge "$package"
     "$prefix/bin/mpirun" --version | sed -n 1,2p
-    MPI_BIN=$prefix/bin OMPI_CC=cc MPICH_CC=cc cargo test --locked --test cluster mpi_program_sums -- --nocapture
+    MPI_BIN=$prefix/bin OMPI_CC=cc MPICH_CC=cc cargo test --locked --test cluster mpi_program_sums -- --ignored --nocapture
 done

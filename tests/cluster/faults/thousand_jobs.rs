@@ -11,7 +11,7 @@ const NODES: usize = 5;
 const VICTIM: usize = 2;
 
 #[tokio::test]
-#[ignore = "slow: .ci/run runs it"]
+#[ignore = "slow: CI runs it"]
 async fn thousand_jobs_succeed_although_a_node_is_killed() {
     let mut cluster = Cluster::with_whole_machine(NODES).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();

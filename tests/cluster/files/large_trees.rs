@@ -10,6 +10,7 @@ const MAKE: &str =
 const SUM: &str = "find set -type f | sort | xargs cat | cksum; readlink set/link; ls -d set/empty; test -x set/b/001";
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn large_directory_arrives_as_data_and_is_built_once() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -28,6 +29,7 @@ async fn large_directory_arrives_as_data_and_is_built_once() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn large_directory_passes_through_project_checkpoint_output_and_next_job() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
@@ -53,6 +55,7 @@ async fn large_directory_passes_through_project_checkpoint_output_and_next_job()
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn order_of_times_is_kept_and_is_no_part_of_a_key() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -65,6 +68,7 @@ async fn order_of_times_is_kept_and_is_no_part_of_a_key() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn equal_files_of_data_are_two_files() {
     let cluster = Cluster::of(1).await;
     let script = "mkdir d; echo 0 | tee d/a > d/b; flockwork run --data d -- stat -c %i d/a d/b | uniq | wc -l";

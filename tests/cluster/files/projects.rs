@@ -47,6 +47,7 @@ async fn project_arrives_without_ignored_and_local_files() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn credentials_stay_at_home_also_behind_links() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -59,6 +60,7 @@ async fn credentials_stay_at_home_also_behind_links() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn fetched_file_can_be_brought_back() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -74,6 +76,7 @@ async fn fetched_file_can_be_brought_back() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn only_changed_pieces_are_sent_again() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
@@ -97,6 +100,7 @@ async fn only_changed_pieces_are_sent_again() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn only_stored_whole_pieces_are_joined() {
     let cluster = Cluster::of(1).await;
     let upload = cluster.request(0, Method::POST, "/v1/files").header("Content-Type", "application/octet-stream");
@@ -115,6 +119,7 @@ async fn only_stored_whole_pieces_are_joined() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn large_project_is_refused_with_its_largest_parts() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -133,6 +138,7 @@ async fn large_project_is_refused_with_its_largest_parts() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn project_works_with_each_source_of_jobs() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -170,6 +176,7 @@ async fn project_works_with_each_source_of_jobs() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn old_file_that_matches_out_gets_a_warning() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -179,6 +186,7 @@ async fn old_file_that_matches_out_gets_a_warning() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn retry_sends_todays_files_only_if_asked() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -208,6 +216,7 @@ async fn retry_sends_todays_files_only_if_asked() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn collected_results_do_not_change_the_project() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

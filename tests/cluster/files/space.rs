@@ -35,7 +35,7 @@ async fn assert_has_piece(cluster: &Cluster, id: &str) {
 }
 
 #[tokio::test]
-#[ignore = "takes a minute; .ci/run runs it"]
+#[ignore = "takes a minute; CI runs it"]
 async fn job_saves_200_checkpoints_on_disks_that_hold_ten_while_a_node_is_killed() {
     let (mut cluster, mut disks, here) = (Cluster::of(3).await, Vec::new(), tempfile::tempdir().unwrap());
     for node in 0..3 {
@@ -73,6 +73,7 @@ async fn job_saves_200_checkpoints_on_disks_that_hold_ten_while_a_node_is_killed
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn rm_frees_what_no_other_job_uses() {
     let cluster = Cluster::of(3).await;
     let submit = "flockwork submit --wait --cache --array 1-2 --own-dir --out 'o*' -- sh -c 'echo log; seq 100000 > o; yes {} | head -c 1M > o{}'";
@@ -106,12 +107,14 @@ async fn removed_task_leaves_the_others_readable() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn fetched_checkpoint_has_its_hidden_files() {
     let script = "flockwork run --own-dir -- sh -c 'mkdir d; touch d/.meta; flockwork pod checkpoint d; false' >&2 || flockwork fetch last --checkpoint";
     assert_eq!(shell(&Cluster::of(1).await, script).await, "checkpoint/.meta");
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn removed_flow_is_freed_after_a_crash() {
     let mut cluster = Cluster::of(1).await;
     let flow = r#"printf '[steps.a]\nrun = "seq 100000 > o"\nfiles_out = ["o"]\n' > f.toml; flockwork submit --wait -f f.toml"#;
@@ -124,6 +127,7 @@ async fn removed_flow_is_freed_after_a_crash() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn retry_offers_no_resume_of_a_removed_task() {
     let script = "id=$(flockwork submit --array 1 -- sh -c 'echo 1 | flockwork pod checkpoint -; false'); flockwork wait $id >&2 || true
         flockwork retry $id 2>&1 | grep -c resume; flockwork rm $id.1 >&2; flockwork retry $id 2>&1 | grep -c resume || true";
@@ -131,6 +135,7 @@ async fn retry_offers_no_resume_of_a_removed_task() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn checkpoint_by_http_may_name_a_file_of_any_earlier_one() {
     let cluster = Cluster::of(1).await;
     let script = r#"set -e; post() { curl -sSf "$FLOCKWORK_POD_URL?kind=checkpoint-$1" -H "Authorization: Bearer $FLOCKWORK_POD_TOKEN" --data-binary @-; }
@@ -141,6 +146,7 @@ async fn checkpoint_by_http_may_name_a_file_of_any_earlier_one() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn crash_at_each_step_of_a_piece_loses_nothing_and_leaks_nothing() {
     let steps = [("created", 1), ("synced", 1), ("named", 1), ("committed", 2), ("unused", 2), ("deleted", 2)];
     let crashes = steps.map(async |(step, count)| {
@@ -170,6 +176,7 @@ async fn crash_at_each_step_of_a_piece_loses_nothing_and_leaks_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn damaged_copy_is_replaced_in_the_background_and_before_a_drain_ends() {
     let mut cluster = Cluster::of(2).await;
     let id = job_with_piece(&cluster).await;
@@ -190,6 +197,7 @@ async fn damaged_copy_is_replaced_in_the_background_and_before_a_drain_ends() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn node_stops_if_its_database_is_deleted() {
     let mut cluster = Cluster::of(1).await;
     fs::remove_file(cluster.node(0).data_dir().join("node.db")).unwrap();
@@ -199,6 +207,7 @@ async fn node_stops_if_its_database_is_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn nearly_full_disk_is_named_and_refuses_a_submit_before_its_upload() {
     let mut cluster = Cluster::of(1).await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
@@ -215,7 +224,7 @@ async fn nearly_full_disk_is_named_and_refuses_a_submit_before_its_upload() {
 }
 
 #[tokio::test]
-#[ignore = "takes a minute; .ci/run runs it"]
+#[ignore = "takes a minute; CI runs it"]
 async fn input_and_output_cross_a_slow_link() {
     let Some(machines) = Machines::start_all(2, 1).await else { return };
     let slow = "for link in $(ip -br link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx lo); do tc qdisc add dev $link root tbf rate 5mbit burst 32k latency 50ms; done";

@@ -31,6 +31,7 @@ fn read_ledger(ledger: &Path) -> (BTreeMap<u32, u32>, usize) {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn array_continues_under_its_id_after_its_coordinator_was_killed() {
     const PARALLEL: usize = 3;
     let mut cluster = Cluster::of(4).await;
@@ -93,7 +94,7 @@ async fn halted_array_stops_its_tasks_and_retry_runs_the_others() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/run runs it"]
+#[ignore = "slow: CI runs it"]
 async fn schedule_begins_each_run_once_while_its_owners_are_killed() {
     let mut cluster = Cluster::of(4).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
@@ -125,6 +126,7 @@ async fn schedule_begins_each_run_once_while_its_owners_are_killed() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn command_runs_once_on_each_node() {
     let cluster = Cluster::of(3).await;
     let output = cluster.flockwork(&[1], &["run", "--each-node", "--", "sh", "-c", "echo $FLOCKWORK_NODE"]).await;
@@ -132,6 +134,7 @@ async fn command_runs_once_on_each_node() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_with_several_tasks_continues_after_its_last_checkpoint() {
     let mut cluster = Cluster::of(3).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();

@@ -29,6 +29,7 @@ async fn webhook() -> (String, mpsc::Receiver<String>) {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn failed_nightly_flow_calls_a_webhook_although_its_owner_is_killed() {
     let (mut cluster, (url, mut bodies)) = (Cluster::of(3).await, webhook().await);
     let flow = r#"
@@ -86,6 +87,7 @@ async fn hook_gets_the_outcome_as_text_from_each_source() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn hook_keeps_the_rights_of_its_author_when_an_administrator_retries_the_flow() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -105,6 +107,7 @@ async fn hook_keeps_the_rights_of_its_author_when_an_administrator_retries_the_f
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn imported_job_has_a_hook_only_if_it_ends_after_the_import() {
     let (old, new) = tokio::join!(Cluster::of(1), Cluster::of(1));
     let spec = |after: Value, hold| json!({"command": ["true"], "on_end": "echo told", "after": after, "hold": hold});

@@ -23,6 +23,7 @@ async fn network_with(count: usize, file: &str) -> Option<Network> {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn mpi_program_sums_over_two_nodes() {
     // `tests/training/mpi.sh` names other kinds of MPI.
     let named = std::env::var_os("MPI_BIN").map(|dir| Path::new(&dir).join("mpicc"));

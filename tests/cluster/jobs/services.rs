@@ -58,6 +58,7 @@ async fn service_follows_its_job_to_another_node() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn service_that_does_not_answer_is_unhealthy() {
     let cluster = Cluster::of(1).await;
     let (first, second) = (free_port().await, free_port().await);
@@ -83,6 +84,7 @@ async fn service_that_does_not_answer_is_unhealthy() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_waits_for_a_node_on_which_its_port_is_free() {
     let cluster = Cluster::with(2, |_| "--slots 4".to_owned()).await;
     let spec = json!({"command": ["sleep", "1000"], "serve": [{"name": "web", "port": free_port().await}]});

@@ -107,6 +107,7 @@ impl Network {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn machine_without_udp_joins_and_its_death_is_noticed() {
     let Some(mut network) = Network::connect(3) else { return };
     network.filter(2, "input", "iifname eth0 meta l4proto udp drop");
@@ -123,6 +124,7 @@ async fn machine_without_udp_joins_and_its_death_is_noticed() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn machine_that_accepts_no_connection_joins() {
     let Some(mut network) = Network::connect(3) else { return };
     network.filter(1, "input", "iifname eth0 ct state new drop");
@@ -137,6 +139,7 @@ async fn machine_that_accepts_no_connection_joins() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn homes_with_the_same_address_work_together_through_a_member() {
     let Some(mut network) = Network::with_two_homes() else { return };
     network.found_with(&HOMES).await;
@@ -172,6 +175,7 @@ async fn homes_with_the_same_address_work_together_through_a_member() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn node_that_has_missed_the_new_address_of_its_only_member_returns_with_a_seed() {
     let Some(mut network) = Network::connect(2) else { return };
     network.found_with(&[1]).await;
@@ -192,6 +196,7 @@ async fn node_that_has_missed_the_new_address_of_its_only_member_returns_with_a_
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn array_with_files_ends_while_a_home_is_cut_off_and_returns() {
     let Some(mut network) = Network::with_two_homes() else { return };
     network.found_with(&HOMES).await;
@@ -223,6 +228,7 @@ async fn array_with_files_ends_while_a_home_is_cut_off_and_returns() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn first_node_follows_a_new_address_and_keeps_its_job() {
     let Some(mut network) = Network::connect(3) else { return };
     network.found_with(&[1]).await;

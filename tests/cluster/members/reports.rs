@@ -6,6 +6,7 @@ use crate::cluster::{Cluster, text};
 use crate::{eventually, seconds};
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn live_nodes_report_missing_copies_after_a_node_death() {
     let mut cluster = Cluster::of(4).await;
     let ids = cluster.submit_all(0, &vec![json!({"command": ["true"]}); 30], false).await;
@@ -33,6 +34,7 @@ async fn live_nodes_report_missing_copies_after_a_node_death() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn node_warns_until_a_seed_address_answers() {
     let mut cluster = Cluster::of(1).await;
     let seed = cluster.add("late", None);
@@ -71,6 +73,7 @@ async fn node_warns_until_a_seed_address_answers() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn leaving_node_warns_only_about_jobs_with_too_few_other_copies() {
     let mut cluster = Cluster::with(3, |_| "--slots 8 --enable-fault-injection".to_owned()).await;
     let ids = cluster.submit_all(0, &vec![json!({"command": ["true"]}); 30], false).await;
@@ -92,7 +95,7 @@ async fn leaving_node_warns_only_about_jobs_with_too_few_other_copies() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/run runs it"]
+#[ignore = "slow: CI runs it"]
 async fn nodes_name_the_protocol_that_a_firewall_blocks() {
     let settings = |place| format!("--slots 8 --enable-fault-injection --label place={place}");
     let cluster = Cluster::with(3, settings).await;

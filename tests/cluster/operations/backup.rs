@@ -71,6 +71,7 @@ async fn listed(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn after_the_loss_of_all_nodes_each_unfinished_job_runs_once_and_each_schedule_exists_once() {
     let (place, mut old) = (Place::new(), Cluster::of(3).await);
     let done = place.submit(&old, "--own-dir --out model", "log done; echo weights >model").await;
@@ -136,6 +137,7 @@ async fn after_the_loss_of_all_nodes_each_unfinished_job_runs_once_and_each_sche
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_of_a_person_keeps_its_submitter_and_needs_its_secrets() {
     let (place, old) = (Place::new(), Cluster::of(1).await);
     let set_secret = async |cluster: &Cluster, name| {
@@ -179,6 +181,7 @@ async fn job_of_a_person_keeps_its_submitter_and_needs_its_secrets() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn unusable_file_changes_nothing_and_other_files_are_not_replaced() {
     let (place, old) = (Place::new(), Cluster::of(1).await);
     place.submit(&old, "--delay 24h", "true").await;
@@ -202,6 +205,7 @@ async fn unusable_file_changes_nothing_and_other_files_are_not_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn export_warns_of_one_absent_node_and_fails_without_most_copies() {
     let (place, mut cluster) = (Place::new(), Cluster::of(3).await);
     place.submit(&cluster, "--delay 24h --durability all", "true").await;
@@ -224,6 +228,7 @@ async fn export_warns_of_one_absent_node_and_fails_without_most_copies() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn refused_job_keeps_out_only_the_jobs_that_wait_for_it() {
     let (place, old) = (Place::new(), Cluster::of(1).await);
     let first = place.submit(&old, "--delay 24h --key nightly", "true").await;
@@ -240,6 +245,7 @@ async fn refused_job_keeps_out_only_the_jobs_that_wait_for_it() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn array_of_an_interrupted_import_waits_for_the_next_import() {
     let (place, mut old) = (Place::new(), Cluster::of(1).await);
     let array = place.submit(&old, "--array 1-2", "test {} = 1 || gate; log {}").await;

@@ -21,6 +21,7 @@ async fn node_reports_to_systemd_until_it_ends() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn node_reports_to_an_abstract_socket() {
     let home = TempDir::new().unwrap();
     let name = home.path().to_str().unwrap();
@@ -31,6 +32,7 @@ async fn node_reports_to_an_abstract_socket() {
 
 /// The unit forbids a restart after the exit code 2.
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn name_without_an_address_gives_an_exit_code_that_allows_a_restart() {
     let home = TempDir::new().unwrap();
     let run = async |arguments: &[&str]| Running::start(program(home.path()), arguments).finish().await;
