@@ -18,7 +18,7 @@ USAGE_ERROR = 2
 NODES = ["node-1", "node-2", "node-3"]
 FOREVER = ["--", "sleep", "3600"]
 LATER = ["--delay", "1h", "--", "true"]
-JOB_VARIABLES = r"(?:FLOCKWORK|SLURM|MASTER|PET)_\w+|(?:UV|PIP)_CACHE_DIR|TRACEPARENT|TMPDIR|PYTHONUNBUFFERED"
+JOB_VARIABLES = r"(?:FLOCKWORK|SLURM|MASTER|PET|OMP)_\w+|(?:UV|PIP)_CACHE_DIR|TRACEPARENT|TMPDIR|PYTHONUNBUFFERED"
 JSON_TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number"}
 
 
@@ -216,6 +216,39 @@ def backups(it: Scenario) -> None:
     it.json("trigger", "trigger", schedule)
 
 
+def saved_work(it: Scenario) -> None:
+    script = """test -e "$FLOCKWORK_CHECKPOINT_FILE" && exec env
+        echo 1 > model; echo 1 | flockwork pod checkpoint -; exec sleep 3600"""
+    job = it.cluster.submit("--name", "trains", "--own-dir", "--out", "model", "--", "sh", "-c", script)
+    wait_until("a checkpoint exists", lambda: it.cluster.json("job", job).get("checkpoint"))
+    it.json("fetch --running", "fetch", job, "--running", "--to", "running")
+    it.exit_code("rm, of a running job", "rm", job)
+    it.cluster.output("cancel", job)
+    it.exit_code("wait, for the name of a cancelled job", "wait", "trains")
+    it.json("fetch --checkpoint", "fetch", job, "--checkpoint", "--to", "saved")
+    it.json("fetch --attempt", "fetch", job, "--attempt", "1", "--to", "first")
+    it.json("retry --resume --wait", "retry", job, "--resume", "--cpus", "1", "--wait")
+    it.variables("a job with --cpus", it.cluster.output("logs", "last"))
+    it.json("update --ttl", "update", job, "--ttl", "30days")
+    it.json("df", "df")
+    it.json("rm", "rm", job)
+    it.json("job, of a removed job", "job", job)
+
+
+def groups(it: Scenario) -> None:
+    lines = ("x" * 100_000 + "\n") * 12
+    it.json("submit -a, of a long list", "submit", "-a", "-", "--name", "group", "--", "true", stdin=lines)
+    it.json("wait, for a group", "wait", "group")
+    it.json("job, of a group", "job", "group")
+
+
+def restarts(it: Scenario) -> None:
+    it.json("restart", "restart", NODES[1])
+    it.cluster.wait_for_agreement()
+    it.json("upgrade, to the running binary", "upgrade")
+    it.cluster.wait_for_agreement()
+
+
 def queues_and_services(it: Scenario) -> None:
     it.json("queue set", "queue", "set", "db", "--limit", "2", "--rate", "10/1m")
     port = it.cluster.closed_address.rpartition(":")[2]
@@ -321,7 +354,7 @@ def local_clusters(it: Scenario) -> None:
 PARTS = [
     *[one_job, several_jobs, failures, arrays, lines_of_a_file, schedules, flows_and_files, queues_and_services],
     *[access, slurm, cluster_state, flows_by_id, hooks, tables_and_cache, several_nodes, changes_and_shells, backups],
-    *[events, faults, node_errors],
+    *[saved_work, groups, restarts, events, faults, node_errors],
 ]
 
 

@@ -48,6 +48,8 @@ def record(program: Path, archive: Path) -> None:
         submit_ended_jobs(cluster, token)
         submit_flows_and_hooks(cluster)
         submit_projects(cluster)
+        submit_saved_work(cluster)
+        submit_large_inputs(cluster)
         submit_on_two_nodes(cluster)
         submit_waiting_jobs(cluster)
         wait_until("ended jobs are final", lambda: all(map(is_settled, all_jobs(cluster))))
@@ -146,6 +148,33 @@ def submit_held_jobs(cluster: LocalCluster) -> None:
     cluster.output("pause", job)
 
 
+def submit_saved_work(cluster: LocalCluster) -> None:
+    """Runs jobs whose checkpoints have files: a continued, a reused, a resumed and a removed job."""
+    script = """
+        test -e "$FLOCKWORK_CHECKPOINT_FILE" && exec touch end
+        echo $0 > copy; echo saved | $FLOCKWORK_PROGRAM pod checkpoint -; exit 3"""
+    saves = ["--own-dir", "--out", "copy", "--out", "end", "--", "sh", "-c", script]
+    for _ in range(2):
+        run_job(cluster, "files", "--cache", "--retries", "1", *saves, "continued")
+    job = run_job(cluster, "files", *saves, "resumed")
+    cluster.output("retry", job, "--resume", "--wait")
+    cluster.output("update", job, "--ttl", "95years")
+    cluster.output("rm", run_job(cluster, "removed", *saves, "removed"))
+
+
+def submit_large_inputs(cluster: LocalCluster) -> None:
+    """Leaves held jobs that read a directory with shards and packs, and the files of a group of arrays."""
+    hold = partial(cluster.submit, "--name", HELD, "--hold", **PLAIN_ENVIRONMENT)
+    (cluster.home / "many").mkdir()
+    for number in range(10_001):
+        (cluster.home / f"many/{number}").write_text("x")
+    hold("--in", "many", "--", "sh", "-c", "test $(cat many/* | wc -c) = 10001")
+    lines = ("x" * 100_000 + "\n") * 12
+    options = ["--name", "group", "-a", "-", "--own-dir", "--out", "copy.*", "--wait"]
+    cluster.submit(*options, "--", "sh", "-c", "mktemp copy.XXXXXX", stdin=lines, **PLAIN_ENVIRONMENT)
+    hold("--files-from", "all=group", "--", "sh", "-c", "test $(ls all | wc -l) = 12")
+
+
 def submit_on_two_nodes(cluster: LocalCluster) -> None:
     """Runs a job with two ranks. The second node stores no replicas, and leaves afterwards."""
     cluster.start_node("guest", "--part-time", *NODE_OPTIONS)
@@ -172,6 +201,7 @@ def submit_waiting_jobs(cluster: LocalCluster) -> None:
         "container": {"image": "debian", "driver": "container", "pull": "never"},
         "function": {"driver": "handler", "handler": "count", "payload": {"to": 3}},
         "gives way": {"command": ["true"], "preemptible": True, "stop_grace": "2m", "lost_after": "30m"},
+        "large GPU": {"command": ["true"], "gpus": 1, "gpu_memory": "24GiB", "require": {"disk!": "slow"}},
         "launcher": {"command": ["true"], "nodes": 2, "launcher": True},
         "terminal": {"command": ["true"], "terminal": True},
         "cancelled": {"command": ["true"]},
@@ -204,7 +234,7 @@ def answers(cluster: LocalCluster) -> Iterator[tuple[str, Any]]:
         details = cluster.json("job", job["id"])
         if "flow" in details:
             paths.append(f"/v1/jobs/{details['flow']}")
-        if details["attempts"]:
+        if details["attempts"] and not details.get("removed"):
             paths += [f"{path}/logs?stream=stdout", f"{path}/logs?stream=stderr"]
         if details["attempts"] and job["name"] in ("resumes", "long output", "table"):
             paths.append(f"{path}/result")

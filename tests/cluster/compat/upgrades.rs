@@ -524,9 +524,9 @@ async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
     for node in [0, 1] {
         Desk::at(&cluster).shell(&round_trip(node, 1_000_000 + node as u32)).await.success();
     }
-if matches!(previous().as_str(), "0.2.0" | "0.3.0") {
-    assert!(cluster.flockwork(&[0], &["rm", old.trim()]).await.err.contains("upgrade it first"));
-}
+    if matches!(previous().as_str(), "0.2.0" | "0.3.0") {
+        assert!(cluster.flockwork(&[0], &["rm", old.trim()]).await.err.contains("upgrade it first"));
+    }
     cluster.kill(1).await;
     assert_eq!(Desk::at(&cluster).shell(&format!("flockwork fetch {old} wc -l < o")).await.success(), "o\n900000\n");
 }
