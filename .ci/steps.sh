@@ -1,7 +1,7 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2034 # the callers use the variables
 # Runs the steps of .ci/run and .ci/long, and prints their summary. The caller sets TIME_LIMIT_SECONDS for all steps together.
 #
-# - All steps run, even if one fails.
+# - All steps run, even if one fails. If the caller has arguments, only the steps with those names run.
 # - A step that exits with 77 has skipped checks, and none has failed.
 
 export CI=true CARGO_TERM_COLOR=never
@@ -11,14 +11,26 @@ export PATH=$PATH:$PWD/target/tools/bin          # from .ci/install
 logs=$(mktemp -d) || exit 1
 readonly logs
 trap 'rm -rf "$logs"' EXIT
+touch "$logs"/{summary,names,times}
+export TEST_TIMES_FILE=$logs/times # see tests/cluster/harness/admission.rs
+readonly selected=("$@")
+# Parts of the names of ignored tests that .ci/run skips and .ci/long runs.
+readonly LONG_TESTS=(
+    ::adding:: ::ends:: ::large_trees:: ::outages:: ::random_flows:: ::thousand_jobs::
+    100_nodes 200_checkpoints a_slow_link at_any_step at_each_step twenty_restarts
+)
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.
 step() {
     local name=$1 begun=$SECONDS left=$((TIME_LIMIT_SECONDS - SECONDS)) code skipped outcome=ok
+    local TIMEFORMAT='%0U %0S' user system
     shift
+    echo "$name" >>"$logs/names"
+    [[ ${#selected[@]} == 0 || " ${selected[*]} " == *" $name "* ]] || return 0
     printf '\n=== %s: %s\n' "$name" "$*"
-    { ((left > 0)) && timeout --kill-after=10 "$left" "$@"; } 2>&1 | tee "$logs/$name"
+    { time { ((left > 0)) && timeout --kill-after=10 "$left" "$@" 2>&1; }; } 2>"$logs/$name.cpu" | tee "$logs/$name"
     code=${PIPESTATUS[0]}
+    read -r user system < <(tail -n 1 "$logs/$name.cpu")
     # Scripts and tests/common/skip.rs print the first form, and pytest the second.
     skipped=$(sed -nE 's/^(skipped:|SKIPPED( \[[0-9]+\])?) /    skipped: /p' "$logs/$name" | sort -u)
     if ((code != 0 && code != 77)); then
@@ -26,7 +38,8 @@ step() {
     elif ((code == 77)) || [[ -n $skipped ]]; then
         outcome=partial
     fi
-    printf '%-10s %-7s %4d s%s\n' "$name" "$outcome" $((SECONDS - begun)) "${skipped:+$'\n'$skipped}" >>"$logs/summary"
+    printf '%-14s %-7s %4d s %5d CPU s%s\n' "$name" "$outcome" $((SECONDS - begun)) $((user + system)) \
+        "${skipped:+$'\n'$skipped}" >>"$logs/summary"
 }
 
 # beside COMMAND...: runs a step, or a function with steps, beside the next ones. `finish` prints the output.
@@ -42,11 +55,21 @@ when_idle() {
 
 # finish [LINE...]: waits for all steps, prints the summary with these lines, and fails if a step has failed.
 finish() {
+    local name
     wait
+    for name in "${selected[@]}"; do
+        if ! grep -qxF -- "$name" "$logs/names"; then
+            echo "$name FAILED: no such step. The steps are: $(sort "$logs/names" | xargs)" >>"$logs/summary"
+        fi
+    done
     find "$logs" -name 'beside.*' -exec cat {} \; -delete
     printf '\n=== results of the tests\n'
     # With the command that replays each failed simulation, and what its checkers found.
     grep -ahE -d skip '^(test result:|error:|test .* FAILED$|cargo run .*--seed|    at [0-9])|^ +(Running|Doc-tests) ' "$logs"/*
+    printf '\n=== slowest tests with real nodes\n'
+    # The second list is that of pytest's --durations.
+    { cat "$logs/times" && grep -ahE -d skip '^[0-9.]+s call ' "$logs"/*; } | sort -rn |
+        awk 'NR <= 15 { printf "%4d s  %s\n", $1, $3 }'
     printf '\n=== summary, after %d s\n' "$SECONDS"
     cat "$logs/summary"
     printf '%s\n' "$@"

@@ -186,7 +186,7 @@ fn autoscaling_hooks_set_the_number_of_machines() {
 #[test]
 fn simulator_is_left_to_ci() {
     let command = "--test simulation";
-    assert!(include_str!("../.ci/run").contains(command));
+    assert!(include_str!("../.ci/long").contains(command));
     let line = format!("\nleft out: the simulator: cargo test --release --features sabotage {command}\n");
     std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
 }

@@ -7,7 +7,7 @@
 //! - **Placement.** A ring is built from random members. If a member joins, leaves or dies, preference lists change
 //!   only as consistent hashing allows.
 //!
-//! `LAW_CASES` sets the number of cases for the merge rules. The default is 4,000. `.ci/run` tries 20,000 in an
+//! `LAW_CASES` sets the number of cases for the merge rules. The default is 4,000. `.ci/long` tries 20,000 in an
 //! optimized build.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
