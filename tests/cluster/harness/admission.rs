@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, FairMutex, Mutex};
 
-/// The places for all tests: enough for four clusters of three nodes, or for eight single nodes.
-pub const PLACES: usize = 16;
+/// The places for all tests: enough for three clusters of three nodes, or for six single nodes.
+pub const PLACES: usize = 12;
 
 /// The first waiting test holds this lock, so that small tests cannot starve a large one.
 static QUEUE: FairMutex<()> = FairMutex::new(());
