@@ -16,8 +16,8 @@ export TEST_TIMES_FILE=$logs/times # see tests/cluster/harness/admission.rs
 readonly selected=("$@")
 # Parts of the names of ignored tests that .ci/run skips and .ci/long runs.
 readonly LONG_TESTS=(
-    ::adding:: ::ends:: ::large_trees:: ::outages:: ::random_flows:: ::thousand_jobs::
-    100_nodes 200_checkpoints a_slow_link at_any_step at_each_step twenty_restarts
+    faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
+    ::large_trees:: ::networks:: ::random_flows:: ::restarts:: ::space:: 100_nodes
 )
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.

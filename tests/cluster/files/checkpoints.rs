@@ -28,6 +28,7 @@ fn read_ledger(path: &Path) -> Vec<(String, u64, u32)> {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_resumes_from_its_last_checkpoint_after_each_node_death() {
     let mut cluster = Cluster::of(3).await;
     let dir = tempfile::tempdir().unwrap();

@@ -34,6 +34,7 @@ async fn wait_for_services(cluster: &Cluster, via: usize, expected: &[(u16, bool
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn service_follows_its_job_to_another_node() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 4 --label place={}", place.min(1))).await;
     let port = free_port().await;
@@ -58,7 +59,6 @@ async fn service_follows_its_job_to_another_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
 async fn service_that_does_not_answer_is_unhealthy() {
     let cluster = Cluster::of(1).await;
     let (first, second) = (free_port().await, free_port().await);

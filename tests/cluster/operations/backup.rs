@@ -137,7 +137,6 @@ async fn after_the_loss_of_all_nodes_each_unfinished_job_runs_once_and_each_sche
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
 async fn job_of_a_person_keeps_its_submitter_and_needs_its_secrets() {
     let (place, old) = (Place::new(), Cluster::of(1).await);
     let set_secret = async |cluster: &Cluster, name| {
@@ -278,6 +277,7 @@ async fn array_of_an_interrupted_import_waits_for_the_next_import() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn flows_continue_with_the_steps_that_had_not_ended() {
     let (place, mut old) = (Place::new(), Cluster::of(1).await);
     let (gate, ledger) = (place.path("gate"), place.path("ledger"));
