@@ -35,6 +35,7 @@ use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest};
 use flockwork_protocol::membership::MembershipReport;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_protocol::verdict::Assessment;
 
 /// The maximum time for which one call of [`Handle::watch`] waits for a change.
 const WATCH_CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,6 +110,7 @@ pub struct Handle {
     tunnels: Weak<Tunnels>,
     transfers: Weak<Transfers>,
     config: Option<Arc<Config>>,
+    assessments: Option<watch::Receiver<Arc<Assessment>>>,
 }
 
 impl Handle {
@@ -136,14 +138,22 @@ impl Handle {
             tunnels: Weak::new(),
             transfers: Weak::new(),
             config: None,
+            assessments: None,
         }
     }
 
-    pub(super) fn of_node(self, tunnels: &Arc<Tunnels>, transfers: &Arc<Transfers>, config: Config) -> Self {
+    pub(super) fn of_node(
+        self,
+        tunnels: &Arc<Tunnels>,
+        transfers: &Arc<Transfers>,
+        assessments: watch::Receiver<Arc<Assessment>>,
+        config: Config,
+    ) -> Self {
         Self {
             tunnels: Arc::downgrade(tunnels),
             transfers: Arc::downgrade(transfers),
             config: Some(Arc::new(config)),
+            assessments: Some(assessments),
             ..self
         }
     }
@@ -603,6 +613,15 @@ impl Handle {
     /// Returns the latest snapshot without waiting. It is up to two seconds old.
     pub fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshots.borrow())
+    }
+
+    /// Returns the verdict on the cluster. Each snapshot renews it, also a [fresh one](Self::fresh_snapshot).
+    #[doc(hidden)]
+    pub fn assessment(&self) -> Arc<Assessment> {
+        match &self.assessments {
+            Some(assessments) => Arc::clone(&assessments.borrow()),
+            None => Arc::new(Assessment::without_reports(&self.snapshot())),
+        }
     }
 
     /// Returns a receiver that is notified of every new snapshot.

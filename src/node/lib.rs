@@ -447,7 +447,8 @@ impl Node {
             Arc::downgrade(&services.transfers),
             restart_orders.clone(),
         );
-        let handle = handle.of_node(&tunnels, &services.transfers, options.config.clone());
+        let (assessments_to, assessments) = watch::channel(Arc::new(peer.assess(now)));
+        let handle = handle.of_node(&tunnels, &services.transfers, assessments, options.config.clone());
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
         services.executor.set_cluster(Arc::new(handle.clone()));
         let pod_notices = services.executor.notices();
@@ -488,7 +489,8 @@ impl Node {
         for key in services.executor.recover_pods().await {
             peer.handle_pod_notice(now, key, PodNotice::Recovering);
         }
-        let node_loop = NodeLoop::new(peer, services, snapshots_to, events.clone(), options.config.retention);
+        let node_loop =
+            NodeLoop::new(peer, services, snapshots_to, assessments_to, events.clone(), options.config.retention);
         let running = async move {
             let _tunnels = tunnels;
             node_loop.run(inputs).await

@@ -43,6 +43,7 @@ use flockwork_model::request::{ErrorCode, Event, EventKind, RequestError, Respon
 use flockwork_model::spec::Driver as PodDriver;
 use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::{Moment, Now};
+use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 use flockwork_model::wire::{Frame, Message, Probe, UnknownFrame};
 use flockwork_protocol::client_requests::RequestId;
 use flockwork_protocol::effect::{Commit, Effect, PodEvent};
@@ -50,6 +51,7 @@ use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::peer::Peer;
 
 use flockwork_protocol::snapshot::{QuarantinedRecord, Snapshot};
+use flockwork_protocol::verdict::Assessment;
 
 use super::Stopped;
 use super::activity_requests::ActivityRequests;
@@ -127,6 +129,7 @@ pub(super) struct NodeLoop {
     peer: Peer,
     services: IoServices,
     snapshots: watch::Sender<Arc<Snapshot>>,
+    assessments: watch::Sender<Arc<Assessment>>,
     events: broadcast::Sender<(NodeId, Event)>,
     publisher: Publisher,
     /// The client requests that the `Peer` has not answered yet.
@@ -164,6 +167,7 @@ impl NodeLoop {
         peer: Peer,
         services: IoServices,
         snapshots: watch::Sender<Arc<Snapshot>>,
+        assessments: watch::Sender<Arc<Assessment>>,
         events: broadcast::Sender<(NodeId, Event)>,
         retention: Duration,
     ) -> Self {
@@ -176,6 +180,7 @@ impl NodeLoop {
             peer,
             services,
             snapshots,
+            assessments,
             events,
             publisher,
             pending_replies: BTreeMap::new(),
@@ -242,6 +247,7 @@ impl NodeLoop {
                     if changed.is_err() { break Stopped::Failed("the gossip task has stopped".to_owned()); }
                     let node_infos = info_changes.take(Arc::clone(&inputs.node_infos.borrow_and_update()));
                     self.peer.handle_node_infos(self.services.clock.now(), node_infos);
+                    self.peer.handle_sync_reports(self.services.gossip.sync_reports());
                 }
                 taken = inputs.pods.recv_many(&mut pods, MAX_INPUTS_PER_ROUND) => {
                     if taken == 0 { break Stopped::Failed("the executor has stopped".to_owned()); }
@@ -512,6 +518,9 @@ impl NodeLoop {
                 self.change_roster(answer, move |transport| transport.set_secret(name, value));
             }
             Command::Snapshot(answer) => {
+                if snapshot.is_none() {
+                    self.publish_assessment();
+                }
                 let fresh = Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())));
                 if fresh.node_info.http_addr != self.snapshots.borrow().node_info.http_addr {
                     self.publish_snapshot();
@@ -620,7 +629,7 @@ impl NodeLoop {
                 }
                 Effect::Probe { to, addr, probe, by_link: false } => self.send_probe(to, addr, probe),
                 Effect::Gossip { node_info, urgent } => {
-                    self.publisher.publish(*node_info, urgent);
+                    self.publisher.publish(*node_info, self.peer.sync_report().clone(), urgent);
                 }
                 Effect::ExchangeGossip { addr } => self.services.gossip.contact([addr]),
                 Effect::StartPod(start) => {
@@ -739,7 +748,18 @@ impl NodeLoop {
         self.services.gossip.warning().into_iter().chain(self.services.seeds.warning())
     }
 
+    fn publish_assessment(&mut self) {
+        self.peer.handle_seed_search(self.services.seeds.search());
+        let assessment = Arc::new(self.peer.assess(self.services.clock.now()));
+        let before = self.assessments.send_replace(Arc::clone(&assessment));
+        let ClusterVerdict { state, reason, .. } = &assessment.verdict;
+        if *state == ClusterState::Stuck && before.verdict.state != *state {
+            warn!(reason, "the cluster is stuck");
+        }
+    }
+
     fn publish_snapshot(&mut self) {
+        self.publish_assessment();
         let snapshot = self.snapshot();
         self.peer.handle_clock_skews(snapshot.now, snapshot.clock_skews_ms.iter().map(|(_, skew)| *skew));
         if !snapshot.node_info.status.is_starting() {
@@ -827,7 +847,7 @@ impl NodeLoop {
         while let Some(effect) = self.peer.poll_effect(now) {
             if let Effect::Gossip { node_info, .. } = effect {
                 for _ in 0..LEAVE_ANNOUNCEMENTS {
-                    self.publisher.publish(NodeInfo::clone(&node_info), true);
+                    self.publisher.publish(NodeInfo::clone(&node_info), self.peer.sync_report().clone(), true);
                     self.publisher.wait_until_published().await;
                     tokio::time::sleep(ANNOUNCEMENT_INTERVAL).await;
                 }

@@ -10,6 +10,7 @@ use flockwork_io::gossip::Gossip;
 use flockwork_io::log::warn;
 use flockwork_io::tasks::spawn_boxed;
 use flockwork_model::member::NodeInfo;
+use flockwork_model::sync_report::SyncReport;
 
 /// Publishes the info of this node.
 #[derive(Debug)]
@@ -24,7 +25,7 @@ struct PendingPublication {
     number: u64,
     /// The number of the last urgent publication.
     urgent: u64,
-    node_info: Option<NodeInfo>,
+    content: Option<(NodeInfo, SyncReport)>,
 }
 
 impl Publisher {
@@ -36,11 +37,11 @@ impl Publisher {
     }
 
     /// Publishes the node info as soon as gossip is free. If `urgent`, some other nodes get it at once.
-    pub(super) fn publish(&self, node_info: NodeInfo, urgent: bool) {
+    pub(super) fn publish(&self, node_info: NodeInfo, report: SyncReport, urgent: bool) {
         self.newest.send_modify(|publication| {
             publication.number += 1;
             publication.urgent = if urgent { publication.number } else { publication.urgent };
-            publication.node_info = Some(node_info);
+            publication.content = Some((node_info, report));
         });
     }
 
@@ -55,9 +56,9 @@ impl Publisher {
 async fn publish_all(gossip: Gossip, mut newest: watch::Receiver<PendingPublication>, done: watch::Sender<u64>) {
     let mut last = 0;
     while newest.changed().await.is_ok() {
-        let PendingPublication { number, urgent, node_info } = newest.borrow_and_update().clone();
-        if let Some(node_info) = node_info
-            && let Err(error) = gossip.publish(&node_info, urgent > last).await
+        let PendingPublication { number, urgent, content } = newest.borrow_and_update().clone();
+        if let Some((node_info, report)) = content
+            && let Err(error) = gossip.publish_with_report(&node_info, &report, urgent > last).await
         {
             warn!(%error, "gossip cannot publish this node's info");
         }

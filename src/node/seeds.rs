@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use flockwork_io::transport::{Listener, TransportConfig, ask_who_listens};
 use flockwork_model::member::NodeInfo;
+use flockwork_protocol::verdict::SeedSearch;
 
 /// How long to wait for the name lookup of a seed address, and for the answer of each of its IP addresses.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,8 +58,7 @@ impl std::fmt::Display for Unreached {
 /// The seed addresses that do not answer. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Seeds {
-    /// Each seed address that has not answered, with the reason. Empty once the node has reached any member.
-    unanswered: watch::Receiver<Vec<String>>,
+    search: watch::Receiver<SeedSearch>,
     addresses: Vec<String>,
     transport: TransportConfig,
 }
@@ -74,9 +74,9 @@ impl Seeds {
         tracker: &TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        let (found, unanswered) = watch::channel(Vec::new());
+        let (found, search) = watch::channel(if seeds.is_empty() { SeedSearch::Done } else { SeedSearch::Calling });
         let own = transport.hello.node;
-        let this = Self { unanswered, addresses: seeds.clone(), transport: transport.clone() };
+        let this = Self { search, addresses: seeds.clone(), transport: transport.clone() };
         let checks = async move {
             if seeds.is_empty() {
                 return;
@@ -86,13 +86,17 @@ impl Seeds {
                 let other_member = node_infos.wait_for(|infos| infos.iter().any(|info| info.node != own));
                 let Err(_) = timeout(interval, other_member).await else { break };
                 let silent = join_all(seeds.iter().map(|seed| check(seed, &transport))).await;
+                let causes: Vec<String> = silent.iter().flatten().map(Unreached::to_string).collect();
+                if causes.is_empty() {
+                    break;
+                }
                 // A seed that has just started answers over TCP before it answers gossip.
                 let other_member = node_infos.wait_for(|infos| infos.iter().any(|info| info.node != own));
                 let Err(_) = timeout(GOSSIP_TIMEOUT, other_member).await else { break };
-                found.send_replace(silent.iter().flatten().map(Unreached::to_string).collect());
+                found.send_replace(SeedSearch::Unanswered(causes));
                 interval = (interval * 2).min(MAX_CHECK_INTERVAL);
             }
-            found.send_replace(Vec::new());
+            found.send_replace(SeedSearch::Done);
         };
         tracker.spawn(async move { stop.run_until_cancelled(checks).await });
         this
@@ -109,14 +113,26 @@ impl Seeds {
         join_all(addresses.iter().map(|address| check(address, &self.transport))).await.into_iter().flatten().collect()
     }
 
+    pub(super) fn search(&self) -> SeedSearch {
+        self.search.borrow().clone()
+    }
+
+    /// Each seed address that has not answered, with the reason.
+    fn unanswered(&self) -> Vec<String> {
+        match self.search() {
+            SeedSearch::Unanswered(causes) => causes,
+            SeedSearch::Calling | SeedSearch::Done => Vec::new(),
+        }
+    }
+
     /// The number of seed addresses that have not answered. 0 once the node has reached any member.
     pub(super) fn count_unanswered(&self) -> usize {
-        self.unanswered.borrow().len()
+        self.unanswered().len()
     }
 
     /// A warning for users that names each seed address without an answer.
     pub(super) fn warning(&self) -> Option<String> {
-        let unanswered = self.unanswered.borrow();
+        let unanswered = self.unanswered();
         (!unanswered.is_empty()).then(|| {
             format!(
                 "no seed has answered, so this node is a cluster of its own until one does: {}",

@@ -39,7 +39,7 @@ pub enum Effect {
         /// Whether to use the peer connection. Otherwise the packet is sent as a datagram.
         by_link: bool,
     },
-    /// Gossip this node info from now on.
+    /// Gossip this node info from now on, together with [`Peer::sync_report`](super::peer::Peer::sync_report).
     Gossip {
         /// The complete node info. It replaces the previous one.
         node_info: Box<NodeInfo>,

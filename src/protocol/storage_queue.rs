@@ -274,6 +274,15 @@ impl StorageQueue {
         self.next_batch.changed.keys().chain(current).copied()
     }
 
+    /// Returns the number of commits that have ended.
+    pub(crate) fn commits(&self) -> u64 {
+        self.committed
+    }
+
+    pub(crate) fn is_committing(&self) -> bool {
+        self.in_progress.is_some()
+    }
+
     pub fn is_settled(&self) -> bool {
         self.next_batch.is_empty() && self.in_progress.is_none()
     }

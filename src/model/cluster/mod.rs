@@ -11,3 +11,5 @@ pub mod ring;
 pub mod roster;
 pub mod scale;
 pub mod spreading;
+pub mod sync_report;
+pub mod verdict;

@@ -6,3 +6,4 @@ pub mod event_log;
 pub mod heavy_requests;
 pub mod long_polls;
 pub mod pending_submits;
+pub mod unknown_job;

@@ -70,6 +70,8 @@ pub struct Comparison {
     to_repeat: BTreeSet<NodeId>,
     /// The latest horizon that each peer has used.
     horizons: BTreeMap<NodeId, u32>,
+    /// How often each peer has finished a round or delivered records.
+    progress: BTreeMap<NodeId, u64>,
     /// Whether the open questions are limited, and the peer of the latest one. Peers take turns then.
     is_limited: bool,
     last_asked: NodeId,
@@ -163,6 +165,7 @@ impl Comparison {
             fetches: BTreeMap::new(),
             to_repeat: BTreeSet::new(),
             horizons: BTreeMap::new(),
+            progress: BTreeMap::new(),
             is_limited: false,
             last_asked: NodeId(0),
         }
@@ -209,6 +212,18 @@ impl Comparison {
         self.wanted.remove(&peer);
         self.end_round(peer);
         self.horizons.remove(&peer);
+        self.progress.remove(&peer);
+    }
+
+    /// Returns the peers that owe an answer, each with a number that grows when it makes progress.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+        let awaited = self.rounds.iter().filter(|(_, round)| !round.fetching || !round.requested.is_empty());
+        awaited.map(|(peer, _)| (*peer, self.progress.get(peer).copied().unwrap_or(0)))
+    }
+
+    /// Returns the partitions in which unfinished rounds have found differences.
+    pub(crate) fn differing(&self) -> impl Iterator<Item = Partition> + '_ {
+        self.rounds.values().flat_map(|round| &round.differing).copied()
     }
 
     /// Whether a comparison of `partition` with `peer` is requested or in progress.
@@ -351,6 +366,7 @@ impl Comparison {
         let Some(round) = self.rounds.get_mut(&peer).filter(|round| round.number == number && round.fetching) else {
             return;
         };
+        *self.progress.entry(peer).or_default() += 1;
         let mut settled: Vec<(ObjectId, bool)> = Vec::new();
         for (job, version) in arrived {
             if let Some(wanted) = round.requested.remove(&job) {
@@ -420,6 +436,7 @@ impl Comparison {
             return Some(ComparisonAction::Ask(peer, Message::Fetch { round: round.number, jobs }));
         }
         let Round { purpose, asked_at, horizon, partitions, differing, unsaved, .. } = self.end_round(peer)?;
+        *self.progress.entry(peer).or_default() += 1;
         let same = partitions.into_iter().filter(|(partition, _)| !differing.contains(partition)).collect();
         let differed = differing.into_iter().collect();
         Some(ComparisonAction::Done(ComparisonResult { peer, purpose, asked_at, horizon, same, differed, unsaved }))

@@ -147,12 +147,14 @@ struct ResendTimer {
     mean: Duration,
     /// How many of the latest pushes in a row were not answered in time.
     unanswered: u32,
+    answers: u64,
 }
 
 impl ResendTimer {
     fn handle_answer(&mut self, took: Duration) {
         self.mean = if self.mean.is_zero() { took } else { (self.mean * 7 + took) / 8 };
         self.unanswered = 0;
+        self.answers += 1;
     }
 
     /// Returns the timeout of the next push: at least `at_least`, longer after unanswered pushes, and at least twice
@@ -308,6 +310,12 @@ impl<W> Replication<W> {
     /// Returns the number of changed records that wait for their push to `node`.
     pub fn unsent_to(&self, node: NodeId) -> usize {
         self.queues.get(&node).map_or(0, |queues| queues.urgent.len())
+    }
+
+    /// Returns the nodes that owe the answer to a push, each with the number of its answers.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+        let awaited = self.queues.iter().filter(|(_, queues)| queues.is_busy());
+        awaited.map(|(node, _)| (*node, self.resend_timers.get(node).map_or(0, |timer| timer.answers)))
     }
 
     /// Returns the number of records that wait for their handoff, counted once for each receiving node.

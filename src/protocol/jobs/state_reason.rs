@@ -20,6 +20,28 @@ impl Names<'_> {
     pub fn of(self, node: NodeId) -> String {
         self.0.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone())
     }
+
+    pub(crate) fn sorted(self, nodes: &[NodeId]) -> Vec<String> {
+        let mut names: Vec<String> = nodes.iter().map(|node| self.of(*node)).collect();
+        names.sort();
+        names
+    }
+
+    /// Returns the names for a sentence: `a and b`, or `a, b, c and 4 more`.
+    pub(crate) fn list(self, nodes: &[NodeId]) -> String {
+        match self.sorted(nodes).as_slice() {
+            [first, second, third, more @ ..] if more.len() > 1 => {
+                format!("{first}, {second}, {third} and {} more", more.len())
+            }
+            [others @ .., last] if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+            names => names.concat(),
+        }
+    }
+
+    /// Returns the [`list`](Self::list), followed by the verb that fits their number.
+    pub(crate) fn with_verb(self, nodes: &[NodeId], singular: &str, plural: &str) -> String {
+        format!("{} {}", self.list(nodes), if nodes.len() == 1 { singular } else { plural })
+    }
 }
 
 /// Returns the reason for the state that the job has at `now`. `pending` says why the job is pending, if it is.

@@ -49,6 +49,7 @@ impl Peer {
     /// Handles a refused connection: no process listens at the address of `node`.
     pub fn handle_refused(&mut self, now: Now, node: NodeId) {
         self.membership.handle_refused(now, node);
+        self.verdict.handle_refused(now.moment, node);
     }
 
     /// Handles a connection attempt to `node` that got no answer.
@@ -58,6 +59,7 @@ impl Peer {
 
     pub fn handle_link_up(&mut self, now: Now, node: NodeId) {
         self.membership.handle_link_up(now, node);
+        self.verdict.handle_link_up(node);
     }
 
     /// Handles the loss of the last connection to `node`, or a failed attempt to open one.
@@ -299,14 +301,15 @@ impl Peer {
             info.ring = ring;
         });
         let info = self.membership.me().clone();
-        let changed = self.published.as_ref().is_none_or(|(_, published)| *published != info);
+        // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
+        let has_new_report = self.update_convergence(now);
+        let changed = has_new_report || self.published.as_ref().is_none_or(|(_, published)| *published != info);
         let urgent = std::mem::take(&mut self.gossip_urgently);
         if due {
             if self.save_members_at.take_if(|at| *at <= now.moment).is_some() {
                 self.save_changed_members();
             }
             self.try_to_join(now);
-            self.update_convergence(now);
             let mut holders = std::mem::take(&mut self.unlisted_holders);
             if let Some(members) = holders.save_partitions(now.moment, || self.members_to_save()) {
                 self.storage_queue.save_members(members);

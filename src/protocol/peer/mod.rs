@@ -31,6 +31,7 @@
 //! | [`Arrays`] | which tasks of an array exist, and how far it is |
 //! | [`CacheLookups`] | which due jobs reuse the attempt of an equal job |
 //! | [`ClientRequests`] | the requests of this node's clients |
+//! | [`VerdictMonitor`] | whether the whole cluster is converged, converging, split or stuck |
 //! | [`StorageQueue`] | what must be on disk before an effect may leave |
 //!
 //! [`lifecycle`](super::lifecycle) decides the next action for a job, as a pure function. The files of this folder
@@ -120,6 +121,7 @@ use super::ring::Ring;
 use super::sabotage::Sabotage;
 use super::storage_queue::{Outgoing, StorageQueue};
 use super::unlisted_holders::UnlistedHolders;
+use super::verdict::VerdictMonitor;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 
 use copies::comparing::{InSyncReplicas, OpenFetch};
@@ -195,6 +197,7 @@ pub struct Peer {
     unlisted_holders: UnlistedHolders,
     rebalance: Rebalance,
     convergence: ConvergenceTimer,
+    verdict: VerdictMonitor,
     /// When the next routine comparison with a random member begins.
     next_comparison: Moment,
     pods: Pods,
@@ -346,6 +349,7 @@ impl Peer {
             unlisted_holders: UnlistedHolders::default(),
             rebalance: Rebalance::default(),
             convergence: ConvergenceTimer::new(now),
+            verdict: VerdictMonitor::new(now, me, timing),
             next_comparison: moment + timing.compare_interval,
             pods: Pods::default(),
             own_ranks: OwnRanks::default(),

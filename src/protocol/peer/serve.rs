@@ -37,6 +37,7 @@ use super::super::ring::majority;
 use super::super::sabotage::Bug;
 use super::super::storage_queue::Outgoing;
 use super::{CopyWaiter, Peer};
+use crate::unknown_job::{unknown_job, with_absent_holders};
 
 /// Maximum number of job IDs that an error names if an ID prefix matches several jobs.
 const MAX_IDS_IN_HINT: usize = 4;
@@ -200,9 +201,14 @@ impl Peer {
                 let is_stored_here = self.ring.preference_list(partition).iter().any(|it| self.membership.is_live(*it));
                 if decides && !is_stored_here && self.absences.may_have_other_side() {
                     let message = format!("no node that would store the job {prefix} is in reach");
-                    return Err(Response::Refused(RequestError::new(ErrorCode::Unavailable, message)));
+                    let error = RequestError::new(ErrorCode::Unavailable, message);
+                    return Err(Response::Refused(with_absent_holders(error, self.membership.view())));
                 }
-                Err(if decides { Response::Refused(RequestError::no_such_job(prefix)) } else { Response::NotOwner })
+                Err(if decides {
+                    Response::Refused(unknown_job(prefix, self.membership.view()))
+                } else {
+                    Response::NotOwner
+                })
             }
         }
     }
@@ -302,7 +308,7 @@ impl Peer {
             return if self.has_file(id) {
                 Ok(self.store_file(now, id, submission, None))
             } else {
-                refused(RequestError::no_such_job(id.into()))
+                refused(unknown_job(id.into(), self.membership.view()))
             };
         }
         let is_last_replica = || self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node);

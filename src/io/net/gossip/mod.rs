@@ -58,6 +58,7 @@ use crate::tasks::spawn_boxed;
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo};
 use flockwork_model::spreading::{INTERVALS_PER_ROUND, Spreading};
+use flockwork_model::sync_report::SyncReport;
 
 use self::message_check::{CROWDED_DIGEST_BYTES, GenerationSeen, MAX_DIGEST_BYTES, NodeRun};
 pub use self::node_info::EncodeNodeInfoError;
@@ -310,7 +311,27 @@ impl Gossip {
     /// # Errors
     /// The node info is too large for gossip, or cannot be encoded. The previously published node info remains.
     pub async fn publish(&self, info: &NodeInfo, urgent: bool) -> Result<(), GossipError> {
+        self.publish_keys(node_info::encode(info)?, urgent).await;
+        Ok(())
+    }
+
+    /// Like [`publish`](Self::publish), with the sync report of this node.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish).
+    pub async fn publish_with_report(
+        &self,
+        info: &NodeInfo,
+        report: &SyncReport,
+        urgent: bool,
+    ) -> Result<(), GossipError> {
         let mut keys = node_info::encode(info)?;
+        node_info::add_report(&mut keys, report)?;
+        self.publish_keys(keys, urgent).await;
+        Ok(())
+    }
+
+    async fn publish_keys(&self, mut keys: Keys, urgent: bool) {
         {
             let mut published = lock(&self.shared.published);
             // Keys are never deleted. A key that is no longer needed holds an empty object.
@@ -321,7 +342,11 @@ impl Gossip {
             published.clone_from(&keys);
         }
         self.shared.spread(&keys, urgent).await;
-        Ok(())
+    }
+
+    /// The latest sync reports of the other nodes. A change wakes the receivers of [`shared_infos`](Self::shared_infos).
+    pub fn sync_reports(&self) -> Vec<(NodeId, SyncReport)> {
+        lock(&self.shared.view).sync_reports()
     }
 
     /// The latest complete info of every other node. A node that is seen at several addresses has one entry for each

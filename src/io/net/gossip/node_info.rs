@@ -27,6 +27,7 @@ use flockwork_model::reach::Reach;
 use flockwork_model::resources::Resources;
 use flockwork_model::service::ServiceInstance;
 use flockwork_model::spec::Driver;
+use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::Timestamp;
 
 /// The longest value that is published.
@@ -40,6 +41,8 @@ const DISMISSED: &str = "dismissed";
 const LOAD: &str = "load";
 const RING: &str = "ring";
 const HELD: &str = "held";
+/// The sync report. Keys are sent in the order of their names, so it arrives before the ring that it belongs to.
+const REPORT: &str = "report";
 /// Only a node that does not listen at its cluster address has this key.
 const REACH: &str = "reach";
 /// A node's labels take as many keys as they need: `labels.0`, `labels.1`, …
@@ -57,7 +60,7 @@ const SERVICE_KEYS: usize = 7;
 pub(super) const URGENT: [&str; 3] = [STATUS, SUSPICIONS, REACH];
 
 /// The keys that change often. [`update`] reads them without the others.
-pub(super) const FREQUENT: [&str; 3] = [LOAD, RING, SUSPICIONS];
+pub(super) const FREQUENT: [&str; 4] = [LOAD, REPORT, RING, SUSPICIONS];
 
 /// Gossip keys with their values.
 pub(super) type Keys = BTreeMap<String, String>;
@@ -203,6 +206,15 @@ pub(super) fn add_reach(keys: &mut Keys, reach: Option<&Reach>) {
         Some(value) => drop(keys.insert(REACH.to_owned(), value)),
         None => keys.get_mut(REACH).into_iter().for_each(|value| "{}".clone_into(value)),
     }
+}
+
+pub(super) fn add_report(keys: &mut Keys, report: &SyncReport) -> Result<(), EncodeNodeInfoError> {
+    keys.insert(REPORT.to_owned(), json(REPORT, report)?);
+    Ok(())
+}
+
+pub(super) fn decode_report(keys: &Keys) -> Option<SyncReport> {
+    read(keys, REPORT).ok()
 }
 
 /// Reads the reach of a node from all its keys.

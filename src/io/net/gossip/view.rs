@@ -21,6 +21,7 @@ use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::reach::Reach;
 use flockwork_model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
 use flockwork_model::spreading::NewsFilter;
+use flockwork_model::sync_report::SyncReport;
 
 use super::message_check::NodeRun;
 use super::node_info::{self, DecodeNodeInfoError, FREQUENT, Keys, URGENT};
@@ -83,6 +84,7 @@ struct KnownNode {
     info: Option<Arc<NodeInfo>>,
     /// The reach that came with `info`.
     reach: Option<Reach>,
+    report: Option<SyncReport>,
     /// The version of `run` from which `info` was read.
     decoded_version: Option<u64>,
     decode_error: Option<DecodeNodeInfoError>,
@@ -142,6 +144,7 @@ impl GossipView {
                 urgent: 0,
                 info: None,
                 reach: None,
+                report: None,
                 decoded_version: None,
                 decode_error: None,
                 listed_at: now,
@@ -169,6 +172,10 @@ impl GossipView {
                     if reach != seen.reach {
                         (seen.reach, changes.info, changes.pressing) = (reach, true, true);
                         self.news.insert(run);
+                    }
+                    let report = node_info::decode_report(&keys);
+                    if report.is_some() && report != seen.report {
+                        (seen.report, changes.info) = (report, true);
                     }
                     if std::mem::replace(&mut seen.urgent, urgent) < urgent {
                         urgent_changes.push((run, seen.info.clone(), Arc::clone(&info)));
@@ -244,6 +251,10 @@ impl GossipView {
         let mut infos: Vec<Arc<NodeInfo>> = self.seen.values().filter_map(|seen| seen.info.clone()).collect();
         infos.sort_by_key(|info| (info.node, info.generation));
         infos
+    }
+
+    pub(super) fn sync_reports(&self) -> Vec<(NodeId, SyncReport)> {
+        self.seen.values().filter_map(|seen| Some((seen.run.node, seen.report.clone()?))).collect()
     }
 
     /// The addresses to gossip with: for each node, the one of its latest run. Nodes that have left are omitted.

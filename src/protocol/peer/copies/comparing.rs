@@ -96,9 +96,7 @@ impl Peer {
             ring.other_replicas(partition).filter(move |node| ring.should_keep(*node, partition))
         };
         let partners: BTreeSet<NodeId> = held.iter().flat_map(keepers).collect();
-        if !self.membership.scale().is_small() {
-            self.compare_differing_again(&partners);
-        }
+        self.compare_differing_again(&partners);
         let Some(peer) = self.random_member(|member| partners.contains(&member.info.node)) else { return };
         let is_small = self.membership.scale().is_small();
         let is_complete = is_small || self.rng.random_ratio(1, COMPLETE_COMPARISON_ODDS);

@@ -1,27 +1,47 @@
-//! `Peer` measures whether the cluster has converged, for the API and the debug pages.
+//! `Peer` measures how far this node agrees with the others, and passes that to the [verdict](crate::verdict) on the cluster.
 //!
-//! The cluster has converged, as this node sees it, if all of these have held for a moment:
+//! This node is in sync if all of these have held for a moment:
 //!
 //! - All live members see the same ring as this node, and none is suspect.
 //! - This node serves, and it has no misplaced copy.
 //! - No partition of this node is behind: its copies are equal, its owner is caught up, and no push is overdue.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork_model::id::{NodeId, Partition};
+use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::member::{MemberState, PartitionSet, Status};
+use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::{Moment, Now};
 
 use crate::membership::wall_time;
 use crate::peer::Peer;
 use crate::snapshot::{Convergence, MissingCopies};
+use crate::verdict::{Assessment, Observation, SeedSearch, Wait};
 
 /// A partition is behind if one of its records has waited for confirmation for longer than this. Shorter delays are
 /// normal.
 const MAX_PUSH_DELAY: Duration = Duration::from_secs(5);
 
 impl Peer {
+    /// Handles the sync reports of all nodes that gossip knows. Pass their node infos first.
+    pub fn handle_sync_reports(&mut self, reports: Vec<(NodeId, SyncReport)>) {
+        self.verdict.handle_reports(reports, self.membership.view());
+    }
+
+    pub fn handle_seed_search(&mut self, seeds: SeedSearch) {
+        self.verdict.handle_seed_search(seeds);
+    }
+
+    pub fn sync_report(&self) -> &SyncReport {
+        self.verdict.own_report()
+    }
+
+    /// Returns the verdict of this node on the whole cluster.
+    pub fn assess(&self, now: Now) -> Assessment {
+        self.verdict.assess(now, self.membership.view(), self.ring.fingerprint())
+    }
+
     /// Returns how far the cluster has converged, as this node sees it.
     pub(in crate::peer) fn convergence(&self, now: Now) -> Convergence {
         let live = self.membership.view().values().filter(|member| member.is_live());
@@ -42,11 +62,54 @@ impl Peer {
         }
     }
 
-    /// Updates since when the cluster has been converged, and how many records are left to move.
-    pub(in crate::peer) fn update_convergence(&mut self, now: Now) {
+    /// Updates the verdict, and how many records are left to move. Returns whether the sync report has changed.
+    pub(in crate::peer) fn update_convergence(&mut self, now: Now) -> bool {
         let behind = self.partitions_behind(now.moment);
         self.convergence.update(now, self.is_converged_now(&behind));
         self.rebalance.update(self.count_misplaced_copies(), behind.len() as u32);
+        let observation = Observation {
+            ring: self.ring.fingerprint(),
+            live_members: self.membership.view().values().filter(|member| member.is_live()).count(),
+            records: self.records.len(),
+            commits: self.storage_queue.commits(),
+            waits: self.waits(),
+            differing: self.differing_partitions(behind),
+        };
+        self.verdict.handle_observation(now, observation, self.membership.view())
+    }
+
+    fn waits(&self) -> Vec<(Wait, u64)> {
+        let mut waits = Vec::new();
+        if self.storage_queue.is_committing() {
+            waits.push((Wait::Commit, self.storage_queue.commits()));
+        }
+        if self.status().is_starting() {
+            waits.push((Wait::Start, self.storage_queue.commits()));
+        }
+        for (node, answers) in self.replication.awaited().filter(|(node, _)| self.membership.is_live(*node)) {
+            waits.push((Wait::PushAnswer(node), answers));
+        }
+        for (node, answers) in self.comparison.awaited().filter(|(node, _)| self.membership.is_live(*node)) {
+            waits.push((Wait::ComparisonAnswer(node), answers));
+        }
+        let ring = self.ring.fingerprint();
+        for member in self.membership.view().values().filter(|member| member.is_live() && member.info.ring != ring) {
+            waits.push((Wait::SameRing(member.info.node), ring.0 ^ member.info.ring.0));
+        }
+        waits
+    }
+
+    fn differing_partitions(&self, behind: BTreeSet<Partition>) -> BTreeMap<Partition, Option<ObjectId>> {
+        let unequal = behind.into_iter().chain(self.comparison.differing());
+        let mut differing: BTreeMap<_, _> = unequal.map(|partition| (partition, None)).collect();
+        for partition in self.records.partitions_held().iter() {
+            if let Some(job) = self.misplaced_copies_in(partition).next()
+                && !self.has_too_few_copies(partition)
+            {
+                differing.insert(partition, Some(job));
+            }
+        }
+        differing
     }
 
     /// Returns whether all conditions hold at this moment.

@@ -65,13 +65,13 @@ impl Peer {
 
     /// Returns the misplaced copies on this node. Records of jobs that run here are not counted.
     pub(super) fn misplaced_copies(&self) -> impl Iterator<Item = ObjectId> + '_ {
-        self.records
-            .partitions_held()
-            .iter()
-            .filter(|partition| !self.is_replica_after_restart(*partition))
-            .flat_map(|partition| self.records.in_partition(partition))
-            .filter(move |(_, held)| !held.runs_on(self.membership.me()))
-            .map(|(job, _)| job)
+        self.records.partitions_held().iter().flat_map(|partition| self.misplaced_copies_in(partition))
+    }
+
+    pub(super) fn misplaced_copies_in(&self, partition: Partition) -> impl Iterator<Item = ObjectId> + '_ {
+        let copies =
+            if self.is_replica_after_restart(partition) { None } else { Some(self.records.in_partition(partition)) };
+        copies.into_iter().flatten().filter(|(_, held)| !held.runs_on(self.membership.me())).map(|(job, _)| job)
     }
 
     pub(super) fn count_misplaced_copies(&self) -> u64 {

@@ -23,6 +23,7 @@ use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 use crate::lifecycle::waits_for_jobs;
 use crate::peer::serve::CreatedJob;
 use crate::peer::{MAX_WORK_PER_STEP, Peer};
+use crate::unknown_job::unknown_job;
 
 /// The time between two rounds. One message may be lost within the shortest retention.
 const ROUND_INTERVAL: Duration = Duration::from_secs(MIN_RETENTION.as_secs() * 2 / 5);
@@ -181,7 +182,7 @@ impl Peer {
             return Err(SubmitOutcome::NotOwner);
         }
         let record = self.records.get(job).filter(|held| !held.summary.is_file()).map(|held| held.record());
-        record.ok_or_else(|| SubmitOutcome::Refused(RequestError::no_such_job(job.into())))
+        record.ok_or_else(|| SubmitOutcome::Refused(unknown_job(job.into(), self.membership.view())))
     }
 
     /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.

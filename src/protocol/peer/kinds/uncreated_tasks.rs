@@ -19,6 +19,7 @@ use crate::long_polls::Topic;
 use crate::peer::Peer;
 use crate::peer::serve::Caller;
 use crate::pending_reason::pending_reason;
+use crate::unknown_job::unknown_job;
 
 impl Peer {
     /// Returns the task that a request names, if this node owns its array and has no record with its number.
@@ -65,7 +66,7 @@ impl Peer {
         };
         if let Request::Watch { job, known, patience } = request {
             if job != record.id {
-                return Some(Response::Refused(RequestError::no_such_job(job.into())));
+                return Some(Response::Refused(unknown_job(job.into(), self.membership.view())));
             }
             if known == Some(record.version()) && !self.long_polls.refuses(patience) {
                 self.long_polls.insert(now.moment, Topic::Job(job), caller, request);

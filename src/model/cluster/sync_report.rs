@@ -1,0 +1,58 @@
+//! A sync report tells all members how far one node agrees with them, and what it waits for.
+//!
+//! A report has no times, so it does not change while the cluster is idle.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Generation, NodeId};
+
+/// The lowest feature level of nodes that gossip a [`SyncReport`].
+pub const SYNC_REPORTS_LEVEL: u16 = 4;
+
+/// The most members that a [`Problem`] names.
+pub const MAX_NAMED_MEMBERS: usize = 3;
+
+/// The part of one node in the verdict on the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncReport {
+    /// The start of the node that wrote the report.
+    pub generation: Generation,
+    /// The number of live members that the node sees, itself included.
+    pub members: u32,
+    pub records: u64,
+    /// The number of partitions whose copies differ from those of other nodes, or belong to other nodes.
+    pub differing: u32,
+    /// The worst problem of the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<Problem>,
+}
+
+/// A wait that takes longer than in a healthy cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    pub kind: ProblemKind,
+    /// The members for which the node waits.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<NodeId>,
+    /// Whether the wait has made no progress for so long that it needs an operator.
+    pub is_stuck: bool,
+}
+
+/// The subject of a wait. A kind can cause the later kinds, so the first one explains most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemKind {
+    /// The disk does not finish a commit.
+    Commit,
+    /// The node does not begin to serve.
+    Start,
+    /// A live member answers no push, or no comparison.
+    Unanswered,
+    /// A live member computes another ring.
+    Ring,
+    /// Copies differ.
+    Copies,
+    /// A kind of a newer version.
+    #[serde(other)]
+    Unknown,
+}

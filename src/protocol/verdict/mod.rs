@@ -1,0 +1,18 @@
+//! Decides for operators whether the whole cluster is converged, converging, split or stuck.
+//!
+//! 1. `reporter` times the waits of this node, and sums them up in a sync report.
+//! 2. Gossip spreads the reports, and `monitor` keeps them.
+//! 3. `finding` is the rule: a pure function of the reports and the cluster view.
+//! 4. `reason` puts the finding into words.
+//!
+//! No decision about jobs or members depends on the verdict.
+
+mod finding;
+mod monitor;
+mod reason;
+mod reporter;
+
+pub use self::finding::SeedSearch;
+pub use self::monitor::Assessment;
+pub(crate) use self::monitor::VerdictMonitor;
+pub(crate) use self::reporter::{Observation, Wait};

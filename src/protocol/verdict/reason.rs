@@ -1,0 +1,73 @@
+//! Puts a finding into words for operators.
+
+use flockwork_model::id::NodeId;
+use flockwork_model::member::ClusterView;
+use flockwork_model::sync_report::ProblemKind;
+use flockwork_model::time::Timestamp;
+use flockwork_model::verdict::ClusterVerdict;
+
+use super::finding::Finding;
+use crate::state_reason::Names;
+
+impl Finding {
+    pub(super) fn into_verdict(self, view: &ClusterView, since: Timestamp) -> ClusterVerdict {
+        let (state, reason) = (self.state(), self.reason(view));
+        let nodes = match self {
+            Self::SeedsUnanswered(_) | Self::OnlyPartTime | Self::CallingSeeds => Vec::new(),
+            Self::OutOfReach(nodes)
+            | Self::FullDisks(nodes)
+            | Self::Suspect(nodes)
+            | Self::Starting(nodes)
+            | Self::OtherRing(nodes)
+            | Self::NoReport(nodes) => nodes,
+            Self::Reported { reporters, blamed, .. } => reporters.into_iter().chain(blamed).collect(),
+            Self::Agreement { stopped, too_old } => [stopped, too_old].concat(),
+        };
+        ClusterVerdict { state, reason, nodes: Names(view).sorted(&nodes), since }
+    }
+
+    fn reason(&self, view: &ClusterView) -> String {
+        let names = Names(view);
+        match self {
+            Self::SeedsUnanswered(causes) => format!("no seed has answered: {}", causes.join("; ")),
+            Self::OutOfReach(nodes) => format!("{} out of reach: off, or cut off", names.with_verb(nodes, "is", "are")),
+            Self::OnlyPartTime => "only part-time nodes are in reach, and they store no jobs".to_owned(),
+            Self::FullDisks(nodes) => format!("the disk is full on {}", names.list(nodes)),
+            Self::Reported { kind, reporters, blamed, .. } => {
+                let (reporters, blamed) = (names.list(reporters), names.list(blamed.as_slice()));
+                match kind {
+                    ProblemKind::Commit => format!("a write to the disk does not finish on {reporters}"),
+                    ProblemKind::Start => format!("the start does not finish on {reporters}"),
+                    ProblemKind::Unanswered => format!("{blamed} is alive, but does not answer {reporters}"),
+                    ProblemKind::Ring => format!("{blamed} sees other members than {reporters}"),
+                    ProblemKind::Copies => format!("copies differ on {reporters}"),
+                    ProblemKind::Unknown => format!("a newer version reports a problem on {reporters}"),
+                }
+            }
+            Self::Suspect(nodes) => format!("{} not answer", names.with_verb(nodes, "does", "do")),
+            Self::Starting(nodes) => format!("{} starting", names.with_verb(nodes, "is", "are")),
+            Self::OtherRing(nodes) => format!("{} another ring", names.with_verb(nodes, "has", "have")),
+            Self::NoReport(nodes) => format!("{} not reported yet", names.with_verb(nodes, "has", "have")),
+            Self::CallingSeeds => "this node is calling its seeds".to_owned(),
+            Self::Agreement { stopped, too_old } => agreement(view, stopped, too_old),
+        }
+    }
+}
+
+fn agreement(view: &ClusterView, stopped: &[NodeId], too_old: &[NodeId]) -> String {
+    let names = Names(view);
+    let live: Vec<NodeId> = view.values().filter(|member| member.is_live()).map(|member| member.info.node).collect();
+    let node = if stopped.is_empty() { "node" } else { "running node" };
+    let mut parts = vec![match live.len() {
+        1 => format!("{} is the only {node}", names.list(&live)),
+        2 => format!("both {node}s agree"),
+        count => format!("all {count} {node}s agree"),
+    }];
+    if !stopped.is_empty() {
+        parts.push(format!("{} stopped", names.with_verb(stopped, "has", "have")));
+    }
+    if !too_old.is_empty() {
+        parts.push(format!("{} a version that reports no problems", names.with_verb(too_old, "runs", "run")));
+    }
+    parts.join("; ")
+}
