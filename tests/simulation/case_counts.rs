@@ -15,15 +15,20 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 66] = [
+const CHECKERS: [(&str, f64); 71] = [
+    ("a broken link or disk is not converged", 0.0),
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
     ("a checkpoint is on disk before its attempt starts", 0.0),
+    ("a cluster at rest is converged", 0.0),
+    ("a converged cluster has its old records everywhere", 0.0),
     ("a copy is dropped only if enough others exist", 0.0),
     ("a fault of one machine costs no work on the others", 0.5),
     ("a final state never changes", 2.0),
     ("a flow ends as its steps do", 5.0),
+    ("a healthy cluster is neither split nor stuck", 0.0),
     ("a key conflicts only with another spec", 0.0),
+    ("a member out of reach splits the cluster", 0.0),
     ("a node has exactly the blobs of its records", 0.0),
     ("a node runs one hook at a time", 0.0),
     ("a pod report is answered once", 0.0),

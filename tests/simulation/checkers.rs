@@ -20,6 +20,7 @@ use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::request::Receipt;
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::OnPartition;
+use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::effect::Commit;
 use flockwork_protocol::lifecycle::must_wait_for_majority;
 use flockwork_protocol::peer::Peer;
@@ -281,11 +282,13 @@ impl World {
         let now = self.local_now(node);
         let convergence = self.peer(node).map(|peer| peer.snapshot(now).convergence);
         convergence.is_some_and(|seen| seen.converged && seen.missing_copies.copied_from.is_none())
+            && self.verdict(node).state == ClusterState::Converged
     }
 
     fn judge(&mut self) {
         self.check_overdue_requests();
         self.judge_views();
+        self.judge_verdicts();
         self.judge_quarantine();
         self.judge_replicas();
         self.judge_blobs();

@@ -11,6 +11,7 @@ use crate::world::{SimEvent, World};
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo, Status};
 use flockwork_model::spreading::{NewsFilter, Others, Spread, Spreading};
+use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::Now;
 
 /// How many contacts a node calls while it knows no other node.
@@ -32,6 +33,7 @@ pub struct GossipEntry {
     heartbeat: u64,
     version: u64,
     info: Arc<NodeInfo>,
+    report: Arc<SyncReport>,
 }
 
 /// The gossip layer of one node.
@@ -126,6 +128,7 @@ impl World {
             heartbeat: before.0 + 1,
             version: before.1 + 1,
             info: Arc::new(info),
+            report: Arc::new(process.peer.sync_report().clone()),
         };
         process.gossip.known.insert(me, (own.clone(), now));
         if urgent {
@@ -231,6 +234,9 @@ impl World {
         let Merged { changed, news, newer_here } = process.gossip.merge(at, me, known);
         if !changed.is_empty() {
             process.peer.handle_node_infos(now, changed);
+            let reports =
+                process.gossip.known.iter().map(|(node, (known, _))| (*node, SyncReport::clone(&known.report)));
+            process.peer.handle_sync_reports(reports.collect());
             if news.is_empty() {
                 self.compare(node, Spreading::handle_change);
             } else {

@@ -27,5 +27,6 @@ pub mod sabotage;
 pub mod saved_work;
 pub mod sharing;
 pub mod story_steps;
+pub mod verdicts;
 pub mod workloads;
 pub mod world;

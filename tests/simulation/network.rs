@@ -138,6 +138,9 @@ impl World {
         self.count(|| kind_of(&packet));
         if !self.network.delivers(from, to, packet.by_link()) {
             self.note_packet(from, to, &packet, ", which is blocked");
+            if matches!(&packet, Packet::Message { message, .. } if matches!(**message, Message::Compare { .. })) {
+                self.note_blocked_comparison(from, to);
+            }
             if packet.by_link() && self.rng.chance(5.0) {
                 // The connection attempt, or the connection, times out.
                 let process = self.process(from).map_or(0, |process| process.number);

@@ -49,6 +49,7 @@ use crate::pods::Ledger;
 use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
 use crate::saved_work::SavedWork;
+use crate::verdicts::Verdicts;
 
 /// The most effects that a Peer may return at one instant. A Peer that returns more is in an endless loop.
 const MAX_EFFECTS_AT_ONCE: usize = 200_000;
@@ -440,6 +441,7 @@ pub struct World {
     pub attempts: Attempts,
     pub rounds: Rounds,
     pub restarts: Restarts,
+    pub verdicts: Verdicts,
     /// The events that nodes published for their clients, with the node.
     pub published_events: Vec<(usize, Event)>,
     pub trace: Trace,
@@ -477,6 +479,7 @@ impl World {
             attempts: Attempts::default(),
             rounds: Rounds::default(),
             restarts: Restarts::default(),
+            verdicts: Verdicts::default(),
             published_events: Vec::new(),
             trace: Trace::Off,
             queue: Queue::default(),
@@ -578,6 +581,7 @@ impl World {
     /// Runs all events of the next `duration`.
     pub fn run_for(&mut self, duration: Duration) {
         let until = self.now + duration;
+        self.note_real_state();
         self.note_nodes_without_majority();
         while let Some((at, what)) = self.queue.pop(until) {
             self.now = at;
@@ -700,6 +704,7 @@ impl World {
             SimEvent::GossipTick { .. } => {
                 self.compare_clocks(node);
                 self.gossip_tick(node);
+                self.check_verdict(node);
             }
             SimEvent::Committed { number, ok, .. } => {
                 self.call(

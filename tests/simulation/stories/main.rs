@@ -30,6 +30,7 @@ mod schedules;
 mod seals;
 mod sharing;
 mod stops;
+mod verdicts;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
