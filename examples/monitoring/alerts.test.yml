@@ -8,6 +8,9 @@ tests:
       # One of two nodes sees the other one as down from minute 2 on.
       - {series: 'flockwork_members{instance="a", state="down"}', values: "0 0 1x20"}
       - {series: 'flockwork_members{instance="b", state="down"}', values: "0x20"}
+      - {series: 'flockwork_cluster_state{instance="a", state="converged"}', values: "1 1 0x20"}
+      - {series: 'flockwork_cluster_state{instance="a", state="split"}', values: "0 0 1x20"}
+      - {series: 'flockwork_cluster_state{instance="a", state="stuck"}', values: "0x20"}
       - {series: 'flockwork_converged{instance="a"}', values: "1 1 0x20"}
       - {series: 'flockwork_jobs{instance="a", role="impossible"}', values: "2x20"}
       - {series: 'flockwork_jobs{instance="b", role="impossible"}', values: "1x20"}
@@ -17,6 +20,14 @@ tests:
       - {series: 'flockwork_disk_free_bytes{instance="a"}', values: "1073741824x20"}
       - {series: 'flockwork_panics_total{instance="a"}', values: "0x10 1x10"}
     alert_rule_test:
+      - {eval_time: 3m, alertname: FlockworkSplitOrStuck}
+      - eval_time: 5m
+        alertname: FlockworkSplitOrStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, state: split}
+            exp_annotations:
+              summary: The cluster is split. `flockwork debug` names the nodes.
+              see: The nodes do not agree
       - {eval_time: 6m, alertname: FlockworkNodeDown}
       - eval_time: 8m
         alertname: FlockworkNodeDown

@@ -9,6 +9,13 @@ groups:
         annotations:
           summary: "Nodes that are down: {{ $value }}. Their jobs run elsewhere."
           see: A node is down
+      - alert: FlockworkSplitOrStuck
+        expr: max by (state) (flockwork_cluster_state{state=~"split|stuck"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster is {{ $labels.state }}. `flockwork debug` names the nodes."
+          see: The nodes do not agree
       - alert: FlockworkNodesDisagree
         expr: min(flockwork_converged) == 0
         for: 5m

@@ -26,6 +26,7 @@ use flockwork_model::roster::Role;
 use flockwork_model::wire::MAX_LIST_RECORDS;
 use flockwork_node::files::ClusterFiles;
 use flockwork_node::handle::Handle;
+use flockwork_protocol::unknown_job::unknown_job;
 
 /// Longest time in which the node answers a long poll if nothing changes.
 pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -263,7 +264,11 @@ impl App {
     /// certain file is stored.
     pub(super) async fn job(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, ApiError> {
         let answer = self.answer(self.handle().job(prefix)).await?;
-        if answer.record.is_file() { Err(RequestError::no_such_job(prefix).into()) } else { Ok(answer) }
+        if answer.record.is_file() {
+            Err(unknown_job(prefix, &self.handle().snapshot().view).into())
+        } else {
+            Ok(answer)
+        }
     }
 
     /// Returns the whole id of a job that the sender of the current request wants to change.

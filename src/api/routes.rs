@@ -1,5 +1,8 @@
 //! Lists the routes of the API with their handlers, and generates the OpenAPI document from that list.
 
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
 use axum::body::Bytes;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
@@ -10,8 +13,9 @@ use utoipa_axum::routes;
 use super::app::App;
 use super::cluster::{autoscale, impact, invites, nodes, restarts, secrets, shares, tokens};
 use super::console;
-use super::diagnostics::{debug, faults, health};
+use super::diagnostics::{copies, debug, faults, health};
 use super::http::errors::ApiError;
+use super::http::json::Json;
 use super::http::{input, openapi};
 use super::jobs::{
     backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, tunnels, updates,
@@ -93,10 +97,11 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(secrets::set, secrets::list))
         .routes(routes!(secrets::remove))
         .routes(routes!(nodes::drain, nodes::undrain, nodes::drain_progress))
+        .routes(routes!(debug_routes))
         .routes(routes!(debug::convergence))
         .routes(routes!(debug::members))
         .routes(routes!(debug::ring))
-        .routes(routes!(debug::copies))
+        .routes(routes!(copies::copies))
         .routes(routes!(merges::report))
         .routes(routes!(faults::show, faults::set));
     let unbounded = OpenApiRouter::with_openapi(Document::openapi())
@@ -119,6 +124,17 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(document))
         .routes(routes!(console::page));
     (short, unbounded)
+}
+
+/// List the debug routes
+#[utoipa::path(get, path = "/debug", tag = "debug", operation_id = "list_debug_routes", security(("token" = ["read"])),
+    responses((status = 200, description = "What each route shows, by its path", body = BTreeMap<String, String>)))]
+async fn debug_routes(_: input::NoQuery) -> Json<BTreeMap<String, String>> {
+    static ROUTES: LazyLock<BTreeMap<String, String>> = LazyLock::new(|| {
+        let routes = openapi().paths.paths.into_iter().filter(|(path, _)| path.starts_with("/debug/"));
+        routes.filter_map(|(path, route)| Some((path, route.get?.summary?))).collect()
+    });
+    Json(ROUTES.clone())
 }
 
 /// Get this OpenAPI document

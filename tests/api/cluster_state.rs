@@ -126,10 +126,20 @@ async fn copies_of_a_job_are_compared_by_their_clocks() {
     assert_eq!((copies["agree"].as_bool(), order(&copies).as_str()), (Some(false), "BEFORE"));
     assert_eq!(copies["replicas"][1]["record"]["state"], "cancelled");
     assert_eq!(copies["replicas"][0]["clock"], json!({"a0a0a0a0@1": 1}));
+    assert_eq!(copies["replicas"][0]["clock_by_name"], json!({"node-a": 1}));
+    let relations = |copies: &Value| [0, 1].map(|at| copies["replicas"][at]["relation"].clone());
+    assert_eq!(relations(&copies), ["behind", "equal"]);
 
     world.set_copy(A, |record, dot| record.request_stop(stop(dot)));
     assert_eq!(order(&world.get(&path).await.1), "CONCURRENT");
+    assert_eq!(relations(&world.get(&path).await.1), ["concurrent", "concurrent"]);
     assert_eq!(world.get(&format!("/debug/jobs/{}", "e".repeat(32))).await.0, 404);
+}
+
+#[tokio::test]
+async fn debug_lists_its_routes() {
+    let (status, routes) = world().await.get("/debug").await;
+    assert_eq!((status, &routes["/debug/convergence"]), (200, &json!("Show whether the nodes agree")));
 }
 
 #[tokio::test]
@@ -210,6 +220,7 @@ async fn openapi_document_has_every_route() {
         "delete /v1/secrets/{name}",
         "delete /v1/tokens/{id}",
         "get /",
+        "get /debug",
         "get /debug/convergence",
         "get /debug/faults",
         "get /debug/jobs/{id}",

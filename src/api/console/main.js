@@ -43,7 +43,7 @@ function useAddress() {
   return address;
 }
 
-const TONES = { agreed: "good", copying: "good", differing: "warn", member_suspect: "warn", member_down: "bad", no_majority: "bad" };
+const TONES = { converged: "good", converging: "warn", split: "bad", stuck: "bad" };
 
 /** Returns the sentence about the cluster with its tone. Only the browser can know that the node does not answer. */
 function headline(summary, isLost) {
@@ -51,7 +51,10 @@ function headline(summary, isLost) {
     const node = summary?.node.name ?? "the node";
     return { tone: "bad", sentence: `No answer from ${node} since ${clock(connection.lastAnswer)}. This is the state of that time.` };
   }
-  return summary ? { tone: TONES[summary.condition] ?? "warn", sentence: summary.sentence } : { tone: "quiet", sentence: "Asking the node…" };
+  if (!summary) return { tone: "quiet", sentence: "Asking the node…" };
+  const [sentence, detail] = summary.headline;
+  const isNodeDown = ["member_down", "no_majority"].includes(summary.condition);
+  return { tone: isNodeDown ? "bad" : TONES[summary.verdict.state], sentence, detail };
 }
 
 /** Tells screen readers about changes, at most every ten seconds. */
@@ -81,10 +84,10 @@ function Console() {
     scrollTo(0, 0);
   }, [view, id]);
 
-  const { tone, sentence } = headline(summary.data, isLost);
+  const { tone, sentence, detail } = headline(summary.data, isLost);
   const View = VIEWS.find(([name]) => name === view)?.[2];
   const page = view === "jobs" && id ? html`<${Job} key=${id} id=${id} filters=${filters} />`
-    : View ? html`<${View} filters=${filters} summary=${summary} headline=${{ tone, sentence }} />`
+    : View ? html`<${View} filters=${filters} summary=${summary} headline=${{ tone, sentence, detail }} />`
     : html`<p>This page does not exist. <a href="#/">Now</a> shows the state of the cluster.</p>`;
   return html`
     <a class="skip" href="#main" onClick=${(event) => { event.preventDefault(); document.getElementById("main").focus(); }}>Skip to the content</a>

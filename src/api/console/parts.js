@@ -7,11 +7,13 @@ const SYMBOLS = {
   pending: "○", running: "▸", succeeded: "✓", failed: "✕", cancelled: "–",
   claimed: "○", lost: "⤳", returned: "↩", stopped: "–",
   alive: "●", suspect: "?", draining: "◐", down: "✕", left: "–",
+  equal: "=", behind: "<", concurrent: "∥", missing: "✕", unknown: "?",
 };
 const TONES = {
   pending: "warn", running: "busy", succeeded: "good", failed: "bad", cancelled: "quiet",
   claimed: "busy", lost: "warn", returned: "quiet", stopped: "quiet",
   alive: "good", suspect: "warn", draining: "warn", down: "bad", left: "quiet",
+  equal: "good", behind: "warn", concurrent: "warn", missing: "warn", unknown: "bad",
 };
 
 /** Shows the state of a job, an attempt or a node. */

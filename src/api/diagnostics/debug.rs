@@ -3,38 +3,35 @@
 //! - Convergence: do this node and the others have the same members, ring and records?
 //! - Members: their details, and which nodes suspect them.
 //! - Ring: which nodes store which partitions.
-//! - Copies: what each replica of a job has stored.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use axum::extract::State;
-use futures_util::future::join_all;
 use serde::Serialize;
 
 use crate::app::App;
 use crate::cluster::nodes::{since, state_word};
-use crate::http::errors::{ApiError, ErrorView};
-use crate::http::input::{JobPath, NoQuery};
+use crate::http::errors::ApiError;
+use crate::http::input::NoQuery;
 use crate::http::json::Json;
 use crate::jobs::reason::Names;
-use crate::jobs::views::{JobView, NodeRef, clock_as_text};
-use crate::limits::turns::Work;
+use crate::jobs::views::NodeRef;
 use flockwork_model::id::{Generation, Incarnation, NodeId, ObjectId, Partition};
-use flockwork_model::job::Job;
 use flockwork_model::member::{Member, MemberState, Status};
-use flockwork_model::request::{ErrorCode, Request, RequestError, Response};
+use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::Timestamp;
+use flockwork_model::verdict::ClusterVerdict;
 use flockwork_protocol::membership::Verdict;
 use flockwork_protocol::snapshot::{Moving, QuarantinedRecord, Snapshot};
 
 /// Whether the nodes have the same members, ring and records, and what is still missing.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct ConvergenceView {
+    /// The state of the whole cluster.
+    verdict: ClusterVerdict,
     /// True if all live nodes agree: they compute the same ring, and their copies are equal, except for changes of the
-    /// last seconds.
+    /// last seconds. In a network partition, each side can agree by itself.
     converged: bool,
     /// Time since which `converged` has this value.
     #[schema(value_type = String, format = DateTime)]
@@ -45,6 +42,9 @@ pub(crate) struct ConvergenceView {
     /// The members by id, as the answering node sees them.
     #[schema(value_type = BTreeMap<String, MemberView>)]
     members: BTreeMap<NodeId, MemberView>,
+    /// What each live member has last gossiped about itself, by id. Versions before 0.5.0 send no report.
+    #[schema(value_type = BTreeMap<String, SyncReportView>)]
+    reports: BTreeMap<NodeId, SyncReportView>,
     /// Whether all members compute the same ring. The ring says which nodes store which partitions.
     ring: RingAgreementView,
     /// The partitions that the answering node stores.
@@ -62,6 +62,23 @@ pub(crate) struct ConvergenceView {
     /// How many job records this node has moved since nodes last joined, left or changed their weight. Null when all
     /// are moved.
     moving: Option<MovingView>,
+}
+
+/// How far one member agrees with the others.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct SyncReportView {
+    /// Number of live members that it sees, itself included.
+    members: u32,
+    /// Number of records that it stores.
+    records: u64,
+    /// Number of its partitions whose copies differ from those of other nodes, or belong to other nodes.
+    partitions_differing: u32,
+}
+
+impl SyncReportView {
+    fn new(report: &SyncReport) -> Self {
+        Self { members: report.members, records: report.records, partitions_differing: report.differing }
+    }
 }
 
 /// Objects with too few copies.
@@ -191,7 +208,7 @@ impl MemberView {
 
 /// Show whether the nodes agree
 ///
-/// The answer says whether this node and the others have the same members, ring and records. After a node has gone
+/// `verdict` says whether all nodes have the same members, ring and records. After a node has gone
 /// down, the live nodes soon agree again. `missing_copies` then has the number of objects with too few copies, and the
 /// time at which other nodes begin to copy them.
 #[utoipa::path(get, path = "/debug/convergence", tag = "debug", operation_id = "get_convergence", security(("token" = ["read"])), responses((status = 200, body = ConvergenceView)))]
@@ -199,9 +216,12 @@ pub(crate) async fn convergence(State(app): State<App>, _: NoQuery) -> Result<Js
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     let convergence = &snapshot.convergence;
     let own = snapshot.placement.fingerprint();
+    let assessment = app.handle().assessment();
     Ok(Json(ConvergenceView {
-        converged: convergence.converged,
-        since: convergence.since,
+        verdict: assessment.verdict.clone(),
+        converged: assessment.live_nodes_agree,
+        since: assessment.agreement_changed_at,
+        reports: assessment.reports.iter().map(|(node, report)| (*node, SyncReportView::new(report))).collect(),
         node: snapshot.node,
         members: snapshot.view.iter().map(|(node, member)| (*node, MemberView::new(member, &snapshot))).collect(),
         ring: RingAgreementView {
@@ -505,122 +525,4 @@ pub(crate) async fn ring(State(app): State<App>, _: NoQuery) -> Result<Json<Ring
         shares: shares.into_iter().map(share).collect(),
         partitions: placement.all().map(lists).collect(),
     }))
-}
-
-/// The copies of a job on its replicas.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct CopiesView {
-    /// ID of the job.
-    #[schema(value_type = String)]
-    id: ObjectId,
-    /// True if all nodes that answered have the same copy.
-    agree: bool,
-    /// The nodes that should store the job, each with its copy.
-    replicas: Vec<CopyView>,
-    /// For each pair of copies, which one is newer.
-    comparisons: Vec<ComparisonView>,
-}
-
-/// The copy of a job on one node.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct CopyView {
-    /// The node.
-    #[serde(flatten)]
-    node: NodeRef,
-    /// True if the node has the job. Null if the node did not answer.
-    present: Option<bool>,
-    /// Why the node did not answer. Null if it did.
-    error: Option<ErrorView>,
-    /// Fingerprint of the copy. Equal copies have equal versions.
-    version: Option<String>,
-    /// The writes that the copy contains: a counter for each `node@generation`.
-    clock: Option<BTreeMap<String, u64>>,
-    /// The job according to this copy.
-    record: Option<JobView>,
-}
-
-/// Which one of two copies is newer.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct ComparisonView {
-    /// ID of the node with the first copy.
-    #[schema(value_type = String)]
-    a: NodeId,
-    /// ID of the node with the second copy.
-    #[schema(value_type = String)]
-    b: NodeId,
-    /// `BEFORE`: the second copy is newer. `AFTER`: the first copy is newer. `CONCURRENT`: each has changes that the
-    /// other lacks. `EQUAL`: both are the same.
-    #[schema(value_type = String, example = "EQUAL")]
-    order: &'static str,
-}
-
-/// Compare the copies of a job
-///
-/// The answer has the copies from all nodes that should store the job.
-#[utoipa::path(get, path = "/debug/jobs/{id}", tag = "debug", operation_id = "compare_job_copies", security(("token" = ["read"])),
-    params(("id" = String, Path, description = "ID of the job, or its first digits")),
-    responses((status = 200, body = CopiesView)))]
-pub(crate) async fn copies(
-    State(app): State<App>,
-    JobPath(prefix): JobPath,
-    _: NoQuery,
-) -> Result<Json<CopiesView>, ApiError> {
-    // A full id needs no lookup, so this request also works when the owner does not answer.
-    let id = if prefix.low == prefix.high { prefix.low } else { app.job(prefix).await?.record.id };
-    let snapshot = app.handle().snapshot();
-    let copies = join_all(snapshot.possible_holders(id).into_iter().map(|node| read_copy(&app, node, id))).await;
-    let is_file = |copy: &ReplicaCopy| matches!(copy, Ok(Some(record)) if record.is_file());
-    if copies.iter().all(|(_, copy)| matches!(copy, Ok(None)) || is_file(copy)) {
-        return Err(RequestError::no_such_job(prefix).into());
-    }
-    let held: Vec<(NodeId, &Job)> =
-        copies.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref().ok()?.as_deref()?))).collect();
-    let mut comparisons = Vec::new();
-    for (at, (a, first)) in held.iter().enumerate() {
-        for (b, second) in &held[at + 1..] {
-            comparisons.push(ComparisonView { a: *a, b: *b, order: clock_order(first, second) });
-        }
-    }
-    let is_missing_on_a_node = copies.iter().any(|(_, copy)| matches!(copy, Ok(None)));
-    let agree = !is_missing_on_a_node && held.windows(2).all(|pair| pair[0].1 == pair[1].1);
-    let replicas = copies.iter().map(|(node, copy)| copy_view(*node, copy, &snapshot)).collect();
-    Ok(Json(CopiesView { id, agree, replicas, comparisons }))
-}
-
-/// The copy of a job on one node: `Ok(None)` if the node has none, or the reason why it is unknown.
-type ReplicaCopy = Result<Option<Arc<Job>>, RequestError>;
-
-async fn read_copy(app: &App, node: NodeId, job: ObjectId) -> (NodeId, ReplicaCopy) {
-    let _turn = app.turn(Work::OneJob).await;
-    let copy = match app.handle().ask_node(node, Request::Copy(job.into())).await {
-        Ok(Response::Copy(copy)) => Ok(copy),
-        Ok(_) => Err(RequestError::new(ErrorCode::Internal, "the node sent no copy of a job")),
-        Err(error) => Err(error),
-    };
-    (node, copy)
-}
-
-fn clock_order(a: &Job, b: &Job) -> &'static str {
-    match a.clock.partial_cmp(&b.clock) {
-        Some(Ordering::Less) => "BEFORE",
-        Some(Ordering::Greater) => "AFTER",
-        Some(Ordering::Equal) => "EQUAL",
-        None => "CONCURRENT",
-    }
-}
-
-fn copy_view(node: NodeId, copy: &ReplicaCopy, snapshot: &Snapshot) -> CopyView {
-    let node = NodeRef::new(node, Names(&snapshot.view));
-    let empty = CopyView { node, present: None, error: None, version: None, clock: None, record: None };
-    match copy {
-        Err(error) => CopyView { error: Some(ApiError::from(error.clone()).view), ..empty },
-        Ok(None) => CopyView { present: Some(false), ..empty },
-        Ok(Some(record)) => CopyView {
-            present: Some(true),
-            version: Some(format!("{:?}", record.version())),
-            clock: Some(clock_as_text(&record.clock)),
-            record: Some(JobView::of_copy(record, snapshot)),
-            ..empty
-        },
-    }
 }

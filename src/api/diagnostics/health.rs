@@ -24,6 +24,7 @@ use flockwork_io::telemetry::panics;
 use flockwork_model::attempt::Phase;
 use flockwork_model::job::JobState;
 use flockwork_model::resources::Resources;
+use flockwork_model::verdict::ClusterState;
 use flockwork_node::counters;
 use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::job_statistics::JobStatistics;
@@ -215,12 +216,25 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
     }
     resources_text(&mut text, snapshot);
 
-    let Convergence { converged, replicated_partitions, in_sync, misplaced_copies, missing_copies, ref behind, .. } =
+    let assessment = app.handle().assessment();
+    text.family(
+        "flockwork_cluster_state",
+        "gauge",
+        "1 for the state in this node's verdict on the cluster, 0 for the other states.",
+    );
+    for state in ClusterState::ALL {
+        text.sample(
+            "flockwork_cluster_state",
+            &[("state", state.as_str())],
+            u64::from(state == assessment.verdict.state),
+        );
+    }
+    let Convergence { replicated_partitions, in_sync, misplaced_copies, missing_copies, ref behind, .. } =
         snapshot.convergence;
     text.gauge(
         "flockwork_converged",
-        "1 if this node has the same members and records as all other live nodes, else 0.",
-        u64::from(converged),
+        "1 if all live nodes have the same members and records, else 0.",
+        u64::from(assessment.live_nodes_agree),
     );
     text.family(
         "flockwork_partitions",

@@ -17,6 +17,7 @@ use crate::jobs::reason::Names;
 use crate::jobs::views::NodeRef;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{MemberState, Status, majority_in_reach};
+use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::snapshot::Snapshot;
 
@@ -50,8 +51,8 @@ pub(crate) struct AttentionView {
 }
 
 /// Returns the entries in the order of [`AttentionKind`], and the number of further ones.
-pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot) -> (Vec<AttentionView>, usize) {
-    let (mut entries, of_nodes) = (of_jobs(jobs), of_nodes(snapshot));
+pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot, verdict: &ClusterVerdict) -> (Vec<AttentionView>, usize) {
+    let (mut entries, of_nodes) = (of_jobs(jobs), of_nodes(snapshot, verdict));
     let omitted = (entries.len() + of_nodes.len()).saturating_sub(MAX_ENTRIES);
     // The failures of a week must not hide a node that is down.
     entries.truncate(MAX_ENTRIES - of_nodes.len().min(MAX_ENTRIES / 2));
@@ -111,7 +112,7 @@ fn may_be_cut_off(absent: NodeId, snapshot: &Snapshot) -> bool {
     !has_ended && !majority_in_reach(&snapshot.view)
 }
 
-fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
+fn of_nodes(snapshot: &Snapshot, verdict: &ClusterVerdict) -> Vec<AttentionView> {
     let names = Names(&snapshot.view);
     let about = |kind, node, text, command: &str| AttentionView {
         kind,
@@ -186,6 +187,10 @@ fn of_nodes(snapshot: &Snapshot) -> Vec<AttentionView> {
         let text = format!("{records} invalid, and not used: {}", first.reason);
         let entry = about(AttentionKind::Quarantined, None, text, "flockwork debug");
         entries.push(AttentionView { count: Some(count), job: first.job, ..entry });
+    }
+    if verdict.state == ClusterState::Stuck {
+        let text = format!("Jobs may wait until this is repaired: {}", verdict.reason);
+        entries.push(about(AttentionKind::Warning, None, text, "flockwork debug"));
     }
     let warning = |text: &String| about(AttentionKind::Warning, None, text.clone(), "flockwork nodes");
     entries.extend(snapshot.complaints.iter().map(warning));

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use flockwork_model::member::ClusterView;
+use flockwork_model::verdict::ClusterVerdict;
 use serde::Serialize;
 
 /// The condition of the cluster that the sentence describes.
@@ -17,12 +19,26 @@ pub(crate) enum Condition {
     MemberDown,
     /// A member does not answer. It may be declared down soon.
     MemberSuspect,
-    /// The nodes do not agree about the members yet, for instance because one has just joined.
+    /// The nodes do not agree, for instance because one has just joined. The verdict has the reason.
     Differing,
     /// All nodes agree, but some jobs have too few copies, or are being moved to other nodes.
     Copying,
     /// All nodes agree.
     Agreed,
+}
+
+impl Condition {
+    /// Returns the lines with which `status` and the console begin: the verdict, and what it means for jobs.
+    pub(super) fn headline(self, verdict: &ClusterVerdict, sentence: &str) -> Vec<String> {
+        let state = verdict.state.as_str();
+        match self {
+            Self::NoMajority | Self::MemberDown | Self::MemberSuspect => {
+                vec![format!("{state}: {}", verdict.reason), sentence.to_owned()]
+            }
+            // These sentences begin with the reason.
+            Self::Differing | Self::Copying | Self::Agreed => vec![format!("{state}: {sentence}")],
+        }
+    }
 }
 
 /// The facts on which the sentence depends.
@@ -38,8 +54,10 @@ pub(crate) struct Health {
     pub(crate) down: Vec<DownNode>,
     /// The members that do not answer, each with the longest time until it is declared down.
     pub(crate) suspect: Vec<(String, Option<Duration>)>,
-    /// Whether all live members have the same ring.
-    pub(super) same_ring: bool,
+    /// Whether the verdict is `converged`.
+    pub(super) is_converged: bool,
+    /// The reason of the verdict, as a sentence.
+    pub(super) reason: String,
     /// Number of jobs that have to be copied or moved.
     pub(super) copies_left: u64,
     /// Time until they are copied, if it can be estimated.
@@ -91,22 +109,17 @@ impl Health {
             let when = longest.map_or_else(String::new, |left| format!(" The nodes decide within {}.", span(left)));
             return (Condition::MemberSuspect, what + &when);
         }
-        let agreed = match members {
-            1 => format!("{node} is the only node."),
-            2 => "Both nodes agree.".to_owned(),
-            _ => format!("All {members} nodes agree."),
-        };
-        if !self.same_ring {
-            let text = format!("{members} nodes are up. They do not yet agree on who stores which job.");
-            return (Condition::Differing, text);
-        }
+        let mut text = self.reason.clone();
         if self.copies_left > 0 {
             let jobs = if self.copies_left == 1 { "job is" } else { "jobs are" };
             let left = self.copies_take.map_or_else(String::new, |left| format!(", about {} left", span(left)));
-            let text = format!("{agreed} {} {jobs} being copied{left}.", grouped(self.copies_left));
-            return (Condition::Copying, text);
+            text = format!("{text} {} {jobs} being copied{left}.", grouped(self.copies_left));
         }
-        (Condition::Agreed, agreed)
+        match (self.is_converged, self.copies_left) {
+            (false, _) => (Condition::Differing, text),
+            (true, 0) => (Condition::Agreed, text),
+            (true, _) => (Condition::Copying, text),
+        }
     }
 
     fn describe_absences(&self) -> Option<String> {
@@ -153,6 +166,18 @@ impl MovedJobs {
     }
 }
 
+/// Returns the reason of a verdict as a sentence. The name of a member keeps its case.
+pub(super) fn as_sentence(reason: &str, view: &ClusterView) -> String {
+    let first_word = reason.split([' ', ',']).next().unwrap_or_default();
+    let mut sentence = format!("{reason}.");
+    if !view.values().any(|member| member.info.name == first_word)
+        && let Some(initial) = sentence.get_mut(..1)
+    {
+        initial.make_ascii_uppercase();
+    }
+    sentence
+}
+
 /// Returns a duration as text for people, rounded up, with one unit: `12 s`, `3 min`, `5 h` or `2 days`.
 pub(crate) fn span(duration: Duration) -> String {
     match duration.as_millis().div_ceil(1_000) {
@@ -181,7 +206,14 @@ mod tests {
     use super::*;
 
     fn three_nodes() -> Health {
-        Health { node: "node-1".into(), members: 3, alive: 3, same_ring: true, ..Health::default() }
+        Health {
+            node: "node-1".into(),
+            members: 3,
+            alive: 3,
+            is_converged: true,
+            reason: "All 3 nodes agree.".into(),
+            ..Health::default()
+        }
     }
 
     fn away(name: &str, seconds: u64, running: usize, ended: usize, waiting: usize) -> DownNode {
@@ -196,7 +228,7 @@ mod tests {
         let copying = Health { copies_left: 1_204, copies_take: Some(Duration::from_secs(20)), ..agreed };
         let text = "All 3 nodes agree. 1,204 jobs are being copied, about 20 s left.";
         assert_eq!(copying.describe(), (Condition::Copying, text.to_owned()));
-        let differing = Health { same_ring: false, ..copying };
+        let differing = Health { is_converged: false, ..copying };
         assert_eq!(differing.describe().0, Condition::Differing);
         let suspect =
             Health { alive: 2, suspect: vec![("node-3".into(), Some(Duration::from_millis(3_200)))], ..differing };

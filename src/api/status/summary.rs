@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::attention::{self, AttentionView};
 use super::attention_kind::AttentionKind;
-use super::headline::{Condition, DownNode, Health, MovedJobs};
+use super::headline::{Condition, DownNode, Health, MovedJobs, as_sentence};
 use super::job_index::{Jobs, Overlapping};
 use crate::app::App;
 use crate::auth::requester::Requester;
@@ -24,6 +24,7 @@ use flockwork_model::job::JobState;
 use flockwork_model::member::{Member, MemberState, majority_in_reach};
 use flockwork_model::roster::Role;
 use flockwork_model::time::Timestamp;
+use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::membership::MembershipReport;
 use flockwork_protocol::pending_reason::WaitingFor;
@@ -39,6 +40,10 @@ const MAX_EARLIER_LOSS_MS: u64 = 30_000;
 /// The state of the cluster, as the answering node sees it.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct SummaryView {
+    /// The state of the whole cluster.
+    verdict: ClusterVerdict,
+    /// `verdict` and `sentence` together, as one or two lines for users.
+    headline: Vec<String>,
     /// The node that answers.
     node: NodeRef,
     /// Time of the answer.
@@ -196,15 +201,24 @@ impl WaitingNumbersView {
     responses((status = 200, body = SummaryView)))]
 pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<SummaryView>, ApiError> {
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    let verdict = app.handle().assessment().verdict.clone();
     let report = app.answer(app.handle().members()).await?;
     let names = Names(&snapshot.view);
     let compute = |jobs: &Jobs| {
-        let (attention, omitted) = attention::list(jobs, &snapshot);
-        (health(jobs, &snapshot, &report), JobNumbersView::new(jobs), TaskNumbersView::new(jobs), attention, omitted)
+        let (attention, omitted) = attention::list(jobs, &snapshot, &verdict);
+        (
+            health(jobs, &snapshot, &report, &verdict),
+            JobNumbersView::new(jobs),
+            TaskNumbersView::new(jobs),
+            attention,
+            omitted,
+        )
     };
     let (health, jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
     let (condition, sentence) = health.describe();
     Ok(Json(SummaryView {
+        headline: condition.headline(&verdict, &sentence),
+        verdict,
         node: NodeRef::new(snapshot.node, names),
         as_of: snapshot.now.wall,
         condition,
@@ -228,7 +242,7 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
 }
 
 /// Collects the facts on which the sentence depends.
-fn health(jobs: &Jobs, snapshot: &Snapshot, report: &MembershipReport) -> Health {
+fn health(jobs: &Jobs, snapshot: &Snapshot, report: &MembershipReport, verdict: &ClusterVerdict) -> Health {
     let now = snapshot.now.wall;
     // Part-time members are expected to be away, and are no help without a majority of the others.
     let has_majority = majority_in_reach(&snapshot.view);
@@ -254,7 +268,6 @@ fn health(jobs: &Jobs, snapshot: &Snapshot, report: &MembershipReport) -> Health
     let mut down: Vec<DownNode> = in_state(MemberState::Down).map(absence).collect();
     down.sort_by_key(|absence| absence.since);
     let convergence = &snapshot.convergence;
-    let own_ring = snapshot.placement.fingerprint();
     let waiting_to_be_sent = convergence.moving.map_or(0, |moving| moving.waiting_to_be_sent);
     let copies_left =
         convergence.missing_copies.objects.max(u64::from(convergence.misplaced_copies)).max(waiting_to_be_sent);
@@ -268,7 +281,8 @@ fn health(jobs: &Jobs, snapshot: &Snapshot, report: &MembershipReport) -> Health
         alive: in_state(MemberState::Alive).count(),
         down,
         suspect: in_state(MemberState::Suspect).map(suspicion).collect(),
-        same_ring: convergence.fingerprints.iter().all(|(_, ring)| *ring == own_ring),
+        is_converged: verdict.state == ClusterState::Converged,
+        reason: as_sentence(&verdict.reason, &snapshot.view),
         copies_left,
         copies_take,
     }

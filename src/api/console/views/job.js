@@ -1,6 +1,7 @@
 // The view of one job. It says why the job failed, or why it waits.
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData } from "../api.js";
+import { Copies } from "../copies.js";
 import { Files } from "../files.js";
 import { asTyped, clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
 import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, TaskBar, useTicks, useWidth } from "../parts.js";
@@ -156,6 +157,12 @@ function SpecText({ job }) {
     ${text.length > MAX_SPEC_CHARACTERS && html`<p class="quiet">All of it: <${Command} text=${`flockwork job ${nameOf(job)} -o json`} /></p>`}</details>`;
 }
 
+/** Renders its children only while it is open. The record of an array can have megabytes, and each replica would send it. */
+function OnRequest({ summary, children }) {
+  const [isOpen, setOpen] = useState(false);
+  return html`<details onToggle=${(event) => setOpen(event.target.open)}><summary>${summary}</summary>${isOpen && children}</details>`;
+}
+
 export function Job({ id, filters }) {
   const job = useData(`/v1/jobs/${id}`);
   return html`<${Loaded} from=${job}>${(data) => {
@@ -189,6 +196,7 @@ export function Job({ id, filters }) {
         ${data.checkpoint && html`<dt>checkpoint</dt><dd>${checkpointText(data.checkpoint)}</dd>`}
         <${Result} job=${data} />
         ${data.replicas && html`<dt>stored</dt><dd>on ${data.replicas.agree} of ${counted(data.replicas.of, "node")}${data.final ? "; its state is final" : ""}</dd>`}
-      </dl><${SpecText} job=${data} /><//>`;
+      </dl><${SpecText} job=${data} /><//>
+      ${tasks ? html`<${OnRequest} summary="The copies of this record"><${Copies} id=${data.id} /><//>` : html`<${Copies} id=${data.id} />`}`;
   }}<//>`;
 }

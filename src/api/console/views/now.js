@@ -65,7 +65,7 @@ const isNarrow = matchMedia("(max-width: 40rem)");
 
 export function Now({ summary, headline }) {
   return html`
-    <h1 class="headline" data-tone=${headline.tone}>${headline.sentence}</h1>
+    <h1 class="headline" data-tone=${headline.tone}>${headline.sentence}${headline.detail && html` <small>${headline.detail}</small>`}</h1>
     <${Loaded} from=${summary}>${(data) => html`
       <${Counts} jobs=${data.jobs} tasks=${data.tasks} />
       ${data.jobs.total === 0 && html`<p class="welcome">There are no jobs yet. Submit the first one: <${Command} text="flockwork run -- echo hello" /></p>`}

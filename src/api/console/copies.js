@@ -1,0 +1,24 @@
+// Shows the copies of a job: the vector clock of each, and whether it is equal, behind or concurrent.
+import { html } from "./vendor/preact-htm.js";
+import { ask, useRepeated } from "./api.js";
+import { Badge, Loaded, Panel } from "./parts.js";
+
+/**
+ * @param {{ clock_by_name: Record<string, number> | null, record: { final: boolean } | null, error: { message: string } | null }} copy
+ * @returns {string}
+ */
+function clockText({ clock_by_name: clock, record, error }) {
+  if (record?.final) return "sealed: a final record needs none";
+  return error?.message ?? Object.entries(clock ?? {}).map(([name, counter]) => `${name}:${counter}`).join(" ");
+}
+
+/** @param {{ id: string }} properties */
+export function Copies({ id }) {
+  const copies = useRepeated(() => ask(`/debug/jobs/${id}`), 5_000, id);
+  return html`<${Panel} title="Copies"><${Loaded} from=${copies}>${({ verdict, replicas }) => html`
+    ${verdict.state !== "converged" && html`<p class="notice">${verdict.state}: ${verdict.reason}</p>`}
+    <table><thead><tr><th>node</th><th>copy</th><th>job</th><th>vector clock</th></tr></thead>
+      <tbody>${replicas.filter((copy) => copy.relation).sort((a, b) => a.name.localeCompare(b.name)).map((copy) => html`
+        <tr key=${copy.node}><td>${copy.name}</td><td><${Badge} state=${copy.relation} /></td>
+          <td>${copy.record?.state}</td><td>${clockText(copy)}</td></tr>`)}</tbody></table>`}<//><//>`;
+}

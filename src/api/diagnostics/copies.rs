@@ -1,0 +1,222 @@
+//! Compares the copies of one job on all nodes that may store it, for operators.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::State;
+use futures_util::future::join_all;
+use serde::Serialize;
+
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorView};
+use crate::http::input::{JobPath, NoQuery};
+use crate::http::json::Json;
+use crate::jobs::reason::Names;
+use crate::jobs::views::{JobView, NodeRef, clock_as_text};
+use crate::limits::turns::Work;
+use flockwork_model::id::{Actor, NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::member::MemberState;
+use flockwork_model::request::{ErrorCode, Request, RequestError, Response};
+use flockwork_model::verdict::ClusterVerdict;
+use flockwork_protocol::snapshot::Snapshot;
+use flockwork_protocol::unknown_job::unknown_job;
+
+/// The copies of a job on its replicas.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct CopiesView {
+    /// The state of the whole cluster. If it is `split`, the nodes out of reach may have other copies.
+    verdict: ClusterVerdict,
+    /// ID of the job.
+    #[schema(value_type = String)]
+    id: ObjectId,
+    /// True if all nodes that answered have the same copy.
+    agree: bool,
+    /// The nodes that should store the job, each with its copy.
+    replicas: Vec<CopyView>,
+    /// For each pair of copies, which one is newer.
+    comparisons: Vec<ComparisonView>,
+}
+
+/// The copy of a job on one node.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct CopyView {
+    /// The node.
+    #[serde(flatten)]
+    node: NodeRef,
+    /// How the copy relates to the other copies. Null if the node has no copy, and needs none.
+    relation: Option<CopyRelation>,
+    /// True if the node has the job. Null if the node did not answer.
+    present: Option<bool>,
+    /// Why the node did not answer. Null if it did.
+    error: Option<ErrorView>,
+    /// Fingerprint of the copy. Equal copies have equal versions.
+    version: Option<String>,
+    /// The writes that the copy contains: a counter for each `node@generation`.
+    clock: Option<BTreeMap<String, u64>>,
+    /// The same vector clock by the names of the nodes. `NAME#2` is the second start of a node that wrote to the job. A
+    /// final record has an empty clock.
+    clock_by_name: Option<BTreeMap<String, u64>>,
+    /// The job according to this copy.
+    record: Option<JobView>,
+}
+
+/// `equal`: the copy has all writes of the other copies. `behind`: another copy has all its writes, and more.
+/// `concurrent`: it and another copy each have a write that the other lacks. `missing`: the replica has no copy yet.
+/// `unknown`: the node did not answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum CopyRelation {
+    Equal,
+    Behind,
+    Concurrent,
+    Missing,
+    Unknown,
+}
+
+/// Which one of two copies is newer.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct ComparisonView {
+    /// ID of the node with the first copy.
+    #[schema(value_type = String)]
+    a: NodeId,
+    /// ID of the node with the second copy.
+    #[schema(value_type = String)]
+    b: NodeId,
+    /// `BEFORE`: the second copy is newer. `AFTER`: the first copy is newer. `CONCURRENT`: each has changes that the
+    /// other lacks. `EQUAL`: both are the same.
+    #[schema(value_type = String, example = "EQUAL")]
+    order: &'static str,
+}
+
+/// Compare the copies of a job
+///
+/// The answer has the copies from all nodes that should store the job.
+#[utoipa::path(get, path = "/debug/jobs/{id}", tag = "debug", operation_id = "compare_job_copies", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 200, body = CopiesView)))]
+pub(crate) async fn copies(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<CopiesView>, ApiError> {
+    // A full id needs no lookup, so this request also works when the owner does not answer.
+    let id = if prefix.low == prefix.high { prefix.low } else { app.job(prefix).await?.record.id };
+    let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    let copies = join_all(snapshot.possible_holders(id).into_iter().map(|node| read_copy(&app, node, id))).await;
+    let is_file = |copy: &ReplicaCopy| matches!(copy, Ok(Some(record)) if record.is_file());
+    if copies.iter().all(|(_, copy)| matches!(copy, Ok(None)) || is_file(copy)) {
+        return Err(unknown_job(prefix, &snapshot.view).into());
+    }
+    let held: Vec<(NodeId, &Job)> =
+        copies.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref().ok()?.as_deref()?))).collect();
+    let mut comparisons = Vec::new();
+    for (at, (a, first)) in held.iter().enumerate() {
+        for (b, second) in &held[at + 1..] {
+            comparisons.push(ComparisonView { a: *a, b: *b, order: clock_order(first, second) });
+        }
+    }
+    let is_missing_on_a_node = copies.iter().any(|(_, copy)| matches!(copy, Ok(None)));
+    let agree = !is_missing_on_a_node && held.windows(2).all(|pair| pair[0].1 == pair[1].1);
+    let replicas = copies.iter().map(|(node, copy)| copy_view(id, *node, copy, &held, &snapshot)).collect();
+    Ok(Json(CopiesView { verdict: app.handle().assessment().verdict.clone(), id, agree, replicas, comparisons }))
+}
+
+/// The copy of a job on one node: `Ok(None)` if the node has none, or the reason why it is unknown.
+type ReplicaCopy = Result<Option<Arc<Job>>, RequestError>;
+
+async fn read_copy(app: &App, node: NodeId, job: ObjectId) -> (NodeId, ReplicaCopy) {
+    let _turn = app.turn(Work::OneJob).await;
+    let copy = match app.handle().ask_node(node, Request::Copy(job.into())).await {
+        Ok(Response::Copy(copy)) => Ok(copy),
+        Ok(_) => Err(RequestError::new(ErrorCode::Internal, "the node sent no copy of a job")),
+        Err(error) => Err(error),
+    };
+    (node, copy)
+}
+
+/// Orders two copies by their vector clocks. A seal replaces the clock, and is newer than every unsealed copy.
+fn compare(a: &Job, b: &Job) -> Option<Ordering> {
+    if a.is_final() || b.is_final() { Some(a.seal.cmp(&b.seal)) } else { a.clock.partial_cmp(&b.clock) }
+}
+
+fn clock_order(a: &Job, b: &Job) -> &'static str {
+    match compare(a, b) {
+        Some(Ordering::Less) => "BEFORE",
+        Some(Ordering::Greater) => "AFTER",
+        Some(Ordering::Equal) => "EQUAL",
+        None => "CONCURRENT",
+    }
+}
+
+fn relation(copy: &Job, held: &[(NodeId, &Job)]) -> CopyRelation {
+    let orders: Vec<Option<Ordering>> = held.iter().map(|(_, other)| compare(copy, other)).collect();
+    if orders.contains(&Some(Ordering::Less)) {
+        CopyRelation::Behind
+    } else if orders.contains(&None) {
+        CopyRelation::Concurrent
+    } else {
+        CopyRelation::Equal
+    }
+}
+
+/// Names the writers of `copy`. Writers with one name are numbered over all copies, so a label means the same in each.
+fn clock_by_name(copy: &Job, held: &[(NodeId, &Job)], names: Names<'_>) -> BTreeMap<String, u64> {
+    let mut writers: Vec<Actor> = held.iter().flat_map(|(_, record)| record.clock.dots.keys().copied()).collect();
+    writers.sort_by_key(|writer| (writer.generation, writer.node));
+    writers.dedup();
+    let mut uses: BTreeMap<String, u32> = BTreeMap::new();
+    let mut clock = BTreeMap::new();
+    for writer in writers {
+        let name = names.of(writer.node);
+        let number = uses.entry(name.clone()).or_default();
+        *number += 1;
+        if let Some(counter) = copy.clock.dots.get(&writer) {
+            clock.insert(if *number == 1 { name } else { format!("{name}#{number}") }, *counter);
+        }
+    }
+    clock
+}
+
+fn copy_view(
+    job: ObjectId,
+    node: NodeId,
+    copy: &ReplicaCopy,
+    held: &[(NodeId, &Job)],
+    snapshot: &Snapshot,
+) -> CopyView {
+    let names = Names(&snapshot.view);
+    let is_replica = snapshot.placement.preference_list(snapshot.placement.partition_of(job)).contains(&node);
+    let has_left = snapshot.view.get(&node).is_none_or(|member| member.state == MemberState::Left);
+    let node = NodeRef::new(node, names);
+    let mut view = CopyView {
+        node,
+        relation: None,
+        present: None,
+        error: None,
+        version: None,
+        clock: None,
+        clock_by_name: None,
+        record: None,
+    };
+    match copy {
+        Err(error) => {
+            view.relation = if has_left { None } else { Some(CopyRelation::Unknown) };
+            view.error = Some(ApiError::from(error.clone()).view);
+        }
+        Ok(None) => {
+            view.relation = if is_replica { Some(CopyRelation::Missing) } else { None };
+            view.present = Some(false);
+        }
+        Ok(Some(record)) => {
+            view.relation = Some(relation(record, held));
+            view.present = Some(true);
+            view.version = Some(format!("{:?}", record.version()));
+            view.clock = Some(clock_as_text(&record.clock));
+            view.clock_by_name = Some(clock_by_name(record, held, names));
+            view.record = Some(JobView::of_copy(record, snapshot));
+        }
+    }
+    view
+}
