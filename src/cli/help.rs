@@ -431,9 +431,12 @@ Examples:
 
 pub(crate) const DEBUG: &str = "\
 Examples:
-  flockwork debug                         # exit code 0 if the nodes agree, or 1
+  flockwork debug                         # the verdict on the whole cluster
   flockwork debug --watch                 # again every second
-  flockwork debug --addr 127.0.0.1:7080   # as this node sees it";
+  flockwork debug last                    # the vector clock of each copy
+  flockwork debug --addr 127.0.0.1:7080   # as this node sees it
+
+The verdict is converged, converging, split or stuck. Without a job, the exit code is 0 if the nodes in reach agree, also on one side of a split, and 1 otherwise.";
 
 pub(crate) const EVENTS: &str = "\
 Examples:

@@ -282,9 +282,9 @@ enum ClusterCommand {
     /// Print the versions of this program and of all nodes
     #[command(after_help = help::VERSION)]
     Version,
-    /// Show whether all nodes agree, as one of them sees it
+    /// Show whether all nodes agree, or compare the copies of a job
     #[command(after_help = help::DEBUG)]
-    Debug(nodes::DebugArgs),
+    Debug(cluster::debug::DebugArgs),
 }
 
 /// Commands that work without `--addr` and start no node.
@@ -569,7 +569,7 @@ fn perform<'a>(
         ClusterCommand::Events => events::events(session).boxed_local(),
         ClusterCommand::Traces(args) => traces::traces(session, args, matches).boxed_local(),
         ClusterCommand::Version => nodes::version(session).boxed_local(),
-        ClusterCommand::Debug(args) => nodes::debug(session, args).boxed_local(),
+        ClusterCommand::Debug(args) => cluster::debug::debug(session, args).boxed_local(),
     }
 }
 

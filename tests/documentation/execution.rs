@@ -68,8 +68,21 @@ const TEXTS: [(&str, usize); 3] = [("a.txt", 20_042), ("b.txt", 9_089), ("c.txt"
 const PROGRAMS: [&str; 3] = ["job.sh", "next.sh", "train.sh"];
 
 /// Commands that show a state which the cluster may reach only after a moment. They are repeated until they show it.
-const QUERIES: [&str; 12] =
-    ["autoscale", "debug", "explain", "impact", "job", "merges", "nodes", "ps", "queue", "services", "top", "usage"];
+const QUERIES: [&str; 13] = [
+    "autoscale",
+    "debug",
+    "explain",
+    "impact",
+    "job",
+    "merges",
+    "nodes",
+    "ps",
+    "queue",
+    "services",
+    "status",
+    "top",
+    "usage",
+];
 
 /// Values that differ between runs, and what replaces them before lines are compared.
 static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {

@@ -2,6 +2,7 @@
 
 pub(super) mod autoscale;
 pub(super) mod cut;
+pub(super) mod debug;
 pub(super) mod merges;
 pub(super) mod nodes;
 pub(super) mod restart;

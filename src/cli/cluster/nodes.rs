@@ -1,7 +1,7 @@
-//! Commands about nodes: `nodes`, `impact`, `drain`, `undrain`, `forget` and `debug`.
+//! Commands about nodes: `nodes`, `impact`, `drain`, `undrain` and `forget`.
 //!
 //! Every node has its own view of the cluster, and the views differ for a moment after every change. `nodes` shows the
-//! view of the node that answers. `debug` shows whether that node agrees with the others.
+//! view of the node that answers.
 
 mod impact;
 mod membership;
@@ -9,19 +9,19 @@ mod path;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
 use flockwork_model::resources::Memory;
-use flockwork_model::time::{Timestamp, duration};
+use flockwork_model::time::duration;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::debug::cluster::{Convergence, convergence_request};
 use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::list::{Entry, List, state_hash, watch};
-use crate::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened, span};
+use crate::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened};
 use crate::session::Session;
 
 /// `flockwork nodes`.
@@ -62,17 +62,6 @@ pub(crate) struct DrainArgs {
 
 /// How often `drain` reads the progress of the draining node.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(300);
-
-/// `flockwork debug`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct DebugArgs {
-    /// Repeat until Ctrl-C
-    #[arg(short, long)]
-    watch: bool,
-    /// Time between two updates
-    #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "1s", requires = "watch")]
-    interval: Duration,
-}
 
 /// A node, as its peers see it.
 #[derive(Debug, Clone, Deserialize)]
@@ -456,174 +445,4 @@ fn preferred<'a>(nodes: &'a [Node], text: &str, is_preferred: impl Fn(&Node) -> 
                 .with_hint("use the id of the node instead"))
         }
     }
-}
-
-/// Whether a node agrees with the others, and what is left to copy.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Convergence {
-    pub(crate) converged: bool,
-    #[serde(default)]
-    since: Option<Timestamp>,
-    #[serde(default)]
-    node: String,
-    #[serde(default)]
-    pub(crate) members: BTreeMap<String, MemberView>,
-    #[serde(default)]
-    ring: Ring,
-    #[serde(default)]
-    partitions: Partitions,
-    #[serde(default)]
-    misplaced_copies: u32,
-    #[serde(default)]
-    missing_copies: MissingCopies,
-    #[serde(default)]
-    moving: Option<Moving>,
-}
-
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(default)]
-struct MissingCopies {
-    objects: u64,
-    copied_from: Option<Timestamp>,
-}
-
-impl Convergence {
-    /// Returns a sentence that says whether all live nodes agree, and how many jobs have too few copies.
-    fn summary(&self) -> String {
-        let agreement = if self.converged { "all live nodes agree" } else { "the live nodes do not agree yet" };
-        let jobs = match self.missing_copies.objects {
-            0 => return agreement.to_owned(),
-            1 => "1 job has".to_owned(),
-            objects => format!("{objects} jobs have"),
-        };
-        let outlook = match self.missing_copies.copied_from {
-            Some(at) if at <= now() => "and are being copied".to_owned(),
-            Some(at) => format!("until {}, then they are copied", local_time(at)),
-            None => "until a node joins or returns".to_owned(),
-        };
-        format!("{agreement}; {jobs} one copy fewer {outlook}")
-    }
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct Moving {
-    since: Option<Timestamp>,
-    records_left: u64,
-    records: u64,
-    records_per_second: f64,
-    partitions_left: u32,
-    partitions: u32,
-}
-
-impl Moving {
-    fn summary(&self) -> String {
-        let Self { records_left, records, records_per_second, partitions_left, partitions, .. } = self;
-        let pace = if *records > 0 { format!(", {records_per_second:.0} per second") } else { String::new() };
-        let since = self.since.map(|at| format!(", for {}", span(now().since(at)))).unwrap_or_default();
-        format!("{records_left} of {records} records left{pace}; {partitions_left} of {partitions} partitions{since}")
-    }
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct MemberView {
-    name: String,
-    pub(crate) state: String,
-    status: String,
-    since: Option<Timestamp>,
-    generation: u64,
-    incarnation: u64,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct Ring {
-    agree: bool,
-    own: String,
-    fingerprints: BTreeMap<String, String>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct Partitions {
-    total: u32,
-    in_sync: u32,
-    behind: Vec<u32>,
-}
-
-/// Returns the request for a [`Convergence`].
-pub(crate) fn convergence_request() -> Request {
-    Request::get("/debug/convergence")
-}
-
-pub(crate) async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
-    let mut client = session.client()?;
-    if args.watch {
-        client = client.persistent();
-    }
-    let on_screen = args.watch && std::io::stdout().is_terminal();
-    loop {
-        let answer = client.ask(&convergence_request()).await?;
-        let convergence: Convergence = answer.read()?;
-        match session.printer.form {
-            OutputForm::Table | OutputForm::Wide => {
-                let text = format_convergence(session, &convergence);
-                // Clears the screen and moves the cursor to the top left corner.
-                let clear = if on_screen { "\x1b[2J\x1b[H" } else { "" };
-                session.printer.line(&format!("{clear}{text}"))?;
-                if args.watch && !on_screen {
-                    session.printer.line("")?;
-                }
-            }
-            OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-            OutputForm::Id => session.printer.line(&convergence.node)?,
-        }
-        if !args.watch {
-            return Ok(if convergence.converged { exit::SUCCESS } else { exit::FAILED });
-        }
-        tokio::time::sleep(args.interval.max(Duration::from_millis(100))).await;
-    }
-}
-
-/// Returns the text of `flockwork debug`.
-fn format_convergence(session: &Session, seen: &Convergence) -> String {
-    let printer = session.printer;
-    let ago = |at: Option<Timestamp>| at.map(|at| span(now().since(at))).unwrap_or_default();
-    let judged = |good: bool, yes: &str, no: &str| {
-        if good { printer.paint(yes, Tone::Good) } else { printer.paint(no, Tone::Bad) }
-    };
-    let observer = seen.members.get(&seen.node).map_or(seen.node.as_str(), |member| member.name.as_str());
-    let behind: Vec<String> = seen.partitions.behind.iter().take(16).map(u32::to_string).collect();
-    let more = if seen.partitions.behind.len() > behind.len() { ", …" } else { "" };
-    let lines = [
-        printer.paint(&seen.summary(), if seen.converged { Tone::Good } else { Tone::Bad }),
-        String::new(),
-        format!("since       {} ago", ago(seen.since)),
-        format!("seen by     {} ({})", printable(observer), seen.node),
-        format!("ring        {} {}", judged(seen.ring.agree, "all agree on", "not all agree with"), seen.ring.own),
-        format!("partitions  {} of {} in sync", seen.partitions.in_sync, seen.partitions.total),
-        format!("behind      {}{more}", if behind.is_empty() { "none".to_owned() } else { behind.join(", ") }),
-        format!("misplaced   {} copies", seen.misplaced_copies),
-        format!("moving      {}", seen.moving.as_ref().map_or_else(|| "nothing".to_owned(), Moving::summary)),
-    ];
-    let rows = seen.members.iter().map(|(id, member)| {
-        let ring = match seen.ring.fingerprints.get(id) {
-            Some(theirs) if *theirs == seen.ring.own => "same".to_owned(),
-            Some(theirs) => printer.paint(theirs, Tone::Bad),
-            None => String::new(),
-        };
-        vec![
-            printable(&member.name).into_owned(),
-            id.clone(),
-            printer.paint(&member.state, Tone::of_node(&member.state)),
-            member.status.clone(),
-            ago(member.since),
-            member.generation.to_string(),
-            member.incarnation.to_string(),
-            ring,
-        ]
-    });
-    let header = ["MEMBER", "ID", "STATE", "STATUS", "FOR", "GENERATION", "INCARNATION", "RING"];
-    format!("{}\n\n{}", lines.join("\n"), printer.format_table(&header, &["MEMBER"], rows.collect()))
 }

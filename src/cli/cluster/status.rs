@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use flockwork_model::job::JobState;
+use flockwork_model::verdict::ClusterVerdict;
 use serde::Deserialize;
 
 use crate::client::Request;
@@ -24,6 +25,9 @@ pub(crate) struct StatusArgs {}
 
 #[derive(Debug, Deserialize)]
 struct Summary {
+    /// Versions before 0.5.0 have neither a verdict nor a headline.
+    verdict: Option<ClusterVerdict>,
+    headline: Option<Vec<String>>,
     condition: String,
     sentence: String,
     jobs: JobNumbers,
@@ -79,12 +83,16 @@ pub(crate) async fn status(session: &Session, _: StatusArgs) -> Outcome {
 }
 
 fn format_summary(printer: Printer, summary: &Summary) -> String {
-    let tone = match summary.condition.as_str() {
-        "agreed" | "copying" => Tone::Good,
-        "differing" | "member_suspect" => Tone::Busy,
-        _ => Tone::Bad,
+    let tone = match (summary.condition.as_str(), &summary.verdict) {
+        ("member_down" | "no_majority", _) => Tone::Bad,
+        (_, Some(verdict)) => Tone::of_cluster(verdict.state),
+        ("agreed" | "copying", None) => Tone::Good,
+        (_, None) => Tone::Busy,
     };
-    let mut text = printer.paint(&printer.wrapped(&printable(&summary.sentence)), tone);
+    let headline = summary.headline.as_deref().unwrap_or(std::slice::from_ref(&summary.sentence));
+    let lines: Vec<String> =
+        headline.iter().map(|line| printer.paint(&printer.wrapped(&printable(line)), tone)).collect();
+    let mut text = lines.join("\n");
     let JobNumbers { complete, by_state, ran_twice, .. } = &summary.jobs;
     let states =
         [JobState::Pending, JobState::Running, JobState::Succeeded, JobState::Failed, JobState::Cancelled].into_iter();

@@ -14,6 +14,7 @@ pub(crate) use flockwork_io::clock::wall as now;
 use flockwork_model::attempt::Phase;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
+use flockwork_model::verdict::ClusterState;
 use indicatif::{MultiProgress, ProgressBar};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -83,6 +84,14 @@ impl Tone {
             JobState::Succeeded => Self::Good,
             JobState::Failed => Self::Bad,
             JobState::Cancelled => Self::Faint,
+        }
+    }
+
+    pub(crate) fn of_cluster(state: ClusterState) -> Self {
+        match state {
+            ClusterState::Converged => Self::Good,
+            ClusterState::Converging => Self::Busy,
+            ClusterState::Split | ClusterState::Stuck => Self::Bad,
         }
     }
 

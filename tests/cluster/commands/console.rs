@@ -36,7 +36,7 @@ async fn console_says_that_a_node_died_and_that_its_jobs_moved() {
     let mut cluster = Cluster::with(3, |_| "--slots 4".to_owned()).await;
     browser.set_window(1400, 900, "light").await;
     browser.open(&cluster.node(0).url("/")).await;
-    browser.wait_for_text("All 3 nodes agree.").await;
+    browser.wait_for_text("converged: All 3 nodes agree.").await;
 
     let folds: Vec<Value> =
         (1..=6).map(|fold| json!({"command": ["sleep", long_sleep()], "name": format!("train fold {fold}")})).collect();

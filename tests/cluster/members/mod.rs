@@ -7,3 +7,4 @@ mod reports;
 mod returning;
 mod seeds;
 mod shared_home;
+mod verdicts;

@@ -25,8 +25,8 @@ async fn live_nodes_report_missing_copies_after_a_node_death() {
     assert_eq!((&partitions["in_sync"], &partitions["behind"]), (&partitions["total"], &json!([])));
     assert!(view["missing_copies"]["objects"].as_u64().is_some_and(|objects| (1..=30).contains(&objects)), "{view}");
     let debug = cluster.flockwork(&[0], &["debug"]).await.success();
-    let first = debug.lines().next().unwrap();
-    assert!(first.starts_with("all live nodes agree; ") && first.contains(" one copy fewer until "), "{debug}");
+    assert!(debug.starts_with("converged: all 3 running nodes agree; "), "{debug}");
+    assert!(debug.contains("all live nodes agree; ") && debug.contains(" one copy fewer until "), "{debug}");
 
     cluster.converge().await;
     let (_, view) = cluster.get(0, "/debug/convergence").await;
@@ -59,6 +59,8 @@ async fn node_warns_until_a_seed_address_answers() {
     })
     .await;
     assert_eq!(cluster.metric(alone, "flockwork_seeds_unanswered").await, 2.0);
+    let debug = cluster.flockwork(&[alone], &["debug"]).await.success();
+    assert!(debug.starts_with("split: no seed has answered") && debug.contains(&address), "{debug}");
     let id = cluster.shell(alone, "echo it serves").await;
     assert_eq!(cluster.ended(alone, &id).await["state"], "succeeded");
 

@@ -1,0 +1,78 @@
+//! `flockwork debug` shows the verdict on the cluster, with the nodes or the copies of a job below it.
+
+pub(crate) mod cluster;
+mod copies;
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use flockwork_model::time::duration;
+use flockwork_model::verdict::ClusterVerdict;
+
+use self::cluster::{Convergence, convergence_request};
+use self::copies::Copies;
+use crate::client::Request;
+use crate::job_names::Intent;
+use crate::output::error::{Outcome, exit};
+use crate::output::render::{OutputForm, Printer, Tone, printable};
+use crate::session::Session;
+
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// Clears the screen and moves the cursor to the top left corner.
+const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
+
+/// `flockwork debug`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DebugArgs {
+    /// Compare the copies of this job: an id, a name, or `last`
+    #[arg(value_name = "JOB")]
+    job: Option<String>,
+    /// Repeat until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+    /// Time between two updates
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "1s", requires = "watch")]
+    interval: Duration,
+}
+
+pub(crate) async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
+    let mut client = session.client()?;
+    let request = match &args.job {
+        Some(job) => Request::get(format!("/debug/jobs/{}", session.find_one(&client, job, Intent::Read).await?)),
+        None => convergence_request(),
+    };
+    if args.watch {
+        client = client.persistent();
+    }
+    let (printer, is_terminal) = (session.printer, std::io::stdout().is_terminal());
+    loop {
+        let answer = client.ask(&request).await?;
+        let (text, id, code) = if args.job.is_some() {
+            let copies: Copies = answer.read()?;
+            (copies.format(printer), copies.id, exit::SUCCESS)
+        } else {
+            let seen: Convergence = answer.read()?;
+            let is_compact = is_terminal && printer.form == OutputForm::Table;
+            (seen.format(printer, is_compact), seen.node, if seen.converged { exit::SUCCESS } else { exit::FAILED })
+        };
+        match printer.form {
+            OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
+            OutputForm::Id => printer.line(&id)?,
+            OutputForm::Table | OutputForm::Wide if !args.watch => printer.line(&text)?,
+            OutputForm::Table | OutputForm::Wide if is_terminal => printer.line(&format!("{CLEAR_SCREEN}{text}"))?,
+            OutputForm::Table | OutputForm::Wide => printer.line(&format!("{text}\n"))?,
+        }
+        if !args.watch {
+            return Ok(code);
+        }
+        tokio::time::sleep(args.interval.max(MIN_INTERVAL)).await;
+    }
+}
+
+fn format_verdict(printer: Printer, verdict: Option<&ClusterVerdict>) -> String {
+    let Some(ClusterVerdict { state, reason, .. }) = verdict else {
+        return "no verdict: this node runs a version before 0.5.0".to_owned();
+    };
+    printer.paint(&printer.wrapped(&format!("{}: {}", state.as_str(), printable(reason))), Tone::of_cluster(*state))
+}
