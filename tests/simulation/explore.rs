@@ -156,6 +156,9 @@ pub fn explore(run: Run, trace: Trace) -> World {
         }
     }
     world.heal_and_check();
+    if run.seed.is_multiple_of(4) && run.planted.is_none() {
+        world.check_verdicts_in_lasting_faults();
+    }
     world
 }
 

@@ -140,6 +140,21 @@ impl World {
         self.check("a converged cluster has its old records everywhere", missing.is_empty(), text);
     }
 
+    /// Breaks a link of a cluster at rest, and then cuts a node off. Few random faults last for [`MAX_LAG`].
+    pub(crate) fn check_verdicts_in_lasting_faults(&mut self) {
+        let Some(node) = self.rng.pick(&self.up()) else { return };
+        let Some(other) = self.rng.pick(&self.others(&[node])) else { return };
+        self.block_packets(node, other);
+        self.run_for(MAX_LAG + MAX_LAG / 3);
+        self.partition_network(&[node]);
+        self.run_for(MAX_LAG + MAX_LAG / 3);
+        self.heal();
+        self.run_until(MAX_LAG * 2, |world| {
+            world.up().into_iter().all(|node| world.verdict(node).state == ClusterState::Converged)
+        });
+        self.judge_verdicts();
+    }
+
     pub(crate) fn judge_verdicts(&mut self) {
         for node in self.up() {
             let verdict = self.verdict(node);
