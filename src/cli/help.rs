@@ -48,7 +48,7 @@ Running jobs are stopped. The data stays if `up` was started with --dir; the nex
 
 pub(crate) const DEMO: &str = "\
 Examples:
-  flockwork demo             # three nodes, 60 jobs, one node killed
+  flockwork demo             # three nodes, 60 jobs, a kill, a cut and a heal
   flockwork demo --jobs 200  # more jobs
 
 The exit code is 0 only if no acknowledged job was lost and every output is correct.";
@@ -72,6 +72,8 @@ Examples:
   flockwork node --gpus 0,1 --resource license=3  # what jobs can reserve
   flockwork node -o json              # print one line of JSON when ready
   flockwork node --idle-exit 10m --seed 10.0.0.5:7071  # leave when idle
+
+All machines can run the same `flockwork node --seed HOST:7071`, also HOST, in any order. They need either --insecure or one invite from `flockwork invite --new-cluster HOST:7071` in FLOCKWORK_JOIN.
 
 With --install, the node runs as a service, also after a reboot. `flockwork invite` prints the command that adds a machine. Nodes of one user on one machine need no invite.
 

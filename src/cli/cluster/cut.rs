@@ -112,11 +112,15 @@ impl FaultTarget {
     /// are.
     async fn drop_messages_of(&self, others: &[&Node]) -> Result<(), Failure> {
         let others: Vec<&str> = others.iter().map(|node| node.addresses.cluster.as_str()).collect();
-        let mut plan = self.plan.clone();
-        plan["drop_to"] = json!(others);
-        plan["drop_from"] = json!(others);
-        self.client.ask(&Request::post(FAULTS_PATH, RetrySafety::Freely).json(&plan)).await.map(drop)
+        drop_messages(&self.client, self.plan.clone(), &others).await
     }
+}
+
+/// Gives the node of `client` the faults in `plan`, and lets it drop all messages to and from the cluster addresses `others`.
+pub(crate) async fn drop_messages(client: &Client, mut plan: Value, others: &[&str]) -> Result<(), Failure> {
+    plan["drop_to"] = json!(others);
+    plan["drop_from"] = json!(others);
+    client.ask(&Request::post(FAULTS_PATH, RetrySafety::Freely).json(&plan)).await.map(drop)
 }
 
 /// Returns all nodes that answer, sorted by name. Fails if one of them does not simulate faults.

@@ -1,14 +1,16 @@
-//! `flockwork demo` shows in under a minute that a cluster loses no job when a node dies.
+//! `flockwork demo` shows in under a minute that a cluster loses no job when a node dies or the network is cut.
 //!
 //! 1. The demo starts three node processes and submits jobs to each of them in turn.
 //! 2. When a quarter of the jobs have succeeded, it kills the busiest node. Other nodes run the jobs of that node
 //!    again.
 //! 3. It starts the killed node again, and waits until all nodes agree.
-//! 4. It compares every output with the expected one, and the results with a ledger that the jobs write themselves.
+//! 4. It cuts off a node, runs a job on each side, heals the network, and shows the verdicts.
+//! 5. It compares every output with the expected one, and the results with a ledger that the jobs write themselves.
 //!
 //! The exit code is 0 only if no job was lost and every output is correct. The demo uses only commands and requests
 //! that users have as well.
 
+mod network_cut;
 mod picture;
 mod work;
 
@@ -110,6 +112,7 @@ struct Report {
     completed_twice: usize,
     noticed_after: Duration,
     agreed_again_after: Duration,
+    converged_after_heal: Duration,
     took: Duration,
     victim: String,
 }
@@ -130,6 +133,7 @@ impl Report {
             "killed": self.victim,
             "noticed_after_seconds": self.noticed_after.as_secs_f64(),
             "agreed_again_after_seconds": self.agreed_again_after.as_secs_f64(),
+            "converged_after_heal_seconds": self.converged_after_heal.as_secs_f64(),
             "took_seconds": self.took.as_secs_f64(),
             "good": self.is_good(),
         })
@@ -147,6 +151,7 @@ impl Report {
             ("ran to the end twice", self.completed_twice.to_string()),
             ("time until the other nodes noticed", span(self.noticed_after)),
             ("time until all agreed after its restart", span(self.agreed_again_after)),
+            ("time until all converged after the heal", span(self.converged_after_heal)),
             ("total time", span(self.took)),
         ];
         let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
@@ -192,7 +197,7 @@ impl<'a> DemoRun<'a> {
             gpus: GpuList::default(),
             resources: Vec::new(),
             is_permanent: true,
-            simulates_faults: false,
+            simulates_faults: true,
         });
         let folder = cluster.folder.path().display().to_string();
         cluster.nodes = start_cluster(launches.collect()).await?;
@@ -210,7 +215,10 @@ impl<'a> DemoRun<'a> {
         let noticed_after = run.wait_until_noticed(at, &victim).await?;
         let jobs = run.finish_all().await?;
         let agreed_again_after = run.restart(at, &victim).await?;
-        let report = run.check(&jobs, interrupted.len(), victim, noticed_after, agreed_again_after).await?;
+        let converged_after_heal = network_cut::cut_and_heal(&run).await?;
+        let report = run
+            .check(&jobs, interrupted.len(), victim, noticed_after, agreed_again_after, converged_after_heal)
+            .await?;
         run.display.finish();
         Ok(report)
     }
@@ -398,6 +406,7 @@ impl<'a> DemoRun<'a> {
         victim: String,
         noticed_after: Duration,
         agreed_again_after: Duration,
+        converged_after_heal: Duration,
     ) -> Result<Report, Failure> {
         let known: BTreeMap<&str, &Job> = jobs.iter().map(|job| (job.id.as_str(), job)).collect();
         let (mut succeeded, mut lost, mut right, mut completed_twice) = (0, 0, 0, 0);
@@ -432,6 +441,7 @@ impl<'a> DemoRun<'a> {
             completed_twice,
             noticed_after,
             agreed_again_after,
+            converged_after_heal,
             took,
             victim,
         })
