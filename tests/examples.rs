@@ -79,6 +79,30 @@ fn embedded_example_counts_primes_on_two_nodes() {
     assert!(result.ends_with("there are 2262 primes below 20000\n"), "{result}");
 }
 
+#[test]
+#[ignore = "slow: CI runs it"]
+fn cut_and_heal_example_shows_the_verdicts_and_the_jobs_of_both_sides() {
+    let (home, binaries) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_BIN_EXE_flockwork")).parent().unwrap());
+    let mut script = Command::new("timeout");
+    script.args(["300", concat!(env!("CARGO_MANIFEST_DIR"), "/examples/cut_and_heal.sh")]);
+    script.env_clear().env("HOME", home.path()).env("NET", format!("127.41.{}", std::process::id() % 256));
+    script.env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()));
+    let result = success(&script.output().unwrap());
+    assert_eq!([r#""split""#, r#""converged""#].map(|state| result.matches(state).count()), [2, 6], "{result}");
+    assert!(result.ends_with("from the large side\nfrom the small side\n"), "{result}");
+}
+
+#[test]
+fn index_lists_every_example() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
+    let index = std::fs::read_to_string(dir.join("README.md")).unwrap();
+    for entry in dir.read_dir().unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        let is_example = name.starts_with(char::is_lowercase);
+        assert!(!is_example || index.contains(&format!("]({name})")), "examples/README.md lacks {name}");
+    }
+}
+
 /// Writes files with different names and sizes, and returns their number.
 fn write_tree(root: &Path) -> usize {
     let mut files = 0;

@@ -279,7 +279,7 @@ impl Session {
     }
 
     /// Starts nodes in the background and waits until all nodes agree. Each `flockwork node` has a home directory of its
-    /// own, like a machine.
+    /// own, like a machine, unless it ends with `&`.
     fn start_nodes(&mut self, texts: &[String]) -> Result<(), String> {
         let mut started = Vec::new();
         for text in texts {
@@ -287,9 +287,10 @@ impl Session {
             fs::create_dir(&home).unwrap();
             // The nodes must end with this test, so `up -d` runs like `up`. tests/cluster/operations/local_clusters.rs tests `-d`.
             let text = text.replace("flockwork up -d", "flockwork up");
+            let (text, user_home) = text.strip_suffix(" &").map_or((&*text, &*home), |text| (text, self.home.path()));
             // When standard input closes, the shell stops the nodes.
             let text = format!("{text} </dev/null & exec >&-; read -r _; kill $!; wait");
-            let mut shell = self.shell(&home, PATIENCE * 4, &text);
+            let mut shell = self.shell(user_home, PATIENCE * 4, &text);
             shell.env("FLOCKWORK_OUTPUT", "json").env("FLOCKWORK_DOCKER", "off");
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(home.join("log")).unwrap());
             let mut process = shell.spawn().unwrap();
@@ -320,6 +321,8 @@ impl Session {
     /// Replaces documented values by those of this run.
     fn with_real_values(&self, text: &str) -> String {
         let text = DOCUMENTED_NETWORKS.iter().fold(text.to_owned(), |text, known| text.replace(known, &self.network));
+        // A node of the developer may listen at the default ports.
+        let text = text.replace("127.0.0.1:70", &format!("{}1:70", self.network));
         let real = |found: &Captures| self.values.get(&found[0]).cloned().unwrap_or_else(|| found[0].to_owned());
         REUSED_VALUES.replace_all(&text, real).into_owned()
     }
@@ -399,7 +402,8 @@ impl Session {
             }
             Ok(pairs.into_iter().map(|(known, real)| (known.to_owned(), real.to_owned())).collect::<Vec<_>>())
         };
-        let pairs = if subcommands(&text).iter().any(|name| QUERIES.contains(&name.as_str())) {
+        let is_query = subcommands(&text).iter().any(|name| QUERIES.contains(&name.as_str()));
+        let pairs = if is_query || text.contains("/debug/convergence") {
             self.run_until(&text, check)?
         } else {
             let (succeeded, output) = self.run(&text);
