@@ -18,7 +18,7 @@ use flockwork_io::gossip::Gossip;
 use flockwork_io::log::{info, warn};
 use flockwork_io::routes::{has_address, own_ip_towards};
 use flockwork_io::store::Loaded;
-use flockwork_io::transport::{Dialled, Transport, ask_to_be_dialled};
+use flockwork_io::transport::{Dialled, Transport, TransportConfig, ask_announced_addr, ask_to_be_dialled};
 use flockwork_model::features::RELAYS_LEVEL;
 use flockwork_model::reach::{Reach, node_of_alias};
 use flockwork_protocol::snapshot::Snapshot;
@@ -35,8 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// member, that of the last start holds.
 pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) -> Option<Reach> {
     if bound.ip().is_loopback() {
-        let reach = Reach { listens_at: bound, first_ip: bound.ip(), router: None, hubs: Vec::new() };
-        return may_meet_other_machines(seeds, loaded).await.then_some(reach);
+        return may_meet_other_machines(seeds, loaded).await.then(|| on_loopback(bound));
     }
     let last = loaded.identity.last_cluster_addr;
     let within = if last.is_some() { LATER_TIMEOUT } else { FIRST_TIMEOUT };
@@ -64,13 +63,29 @@ pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) 
     Some(Reach { listens_at: bound, first_ip: bound.ip(), router, hubs: Vec::new() })
 }
 
+/// Returns the reach of a new node on loopback whose seed, also on loopback, announces itself to other machines.
+pub(super) async fn check_local_seeds(transport: &TransportConfig, seeds: &[String]) -> Option<Reach> {
+    let own = Some(transport.hello.cluster_addr).filter(|own| own.ip().is_loopback())?;
+    let others = resolve(seeds).await.into_iter().filter(|seed| *seed != own);
+    let announced = join_all(others.map(|seed| ask_announced_addr(transport, seed, LATER_TIMEOUT))).await;
+    announced.iter().flatten().any(|addr| !addr.ip().is_loopback()).then(|| on_loopback(own))
+}
+
+fn on_loopback(bound: SocketAddr) -> Reach {
+    Reach { listens_at: bound, first_ip: bound.ip(), router: None, hubs: Vec::new() }
+}
+
+async fn resolve(seeds: &[String]) -> Vec<SocketAddr> {
+    let resolved = join_all(seeds.iter().map(|seed| timeout(FIRST_TIMEOUT, tokio::net::lookup_host(seed)))).await;
+    resolved.into_iter().filter_map(|found| found.ok()?.ok()).flatten().collect()
+}
+
 /// Whether a seed or a known member is outside loopback, or whether only names without an address are known.
 async fn may_meet_other_machines(seeds: &[String], loaded: &Loaded) -> bool {
     let members = loaded.members.iter().filter(|member| member.node != loaded.identity.node);
     let mut known: Vec<SocketAddr> =
         members.map(|member| member.cluster_addr).filter(|addr| node_of_alias(*addr).is_none()).collect();
-    let resolved = join_all(seeds.iter().map(|seed| timeout(FIRST_TIMEOUT, tokio::net::lookup_host(seed)))).await;
-    known.extend(resolved.into_iter().filter_map(|found| found.ok()?.ok()?.next()));
+    known.extend(resolve(seeds).await);
     if known.is_empty() {
         return !seeds.is_empty();
     }

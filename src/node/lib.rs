@@ -268,11 +268,11 @@ impl Node {
 
         let (store, loaded, commits_done) = open_store(&options, &clock, inheritance.is_some()).await?;
         let finds_address = options.advertise.is_none() && !bound.ip().is_loopback();
-        let reach =
+        let mut reach =
             if options.advertise.is_none() { address::check(bound, &options.seeds, &loaded).await } else { None };
         let naming = Naming::new(&loaded, options.name.is_some(), hostname().as_deref());
         let (identity, name) = (loaded.identity, naming.name());
-        let cluster_addr = if reach.is_some() { alias(identity.node, bound.port()) } else { dialled_at };
+        let mut cluster_addr = if reach.is_some() { alias(identity.node, bound.port()) } else { dialled_at };
         let hello = Hello {
             cluster: options.config.cluster.name.clone(),
             wire_version: WIRE_VERSION,
@@ -285,7 +285,7 @@ impl Node {
         } else {
             Some(Arc::new(Credentials::open(&options.data_dir, identity.node, options.invite.as_ref())?))
         };
-        let transport_config = TransportConfig {
+        let mut transport_config = TransportConfig {
             faults: options.faults.clone(),
             credentials: credentials.clone(),
             ..TransportConfig::new(hello)
@@ -300,6 +300,13 @@ impl Node {
             return Err(StartError::Duplicate { node: identity.node, addr });
         }
         joining::join(&transport_config, &options.seeds, waits_for_seed).await?;
+        if identity.last_cluster_addr.is_none()
+            && options.advertise.is_none()
+            && let Some(found) = address::check_local_seeds(&transport_config, &options.seeds).await
+        {
+            (reach, cluster_addr) = (Some(found), alias(identity.node, bound.port()));
+            transport_config.hello.cluster_addr = cluster_addr;
+        }
         if let Some(credentials) = &credentials {
             credentials.store()?;
         }

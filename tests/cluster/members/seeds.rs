@@ -107,6 +107,21 @@ async fn nodes_on_all_addresses_find_their_own_and_answer_to_their_host_name() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn further_node_with_a_seed_on_loopback_runs_jobs_of_other_hosts() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    hosts.start(0, &format!("{INSECURE} --listen 0.0.0.0:7071")).await;
+    hosts.spawn(1, INSECURE);
+    hosts.spawn(
+        0,
+        "flockwork node --insecure --seed 127.0.0.1:7071 --listen :0 --http :0 --name second --data-dir second",
+    );
+    hosts.all_serve().await;
+    hosts.reports(1, "/debug/convergence", |seen| seen["verdict"]["reason"] == "all 3 nodes agree").await;
+    assert_eq!(hosts.run(1, "timeout 90 flockwork run --require node=second -- hostname").await.success(), "host0\n");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn port_in_use_gives_the_command_for_a_second_node() {
     for line in ["flockwork node --replicas 2", INSECURE] {
         let Some(mut hosts) = Hosts::connect(1) else { return };

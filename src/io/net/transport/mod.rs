@@ -291,6 +291,13 @@ pub async fn ask_who_listens(config: &TransportConfig, addr: SocketAddr, within:
     }
 }
 
+/// Returns the cluster address that the member at `addr` announces. Waits at most `within`.
+pub async fn ask_announced_addr(config: &TransportConfig, addr: SocketAddr, within: Duration) -> Option<SocketAddr> {
+    let handshake = Handshake::new(config);
+    let greeted = tokio::time::timeout(within, handshake.call(None, addr, Purpose::Link)).await.ok()?.ok()?;
+    Some(greeted.hello.cluster_addr)
+}
+
 /// A gossip message with its sender, according to the sender's `Hello`.
 pub type GossipFrame = (NodeId, Vec<u8>);
 
