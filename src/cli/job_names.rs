@@ -6,10 +6,12 @@ use crate::submit::long_lists::planned_arrays;
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::verdict::ClusterState;
 
 use crate::client::answers::{Job, ListedJob};
 use crate::client::jobs::{for_each_job, note_missing_jobs, read_job};
 use crate::client::{Client, Request};
+use crate::cluster::debug::cluster::{Convergence, convergence_request};
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{note, short_id};
@@ -123,7 +125,7 @@ impl Session {
             Err(_) if is_group_id(whole) => Failure::new(Kind::NotFound, format!("there is no group {whole}")),
             Err(error) => Failure::usage(format!("{error}, and no job of yours has this name")),
         };
-        Err(failure.with_hint("`flockwork ps` lists the jobs; `last` is the newest from here"))
+        Err(failure.with_hint(hint_for_unknown_name(client).await))
     }
 
     /// Returns the jobs for which these arguments stand, as parts of request paths.
@@ -149,6 +151,14 @@ impl Session {
 /// Returns the full id for the beginning of one, or for a task.
 pub(crate) async fn full_id(client: &Client, id: &str) -> Result<String, Failure> {
     if id.parse::<ObjectId>().is_ok() { Ok(id.to_owned()) } else { Ok(read_job(client, id).await?.id) }
+}
+
+async fn hint_for_unknown_name(client: &Client) -> String {
+    let verdict = client.read::<Convergence>(&convergence_request()).await.ok().and_then(|seen| seen.verdict);
+    match verdict.filter(|verdict| verdict.state == ClusterState::Split) {
+        Some(verdict) => format!("the other side of a split may have the job; {}", verdict.reason),
+        None => "`flockwork ps` lists the jobs; `last` is the newest from here".to_owned(),
+    }
 }
 
 async fn is_known(client: &Client, id: &str) -> Result<bool, Failure> {

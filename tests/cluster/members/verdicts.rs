@@ -33,9 +33,11 @@ async fn every_view_of_a_cut_names_the_other_side() {
     let copies = cluster.flockwork(&[2], &["debug", &shared]).await.success();
     assert_eq!((copies.matches(" unknown ").count(), copies.matches(" equal ").count()), (2, 1), "{copies}");
     assert!((0..3).any(|node| copies.contains(&format!("{}:", cluster.node(node).name))), "{copies}");
-    let unseen = cluster.shell(0, "true").await;
-    let error = cluster.flockwork(&[2], &["job", &unseen]).await.err;
-    assert!(error.contains(first) && error.contains("may have the job") && !error.contains("retention"), "{error}");
+    let unseen = cluster.submit(0, json!({"command": ["true"], "name": "unseen"})).await;
+    for job in [&unseen, "unseen"] {
+        let error = cluster.flockwork(&[2], &["job", job]).await.err;
+        assert!(error.contains(first) && error.contains("may have the job") && !error.contains("retention"), "{error}");
+    }
 
     cluster.heal().await;
     for node in 0..3 {
@@ -46,6 +48,7 @@ async fn every_view_of_a_cut_names_the_other_side() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
 async fn node_that_reaches_all_names_a_broken_link_between_two_others() {
     let cluster = Cluster::with(3, |_| "--slots 2 --enable-fault-injection".to_owned()).await;
     for (from, to) in [(1, 2), (2, 1)] {
