@@ -263,7 +263,7 @@ mod tests {
         cluster.report(1, ProblemKind::Unanswered, &[2], true);
         cluster.report(2, ProblemKind::Unanswered, &[1, 3], true);
         cluster.report(3, ProblemKind::Unanswered, &[2], false);
-        assert_eq!(cluster.verdict(), "stuck: n2 is alive, but does not answer n1 and n3");
+        assert!(cluster.verdict().starts_with("stuck: n2 is alive, but does not answer n1 and n3: "));
         cluster.report(2, ProblemKind::Commit, &[], true);
         assert_eq!(cluster.verdict(), "stuck: a write to the disk does not finish on n2");
     }

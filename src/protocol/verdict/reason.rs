@@ -1,7 +1,7 @@
 //! Puts a finding into words for operators.
 
 use flockwork_model::id::NodeId;
-use flockwork_model::member::ClusterView;
+use flockwork_model::member::{ClusterView, Status};
 use flockwork_model::sync_report::ProblemKind;
 use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterVerdict;
@@ -33,13 +33,19 @@ impl Finding {
             Self::OutOfReach(nodes) => format!("{} out of reach: off, or cut off", names.with_verb(nodes, "is", "are")),
             Self::OnlyPartTime => "only part-time nodes are in reach, and they store no jobs".to_owned(),
             Self::FullDisks(nodes) => format!("the disk is full on {}", names.list(nodes)),
-            Self::Reported { kind, reporters, blamed, .. } => {
+            Self::Reported { kind, is_stuck, reporters, blamed } => {
+                let drains = |node| view.get(node).is_some_and(|member| member.info.status == Status::Draining);
+                let is_handoff = !is_stuck && reporters.iter().all(drains);
                 let (reporters, blamed) = (names.list(reporters), names.list(blamed.as_slice()));
                 match kind {
                     ProblemKind::Commit => format!("a write to the disk does not finish on {reporters}"),
                     ProblemKind::Start => format!("the start does not finish on {reporters}"),
+                    ProblemKind::Unanswered if *is_stuck => {
+                        format!("{blamed} is alive, but does not answer {reporters}: check routes, firewalls and load")
+                    }
                     ProblemKind::Unanswered => format!("{blamed} is alive, but does not answer {reporters}"),
                     ProblemKind::Ring => format!("{blamed} sees other members than {reporters}"),
+                    ProblemKind::Copies if is_handoff => format!("records are being handed off by {reporters}"),
                     ProblemKind::Copies => format!("copies differ on {reporters}"),
                     ProblemKind::Unknown => format!("a newer version reports a problem on {reporters}"),
                 }

@@ -1,8 +1,10 @@
 //! Tests the verdict on the cluster, and the copies of a job, as the commands and routes show them.
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
+use crate::processes::{long_sleep, signal};
 use crate::{eventually, seconds};
 
 async fn wait_for_verdict(cluster: &Cluster, node: usize, state: &str, nodes: &[usize]) -> Value {
@@ -62,4 +64,25 @@ async fn node_that_reaches_all_names_a_broken_link_between_two_others() {
     );
     cluster.heal().await;
     wait_for_verdict(&cluster, 0, "converged", &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn copies_that_a_stopping_node_keeps_are_no_difference() {
+    let cluster = Cluster::of(3).await;
+    let ids = cluster.submit_all(0, &vec![json!({"command": ["true"]}); 5], false).await;
+    cluster.all_ended(0, &ids).await;
+    let script = format!("trap '' TERM; echo ready; sleep {}", long_sleep());
+    let slow = cluster.submit(0, json!({"command": ["sh", "-c", script], "stop_grace": "5m"})).await;
+    let stopping = cluster.runs_on(0, &slow).await;
+    eventually("the job ignores SIGTERM", seconds(30), async || {
+        let output = cluster.output(0, &slow).await;
+        if output == "ready\n" { Ok(()) } else { Err(output) }
+    })
+    .await;
+    signal(cluster.pid(stopping), Signal::TERM);
+    let observer = (stopping + 1) % 3;
+    cluster.sees(observer, stopping, "draining").await;
+    let view = wait_for_verdict(&cluster, observer, "converged", &[]).await;
+    assert_eq!(view["members"][&cluster.node(stopping).id]["state"], "draining");
 }

@@ -102,7 +102,8 @@ impl Peer {
     fn differing_partitions(&self, behind: BTreeSet<Partition>) -> BTreeMap<Partition, Option<ObjectId>> {
         let unequal = behind.into_iter().chain(self.comparison.differing());
         let mut differing: BTreeMap<_, _> = unequal.map(|partition| (partition, None)).collect();
-        for partition in self.records.partitions_held().iter() {
+        // A node that stops keeps its copies on purpose, and so does one whose partition has too few.
+        for partition in self.records.partitions_held().iter().filter(|_| self.leaving.is_none()) {
             if let Some(job) = self.misplaced_copies_in(partition).next()
                 && !self.has_too_few_copies(partition)
             {
