@@ -6,12 +6,11 @@ use crate::submit::long_lists::planned_arrays;
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
-use flockwork_model::verdict::ClusterState;
 
 use crate::client::answers::{Job, ListedJob};
 use crate::client::jobs::{for_each_job, note_missing_jobs, read_job};
 use crate::client::{Client, Request};
-use crate::cluster::debug::cluster::{Convergence, convergence_request};
+use crate::cluster::debug::cluster::split_reason;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{note, short_id};
@@ -154,9 +153,8 @@ pub(crate) async fn full_id(client: &Client, id: &str) -> Result<String, Failure
 }
 
 async fn hint_for_unknown_name(client: &Client) -> String {
-    let verdict = client.read::<Convergence>(&convergence_request()).await.ok().and_then(|seen| seen.verdict);
-    match verdict.filter(|verdict| verdict.state == ClusterState::Split) {
-        Some(verdict) => format!("the other side of a split may have the job; {}", verdict.reason),
+    match split_reason(client).await {
+        Some(reason) => format!("the other side of a split may have the job; {reason}"),
         None => "`flockwork ps` lists the jobs; `last` is the newest from here".to_owned(),
     }
 }

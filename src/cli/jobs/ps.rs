@@ -5,6 +5,7 @@ use crate::client::answers::{Job, JobsPage, ListedJob, with_other_nodes};
 use crate::client::jobs::read_job;
 use crate::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
 use crate::client::{Client, Request, unexpected_answer};
+use crate::cluster::debug::cluster::split_reason;
 use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::list::{Entry, List, state_hash, watch};
@@ -119,6 +120,12 @@ pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
         note_cut(&client, args, &arrays, &shown).await?;
     }
     note_missing_jobs(&missing);
+    if printer.is_for_people()
+        && std::io::IsTerminal::is_terminal(&std::io::stdout())
+        && let Some(reason) = split_reason(&client).await
+    {
+        note(&format!("the other side of a split may have more jobs; {reason}"));
+    }
     Ok(exit::SUCCESS)
 }
 

@@ -26,7 +26,7 @@ async fn live_nodes_report_missing_copies_after_a_node_death() {
     assert!(view["missing_copies"]["objects"].as_u64().is_some_and(|objects| (1..=30).contains(&objects)), "{view}");
     let debug = cluster.flockwork(&[0], &["debug"]).await.success();
     assert!(debug.starts_with("converged: all 3 running nodes agree; "), "{debug}");
-    assert!(debug.contains("all live nodes agree; ") && debug.contains(" one copy fewer until "), "{debug}");
+    assert!(debug.contains("all live nodes agree; ") && debug.contains(" too few copies until "), "{debug}");
 
     cluster.converge().await;
     let (_, view) = cluster.get(0, "/debug/convergence").await;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use flockwork_model::time::Timestamp;
-use flockwork_model::verdict::ClusterVerdict;
+use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 use serde::Deserialize;
 
 use super::format_verdict;
-use crate::client::Request;
+use crate::client::{Client, Request};
 use crate::output::render::{Printer, Tone, local_time, now, printable, span};
 
 /// The number of partitions that the line `behind` lists.
@@ -128,7 +128,7 @@ impl Convergence {
             Some(at) => format!("until {}, then they are copied", local_time(at)),
             None => "until a node joins or returns".to_owned(),
         };
-        format!("{agreement}; {jobs} one copy fewer {outlook}")
+        format!("{agreement}; {jobs} too few copies {outlook}")
     }
 }
 
@@ -189,6 +189,12 @@ struct Report {
 /// Returns the request for a [`Convergence`].
 pub(crate) fn convergence_request() -> Request {
     Request::get("/debug/convergence")
+}
+
+/// Returns the reason if the cluster is split. It only adds to another message, so an error gives `None`.
+pub(crate) async fn split_reason(client: &Client) -> Option<String> {
+    let verdict = client.read::<Convergence>(&convergence_request()).await.ok()?.verdict?;
+    if verdict.state == ClusterState::Split { Some(verdict.reason) } else { None }
 }
 
 fn age(since: Option<Timestamp>) -> String {

@@ -38,8 +38,8 @@ impl Copies {
         let copies = self.replicas.iter().filter(|copy| copy.relation.is_some() || copy.record.is_some());
         let mut rows: Vec<Vec<String>> = copies.map(|copy| copy.row(printer)).collect();
         rows.sort();
-        let table = printer.format_table(&["NODE", "COPY", "JOB", "VECTOR CLOCK"], &["VECTOR CLOCK"], rows);
-        format!("{}\n\n{table}", format_verdict(printer, self.verdict.as_ref()))
+        let table = printer.format_table(&["NODE", "COPY", "STATE", "VECTOR CLOCK"], &["VECTOR CLOCK"], rows);
+        format!("{}\n\ncopies of job {}\n{table}", format_verdict(printer, self.verdict.as_ref()), self.id)
     }
 }
 

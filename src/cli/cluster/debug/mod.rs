@@ -4,6 +4,7 @@ pub(crate) mod cluster;
 mod copies;
 
 use std::io::IsTerminal;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
@@ -19,6 +20,8 @@ use crate::output::render::{OutputForm, Printer, Tone, printable};
 use crate::session::Session;
 
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// How long `--watch` waits for an answer until it removes the last verdict from the screen.
+const STALE_AFTER: Duration = Duration::from_secs(4);
 /// Clears the screen and moves the cursor to the top left corner.
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 
@@ -47,7 +50,14 @@ pub(crate) async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
     }
     let (printer, is_terminal) = (session.printer, std::io::stdout().is_terminal());
     loop {
-        let answer = client.ask(&request).await?;
+        let mut asking = pin!(client.ask(&request));
+        let answer = tokio::select! {
+            answer = &mut asking => answer?,
+            () = tokio::time::sleep(STALE_AFTER), if args.watch && is_terminal && printer.is_for_people() => {
+                printer.line(&format!("{CLEAR_SCREEN}{}", printer.paint("no verdict: the node does not answer", Tone::Bad)))?;
+                asking.await?
+            }
+        };
         let (text, id, code) = if args.job.is_some() {
             let copies: Copies = answer.read()?;
             (copies.format(printer), copies.id, exit::SUCCESS)
