@@ -17,7 +17,7 @@ export function Copies({ id }) {
   const copies = useRepeated(() => ask(`/debug/jobs/${id}`), 5_000, id);
   return html`<${Panel} title="Copies"><${Loaded} from=${copies}>${({ verdict, replicas }) => html`
     ${verdict.state !== "converged" && html`<p class="notice">${verdict.state}: ${verdict.reason}</p>`}
-    <table><thead><tr><th>node</th><th>copy</th><th>job</th><th>vector clock</th></tr></thead>
+    <table><thead><tr><th>node</th><th>copy</th><th>state</th><th>vector clock</th></tr></thead>
       <tbody>${replicas.filter((copy) => copy.relation).sort((a, b) => a.name.localeCompare(b.name)).map((copy) => html`
         <tr key=${copy.node}><td>${copy.name}</td><td><${Badge} state=${copy.relation} /></td>
           <td>${copy.record?.state}</td><td>${clockText(copy)}</td></tr>`)}</tbody></table>`}<//><//>`;

@@ -37,6 +37,7 @@ function Attempts({ job }) {
           <g class="bar" data-phase=${attempt.phase}><rect x=${x(start)} y="1" width=${Math.max(x(end) - x(start), 2)} height="12" rx="2.5" /></g>
         </svg>
         ${attempt.reason && html`<p class="quiet">${attempt.reason}</p>`}
+        ${isOpen && attempt.phase === "lost" && attempt.overlaps.some((other) => !other.certain) && html`<p class="quiet">If its node is only cut off, this attempt may still run there.</p>`}
         ${attempt.overlaps.filter((other) => other.certain).map((other) => html`<p class="notice" key=${other.number}>
           Ran at the same time as attempt ${other.number}. <a href="#/merges">Merges</a> shows for how long.</p>`)}
       </li>`;
@@ -195,7 +196,7 @@ export function Job({ id, filters }) {
         ${data.kept_until && html`<dt>kept until</dt><dd>${new Date(data.kept_until).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })}</dd>`}
         ${data.checkpoint && html`<dt>checkpoint</dt><dd>${checkpointText(data.checkpoint)}</dd>`}
         <${Result} job=${data} />
-        ${data.replicas && html`<dt>stored</dt><dd>on ${data.replicas.agree} of ${counted(data.replicas.of, "node")}${data.final ? "; its state is final" : ""}</dd>`}
+        ${data.replicas && html`<dt>stored</dt><dd>on ${data.replicas.agree} of ${counted(data.replicas.of, "node")} in reach${data.final ? "; its state is final" : ""}</dd>`}
       </dl><${SpecText} job=${data} /><//>
       ${tasks ? html`<${OnRequest} summary="The copies of this record"><${Copies} id=${data.id} /><//>` : html`<${Copies} id=${data.id} />`}`;
   }}<//>`;
