@@ -4,7 +4,7 @@
 //!
 //! | state | fact |
 //! |---|---|
-//! | split | no seed has answered, or a full-time member is down and does not refuse connections |
+//! | split | no seed has answered, or a full-time member is down or long suspect, and does not refuse connections |
 //! | stuck | a disk is full, or a live member reports a wait without progress |
 //! | converging | a member is suspect or starts, rings differ, or a report is missing or has a problem |
 //! | converged | none of these |
@@ -15,6 +15,7 @@ use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, Fingerprint, Member, MemberState, Status};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::sync_report::{Problem, ProblemKind, SYNC_REPORTS_LEVEL, SyncReport};
+use flockwork_model::time::Moment;
 use flockwork_model::verdict::ClusterState;
 
 /// How far a node has come with its seed addresses.
@@ -39,6 +40,9 @@ pub(super) struct Facts<'a> {
     /// The down members whose machines refuse connections.
     pub(super) stopped: &'a BTreeSet<NodeId>,
     pub(super) seeds: &'a SeedSearch,
+    /// A suspicion from before this time has outlasted the usual grace period. An isolated node waits much longer
+    /// until it declares members down.
+    pub(super) overdue_before: Moment,
 }
 
 /// The fact that decides the verdict.
@@ -104,7 +108,10 @@ impl<'a> Facts<'a> {
 
     fn split(self) -> Option<Finding> {
         let members = full_time_members(self.view);
-        let silent = members.clone().filter(|member| !member.is_live() && !self.stopped.contains(&member.info.node));
+        let is_silent = |member: &Member| {
+            !member.is_live() || member.state == MemberState::Suspect && member.since < self.overdue_before
+        };
+        let silent = members.clone().filter(|member| is_silent(member) && !self.stopped.contains(&member.info.node));
         if let Some(nodes) = ids(silent) {
             return Some(Finding::OutOfReach(nodes));
         }
@@ -183,7 +190,7 @@ mod tests {
     use flockwork_model::id::Generation;
     use flockwork_model::member::NodeInfo;
     use flockwork_model::part_time::PART_TIME_WEIGHT;
-    use flockwork_model::time::{Moment, Timestamp};
+    use flockwork_model::time::Timestamp;
 
     use super::*;
 
@@ -218,7 +225,7 @@ mod tests {
 
         fn facts(&self) -> Facts<'_> {
             let Self { view, reports, stopped, seeds } = self;
-            Facts { view, ring: Fingerprint::default(), reports, stopped, seeds }
+            Facts { view, ring: Fingerprint::default(), reports, stopped, seeds, overdue_before: Moment::START }
         }
 
         fn verdict(&self) -> String {
@@ -237,6 +244,15 @@ mod tests {
         assert_eq!(cluster.facts().disagreement(), None);
         cluster.stopped.insert(NodeId(3));
         assert_eq!(cluster.verdict(), "converged: both running nodes agree; n3 has stopped");
+    }
+
+    #[test]
+    fn suspect_splits_the_cluster_after_the_usual_grace_period() {
+        let mut cluster = Cluster::of(3);
+        cluster.member(3).state = MemberState::Suspect;
+        assert_eq!(cluster.verdict(), "converging: n3 does not answer");
+        let later = Facts { overdue_before: Moment::START + std::time::Duration::from_secs(1), ..cluster.facts() };
+        assert_eq!(later.judge(), Finding::OutOfReach(vec![NodeId(3)]));
     }
 
     #[test]

@@ -40,6 +40,7 @@ impl Assessment {
             reports: &BTreeMap::new(),
             stopped: &BTreeSet::new(),
             seeds: &SeedSearch::Done,
+            overdue_before: Moment::START,
         };
         Self {
             verdict: facts.judge().into_verdict(facts.view, snapshot.now.wall),
@@ -54,6 +55,7 @@ impl Assessment {
 pub(crate) struct VerdictMonitor {
     me: NodeId,
     probe_interval: Duration,
+    suspicion_max: Duration,
     reporter: Reporter,
     /// The latest report of each member, this node included.
     reports: BTreeMap<NodeId, SyncReport>,
@@ -81,6 +83,7 @@ impl VerdictMonitor {
         Self {
             me: me.node,
             probe_interval: timing.probe_interval,
+            suspicion_max: timing.suspicion_max,
             reports: BTreeMap::from([(me.node, reporter.report().clone())]),
             reporter,
             refused_at: BTreeMap::new(),
@@ -127,7 +130,7 @@ impl VerdictMonitor {
         }
         self.refused_at.retain(|node, _| view.contains_key(node));
         let stopped = self.stopped(now.moment, view);
-        let facts = Facts { view, ring, reports: &self.reports, stopped: &stopped, seeds: &self.seeds };
+        let facts = self.facts(now.moment, view, ring, &stopped);
         let state = facts.judge().state();
         let live_nodes_agree = state == ClusterState::Converged || facts.disagreement().is_none();
         self.state = self.state.updated(now, state);
@@ -137,7 +140,7 @@ impl VerdictMonitor {
 
     pub(crate) fn assess(&self, now: Now, view: &ClusterView, ring: Fingerprint) -> Assessment {
         let stopped = self.stopped(now.moment, view);
-        let facts = Facts { view, ring, reports: &self.reports, stopped: &stopped, seeds: &self.seeds };
+        let facts = self.facts(now.moment, view, ring, &stopped);
         let finding = facts.judge();
         let state = self.state.updated(now, finding.state());
         let agreement = self.live_nodes_agree.updated(now, facts.disagreement().is_none());
@@ -148,6 +151,17 @@ impl VerdictMonitor {
             agreement_changed_at: agreement.since,
             reports: reports.collect(),
         }
+    }
+
+    fn facts<'a>(
+        &'a self,
+        now: Moment,
+        view: &'a ClusterView,
+        ring: Fingerprint,
+        stopped: &'a BTreeSet<NodeId>,
+    ) -> Facts<'a> {
+        let overdue_before = now - Scale(view.len()).for_news(self.suspicion_max);
+        Facts { view, ring, reports: &self.reports, stopped, seeds: &self.seeds, overdue_before }
     }
 
     fn stopped(&self, now: Moment, view: &ClusterView) -> BTreeSet<NodeId> {
