@@ -210,7 +210,7 @@ fn invalid_arguments_are_usage_errors() {
         &["job"],
         &["ps", "--addr", "https://127.0.0.1:1"],
         &["ps", "--config", "/surely/absent"],
-        &["node", "--listen", "0.0.0.0:0"],
+        &["node", "--listen", "127.0.0.1:port"],
         &["node", "--partitions", "1000"],
     ] {
         let assert = home.flockwork(arguments).assert().code(2);

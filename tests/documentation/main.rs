@@ -300,6 +300,8 @@ fn start_empty_server() -> String {
             }
             // An error means that the client has closed the connection.
             let _ = write!(connection.get_mut(), "{head}Content-Length: {}\r\n\r\n{body}", body.len());
+            // Closing with an unread request body would reset the connection before the client has the response.
+            std::thread::spawn(move || std::io::copy(&mut connection, &mut std::io::sink()));
         }
     });
     address

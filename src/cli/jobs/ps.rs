@@ -18,6 +18,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::HashSet;
+use std::io::IsTerminal;
 use std::time::Duration;
 
 /// The number of jobs on a page with only the fields of a table.
@@ -121,7 +122,7 @@ pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
     }
     note_missing_jobs(&missing);
     if printer.is_for_people()
-        && std::io::IsTerminal::is_terminal(&std::io::stdout())
+        && std::io::stdout().is_terminal()
         && let Some(reason) = split_reason(&client).await
     {
         note(&format!("the other side of a split may have more jobs; {reason}"));

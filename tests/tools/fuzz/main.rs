@@ -19,6 +19,8 @@
 mod changes;
 mod relay;
 mod requests;
+#[path = "../../common/skip.rs"]
+mod skip;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -94,7 +96,7 @@ fn run_isolated() -> ExitCode {
     };
     let can_isolate = isolated(&["ip link set lo up"]).status().is_ok_and(|status| status.success());
     if !can_isolate {
-        println!("skipped: changed messages, because this machine allows no network namespace, or has no `ip`");
+        skip::skip("changed messages, because this machine allows no network namespace, or has no `ip`");
         return ExitCode::from(77);
     }
     let mut command = isolated(&["ip link set lo up && exec \"$0\" \"$@\""]);
