@@ -5,6 +5,7 @@ use std::process::Command;
 use super::{FakeNode, Home, refusal, stderr_of, unused_address};
 
 #[test]
+#[ignore = "CI runs it"]
 fn only_a_failed_connection_means_that_no_node_answers() {
     let home = Home::new();
     let error_of = |addr: &str| stderr_of(&home.flockwork(&["submit", "--addr", addr, "true"]).assert().failure());

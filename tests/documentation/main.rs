@@ -318,6 +318,7 @@ fn flockwork(home: &Path, addr: &str, arguments: &[&str]) -> Output {
 }
 
 #[test]
+#[ignore = "CI runs it"]
 fn program_understands_every_command() {
     let home = tempfile::tempdir().unwrap();
     let state = home.path().join("state/flockwork");

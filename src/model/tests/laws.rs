@@ -7,8 +7,8 @@
 //! - **Placement.** A ring is built from random members. If a member joins, leaves or dies, preference lists change
 //!   only as consistent hashing allows.
 //!
-//! `LAW_CASES` sets the number of cases for the merge rules. The default is 4,000. `.ci/long` tries 20,000 in an
-//! optimized build.
+//! `LAW_CASES` sets the number of cases for the merge rules. The default is 500. `.ci/run` tries 4,000, and
+//! `.ci/long` 20,000 in an optimized build.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ use proptest::prelude::*;
 
 fn merge_cases() -> ProptestConfig {
     let asked = std::env::var("LAW_CASES").ok().and_then(|cases| cases.parse().ok());
-    ProptestConfig { cases: asked.unwrap_or(4_000), failure_persistence: None, ..ProptestConfig::default() }
+    ProptestConfig { cases: asked.unwrap_or(500), failure_persistence: None, ..ProptestConfig::default() }
 }
 
 fn ring_cases() -> ProptestConfig {

@@ -8,6 +8,7 @@ use super::*;
 const MEMBERS: usize = 40;
 
 #[test]
+#[ignore = "CI runs it"]
 fn large_cluster_detects_a_frozen_and_a_killed_node() {
     for_each_seed("large_cluster_detects_a_frozen_and_a_killed_node", 2, |seed| {
         let mut world = World::running(seed, MEMBERS);
@@ -24,6 +25,7 @@ fn large_cluster_detects_a_frozen_and_a_killed_node() {
 }
 
 #[test]
+#[ignore = "CI runs it"]
 fn slow_and_lossy_network_brings_no_node_of_a_large_cluster_down() {
     for_each_seed("slow_and_lossy_network_brings_no_node_of_a_large_cluster_down", 1, |seed| {
         let mut world = World::running(seed, MEMBERS);
@@ -35,6 +37,7 @@ fn slow_and_lossy_network_brings_no_node_of_a_large_cluster_down() {
 
 /// The owner of an exclusive job relies on this time before it starts the job again.
 #[test]
+#[ignore = "CI runs it"]
 fn smaller_side_loses_its_majority_within_a_probe_interval_for_each_member() {
     for_each_seed("smaller_side_loses_its_majority_within_a_probe_interval_for_each_member", 1, |seed| {
         for (members, size) in
