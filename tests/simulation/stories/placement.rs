@@ -53,7 +53,8 @@ fn settle(world: &mut World, spec: Spec) -> ObjectId {
 
 /// A sweep of tasks of about two hours, with a job of `user` for a whole node in it.
 fn large_among_small(user: &str) -> Vec<Row> {
-    let task = |at: u64| row(if at < 32 { 0 } else { 120 }, 5_400 + at * 997 % 3_600, 1, "ana");
+    // The checker expects the order of the submits, which holds only beyond `order::TOLERANCE` and the skew of the clocks.
+    let task = |at: u64| row(if at < 32 { 0 } else { 120 + (at - 32) * 25 }, 5_400 + at * 997 % 3_600, 1, "ana");
     (0..32).map(task).chain([row(60, HOUR, 8, user)]).chain((32..160).map(task)).collect()
 }
 
