@@ -44,6 +44,8 @@ async fn work_and_cut(mut hosts: Hosts, node_command: &str) {
         verdict(&hosts, host, "split", json!(["host0"])).await;
     }
     for side in [0, 1] {
+        // An isolated node says `split` long before it declares the others down, and takes over their partitions.
+        hosts.reports(side, "/debug/convergence", |report| report["converged"] == true).await;
         hosts.run(side, &format!("flockwork run --name side{side} -- echo {side}")).await.success();
     }
 
