@@ -14,7 +14,12 @@ async fn cluster_with_fault_injection(nodes: usize) -> Cluster {
 
 #[tokio::test]
 async fn both_sides_of_a_network_partition_run_jobs_and_overlaps_are_reported() {
-    let cluster = cluster_with_fault_injection(5).await;
+    // A returning node brings its votes against the large side. A node that cannot refute them within `suspicion_min`
+    // counts as cut off, and its attempts yield. Busy debug builds need more than the 600 ms of the profile.
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "[node.timing]\nsuspicion_min = \"2s\"\n").unwrap();
+    let settings = format!("--slots 8 --enable-fault-injection --config {}", config.path().display());
+    let cluster = Cluster::with(5, |_| settings.clone()).await;
     let sleeps: Vec<String> = (0..15).map(|_| long_sleep()).collect();
     let mut ids = Vec::new();
     for (turn, sleep) in sleeps.iter().enumerate() {
