@@ -89,6 +89,12 @@ def one_job(it: Scenario) -> None:
     it.json("logs", "logs", job)
     it.json("ps", "ps")
     it.note("ps -o jsonl", json.loads(it.cluster.output("ps", "-o", "jsonl").splitlines()[0]))
+    # A seal may have emptied the vector clock of that job by now. A waiting job keeps its clock.
+    waiting = it.cluster.submit(*LATER)
+    it.json("job", "job", waiting)
+    it.json("ps", "ps")
+    it.note("ps -o jsonl", json.loads(it.cluster.output("ps", "-o", "jsonl").splitlines()[0]))
+    it.cluster.output("cancel", waiting)
     it.json("retry", "retry", job)
     it.exit_code("submit --key, with another command", "submit", "--key", "one", "--", "false")
     it.json("submit --wait", "submit", "--wait", "--", "true")
