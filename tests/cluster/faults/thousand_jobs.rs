@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
+use crate::{eventually, seconds};
 
 const JOBS: usize = 1_000;
 const NODES: usize = 5;
@@ -15,9 +16,12 @@ const VICTIM: usize = 2;
 async fn thousand_jobs_succeed_although_a_node_is_killed() {
     let mut cluster = Cluster::with_whole_machine(NODES).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
+    let marker = cluster.node(VICTIM).data_dir().with_file_name("runs-a-job");
     let spec = |number: usize| {
-        const SCRIPT: &str = "sleep 0.$(($1 % 3)); echo $1 squared is $(($1 * $1)); echo $1 >> $2";
-        json!({"command": ["sh", "-c", SCRIPT, "sh", number.to_string(), ledger.path()]})
+        // The first job on the victim stays there until the kill, however late that comes.
+        const SCRIPT: &str = "[ $FLOCKWORK_NODE = node-2 ] && mkdir $3 2>/dev/null && sleep 600; \
+                              sleep 0.$(($1 % 3)); echo $1 squared is $(($1 * $1)); echo $1 >> $2";
+        json!({"command": ["sh", "-c", SCRIPT, "sh", number.to_string(), ledger.path(), marker]})
     };
     let specs: Vec<Value> = (0..JOBS).map(spec).collect();
     // One request to each node, alternately as an array and as lines.
@@ -27,6 +31,8 @@ async fn thousand_jobs_succeed_although_a_node_is_killed() {
     assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), JOBS);
 
     cluster.ended(0, &ids[10]).await;
+    eventually("the victim runs a job", seconds(60), async || marker.metadata().map_err(|error| error.to_string()))
+        .await;
     cluster.kill(VICTIM).await;
     let jobs = cluster.all_ended(0, &ids).await;
     for job in &jobs {
