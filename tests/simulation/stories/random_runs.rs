@@ -35,7 +35,7 @@ fn rare_runs_with_part_time_nodes_pass() {
 
 #[test]
 fn equal_seeds_give_equal_runs() {
-    let run = Run { seed: 19, nodes: 4, minutes: 0.5, pace_ms: None, planted: None };
+    let run = Run { seed: 19, nodes: 4, minutes: 1.0, pace_ms: None, planted: None };
     let text = || match explore(run, Trace::Collect(String::new())).trace {
         Trace::Collect(text) => text,
         Trace::Off | Trace::Print => unreachable!("`Trace::Collect` stays as it is"),
