@@ -2,11 +2,13 @@
 
 use crate::cluster::Cluster;
 use crate::files::Desk;
+use crate::harness::admission::{PLACES, admit};
 use crate::{eventually, seconds};
 
 #[tokio::test]
 #[ignore = "CI runs it"]
 async fn long_table_is_one_thing_also_after_retries() {
+    admit(PLACES);
     let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
     let script = r#"long=$(head -c 100000 /dev/zero | tr '\0' A)
         { echo id,text; for i in $(seq 24); do echo $i,$long; done; } > t.csv; touch bad2 bad23
