@@ -126,7 +126,7 @@ async fn unknown_input_file_is_refused_unless_an_absent_node_may_have_it() {
 #[tokio::test]
 #[ignore = "CI runs it"]
 async fn spec_with_too_many_input_files_is_refused() {
-    let cluster = Cluster::with_whole_machine(1).await;
+    let cluster = Cluster::of(1).await;
     let file = store(&cluster, 0, "text").await;
     let files: BTreeMap<String, &Value> = (0..10_000).map(|number| (number.to_string(), &file)).collect();
     let request = cluster.request(0, Method::POST, "/v1/directories").json(&json!({"files": files}));
