@@ -42,7 +42,7 @@ pub(crate) struct ConvergenceView {
     /// The members by id, as the answering node sees them.
     #[schema(value_type = BTreeMap<String, MemberView>)]
     members: BTreeMap<NodeId, MemberView>,
-    /// What each live member has last gossiped about itself, by id. Versions before 0.5.0 send no report.
+    /// The latest report of each live member, by id. Versions before 0.5.0 send no report.
     #[schema(value_type = BTreeMap<String, SyncReportView>)]
     reports: BTreeMap<NodeId, SyncReportView>,
     /// Whether all members compute the same ring. The ring says which nodes store which partitions.

@@ -8,7 +8,7 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterVerdict {
     pub state: ClusterState,
-    /// What the nodes have observed. The wording may change between versions.
+    /// The observation that decides the state. The wording may change between versions.
     #[schema(example = "all 3 nodes agree")]
     pub reason: String,
     /// Names of the nodes that the reason is about.

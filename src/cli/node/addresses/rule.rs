@@ -50,7 +50,7 @@ pub(super) enum Unroutable {
     NoRoute,
 }
 
-/// Where the cluster port of the data directory was at its last start.
+/// The place of the cluster port at the last start of the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LastStart {
     Never,
